@@ -9,16 +9,19 @@ import os
 import pty
 import struct
 import subprocess
+import sys
 import tempfile
 import termios
 import threading
 import unittest
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/harness"))
+
 import dist
 import mock_hub
+from cluster import BIN, Cluster
 
-MILLCTL = Path(os.environ.get("MILLRACE_BIN", dist.CHECKOUT / "target/release")).resolve() / "millctl"
 TINY = dist.CHECKOUT / "tests/data/tiny-llama-gqa-tied"
 GGUF = dist.CHECKOUT / "tests/data/converted/tiny-gemma3-multimodal.gguf"
 WEIGHTS = "model.safetensors"
@@ -44,7 +47,7 @@ class Downloads(unittest.TestCase):
         self.snapshot = self.dir / f"cache/models--org--tiny/snapshots/{mock_hub.Hub.COMMIT}"
 
     def start(self, *words: str, stderr: int = subprocess.PIPE) -> subprocess.Popen[str]:
-        command = [str(MILLCTL), "model", *words]
+        command = [str(BIN / "millctl"), "model", *words]
         return subprocess.Popen(command, env=self.env, cwd=self.dir, stdout=subprocess.PIPE, stderr=stderr, text=True)
 
     def finish(self, process: subprocess.Popen[str], code: int = 0) -> str:
@@ -155,14 +158,9 @@ class Downloads(unittest.TestCase):
         shown = [json.loads(self.model("show", name, "-o", "json")) for name in ("org/gguf:F32", "own", str(GGUF))]
         self.assertEqual(*({**each, "name": ""} for each in shown[:2]))
         self.assertEqual({**shown[0], "name": GGUF.stem}, shown[2])
-        line = "local up --model org/gguf:F32 --http 127.0.0.1:0 --coordinators 1 --prefill 0"
-        up = [str(MILLCTL), *line.split()]
-        with subprocess.Popen(up, env=self.env, cwd=self.dir, stdout=subprocess.PIPE, text=True) as cluster:
-            try:
-                assert cluster.stdout
-                self.model("test", "org/gguf:F32", "--url", cluster.stdout.readline().split()[1])
-            finally:
-                cluster.terminate()
+        with Cluster(BIN, self.env, self.dir) as cluster:
+            cluster.up("org/gguf:F32", "--coordinators 1 --prefill 0")
+            self.model("test", "org/gguf:F32", "--url", cluster.url)
 
     def test_models_are_listed_and_removed_without_what_others_share(self) -> None:
         def listed() -> list[tuple[str, list[str], int, bool]]:

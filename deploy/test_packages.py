@@ -9,13 +9,15 @@ import subprocess
 import sys
 import tempfile
 import unittest
-import urllib.request
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/harness"))
+
+import client
 import dist
+from cluster import BIN, Cluster
 from mock_hub import Hub
 
-BIN = Path(os.environ.get("MILLRACE_BIN", dist.CHECKOUT / "target/release")).resolve()
 TINY = dist.CHECKOUT / "tests/data/tiny-llama-gqa-tied"
 SMALL = {"config.json": b"{}", "tokenizer.json": b"[1]", "chat_template.jinja": b"{{ x }}"}
 WHOLE = {**SMALL, "model.safetensors": bytes(range(256)) * 400}
@@ -37,26 +39,15 @@ class Case(unittest.TestCase):
         return done.stdout + done.stderr
 
     @contextlib.contextmanager
-    def cluster(self, millctl, *words):
-        up = [millctl, "local", "up", "--dtype", "f32", "--http", "127.0.0.1:0", *words]
-        with subprocess.Popen(up, env=self.env, cwd=self.dir, stdout=subprocess.PIPE, text=True) as cluster:
-            try:
-                yield next(line.split()[1] for line in cluster.stdout if line.startswith("ready "))
-            finally:
-                cluster.terminate()
+    def cluster(self, binaries, model, *flags):
+        with Cluster(binaries, self.env, self.dir) as cluster:
+            cluster.up(model, ["--dtype", "f32", *flags])
+            yield cluster.url
 
     def assert_answers(self, url, model):
         golden = json.loads((TINY / "golden.jsonl").read_text().splitlines()[0])
-        body = {
-            "model": model,
-            "prompt": golden["prompt_ids"],
-            "max_tokens": len(golden["output_ids"]),
-            "temperature": 0,
-            "ignore_eos": True,
-            "return_token_ids": True,
-        }
-        with urllib.request.urlopen(f"{url}/v1/completions", json.dumps(body).encode(), 60) as response:
-            self.assertEqual(json.load(response)["choices"][0]["token_ids"], golden["output_ids"])
+        answer = client.complete(url, golden["prompt_ids"], len(golden["output_ids"]), model=model)
+        self.assertEqual(answer["choices"][0]["token_ids"], golden["output_ids"])
 
 
 class Packages(Case):
@@ -66,7 +57,7 @@ class Packages(Case):
     def assert_serves(self, millctl, package):
         for node in dist.NODES:
             self.assertIn("[$ORIGIN/../lib]", self.command("readelf", "--dynamic", package / "bin" / node))
-        with self.cluster(millctl, "--model", TINY) as url:
+        with self.cluster(millctl.parent, TINY) as url:
             self.assert_answers(url, TINY.name)
             self.assertIn(TINY.name, self.command(millctl, "model", "test", TINY.name, "--url", url))
             self.assertIn("404", self.command(millctl, "model", "test", "absent", "--url", url, code=5))
@@ -218,16 +209,15 @@ class HubIds(Case):
         self.assertEqual((self.cache / "models--org--tiny/refs/main").read_text(), Hub.COMMIT)
 
     def served(self, url):
-        with urllib.request.urlopen(f"{url}/v1/models", timeout=60) as response:
-            return [model["id"] for model in json.load(response)["data"]]
+        return [model["id"] for model in client.ask(f"{url}/v1/models")["data"]]
 
     def test_a_model_is_served_under_its_id_and_its_commit(self):
-        with self.cluster(BIN / "millctl", "--model", "org/tiny@main", *self.SMALLEST) as url:
+        with self.cluster(BIN, "org/tiny@main", *self.SMALLEST) as url:
             self.assertEqual(self.served(url), ["org/tiny"])
             self.assert_answers(url, "org/tiny")
             self.assert_answers(url, Hub.COMMIT)
         self.assert_cached()
-        with self.cluster(BIN / "millctl", "--model", self.snapshot, "--model-name", "chat", *self.SMALLEST) as url:
+        with self.cluster(BIN, self.snapshot, "--model-name", "chat", *self.SMALLEST) as url:
             self.assertEqual(self.served(url), ["chat"])
             self.assert_answers(url, "chat")
         self.assertCountEqual(self.hub.downloads, self.FILES)

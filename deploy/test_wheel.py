@@ -2,12 +2,10 @@
 
 import contextlib
 import functools
-import json
 import os
 import re
 import shlex
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -15,11 +13,13 @@ import unittest
 import zipfile
 from pathlib import Path
 
-import dist
-from test_packages import BIN, TINY, Case
+sys.path.extend(str(Path(__file__).resolve().parents[1] / "tests" / folder) for folder in ("harness", "cuda"))
 
-sys.path.insert(0, str(dist.CHECKOUT / "tests/cuda"))
+import client
+import dist
 import null_device
+from cluster import BIN, Process, reserve_port
+from test_packages import TINY, Case
 
 CACHE = Path.home() / ".cache/millrace/wheel"
 TOOLS = CACHE / "tools/bin"
@@ -54,24 +54,15 @@ class Installed(Case):
 
     @contextlib.contextmanager
     def running(self, command, **env):
-        """Gives what the program printed up to its `ready` line. It must stop cleanly on SIGTERM."""
-        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        with subprocess.Popen(command, env=self.env | env, cwd=self.dir, **pipes) as process:
-            try:
-                said = ""
-                while not re.search("^ready ", said, re.MULTILINE):
-                    line = process.stdout.readline()
-                    self.assertTrue(line, said)
-                    said += line
-                yield said
-            finally:
-                process.terminate()
-                rest = process.communicate(timeout=120)[0]
-        self.assertEqual(process.returncode, 0, rest)
+        """Gives the process once it is ready. It must stop cleanly on SIGTERM."""
+        with Process(command, self.env | env, self.dir) as process:
+            process.ready()
+            yield process
+            self.assertEqual(process.stop(), 0, process.log())
 
     def assert_serves(self, millctl):
-        with self.running([millctl, "serve", TINY.name, "--dtype=f32", "--http=127.0.0.1:0"]) as said:
-            self.assert_answers(said.split()[-1], TINY.name)
+        with self.running([millctl, "serve", TINY.name, "--dtype=f32", "--http=127.0.0.1:0"]) as server:
+            self.assert_answers(server.ready(), TINY.name)
 
 
 class Pip(Installed):
@@ -86,7 +77,6 @@ class Pip(Installed):
         return shlex.split(re.sub(r"\$\{?(\w+)\}?", lambda found: settings[found[1]], start))
 
     def test_a_new_environment_serves_and_joins_with_the_units_commands(self):
-        self.assertLess(wheel().stat().st_size, PYPI_BYTES_MAX)
         self.assertRegex(wheel().name, r"-py3-none-manylinux_2_\d+_x86_64\.whl$")
         self.install(sys.executable, "-m", "venv", "venv")
         self.install("venv/bin/pip", "install", "--no-compile", wheel())
@@ -97,17 +87,16 @@ class Pip(Installed):
         self.command(millctl, "docs", "absent", code=5)
         self.assertIn("tiny-deepseek-v3", self.command(millctl, "gpu-check", "--device=cpu", "--no-speed"))
 
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            address = f"127.0.0.1:{probe.getsockname()[1]}"
+        address = f"127.0.0.1:{reserve_port()}"
         flags = f"--dtype f32 --http 127.0.0.1:0 --listen {address}"
-        with self.running(self.unit("serve", millctl, MODEL=TINY.name, FLAGS=flags)) as said:
-            token = re.search(r"--token (\S+)", said)[1]
+        with self.running(self.unit("serve", millctl, MODEL=TINY.name, FLAGS=flags)) as server:
+            token = re.search(r"--token (\S+)", server.log())[1]
             join = self.unit("join", millctl, ADDRESS=address, FLAGS="--name second")
             # A restart has the same settings.
             for _ in range(2):
                 with self.running(join, MILLRACE_JOIN_TOKEN=token):
                     self.assertIn("second", self.command(millctl, "nodes", "list"))
-                    self.assert_answers(said.split()[-1], TINY.name)
+                    self.assert_answers(server.ready(), TINY.name)
 
     def test_the_wheel_names_no_library_of_the_builder(self):
         with zipfile.ZipFile(wheel()) as archive:
@@ -119,6 +108,13 @@ class Pip(Installed):
         self.install(sys.executable, "-m", "venv", "venv")
         self.install("venv/bin/pip", "install", "--no-deps", wheel())
         self.assertIn("torch is not installed", self.command("venv/bin/decode-node", "--help", code=1))
+
+
+class ReleaseSize(unittest.TestCase):
+    """Needs programs of the release profile."""
+
+    def test_the_wheel_is_within_the_limit_of_pypi(self):
+        self.assertLess(wheel().stat().st_size, PYPI_BYTES_MAX)
 
 
 class Tools(Installed):
@@ -153,9 +149,9 @@ class CudaExtra(Installed):
         del env["MILLRACE_LIBTORCH_CUDA"]
         serve = [self.dir / "bin/millctl", "serve", model, "--served-model-name=model", "--http=127.0.0.1:0"]
         serve += ["--device=cuda:0", "-tp", "2", "--kv-blocks=64", "--max-model-len=512", "--max-num-seqs=2"]
-        with self.running(serve, **env) as said:
-            usage = null_device.Cluster(said.split()[-1], traces).complete([1, 2, 3], 4)
-            self.assertEqual(usage["completion_tokens"], 4, json.dumps(usage))
+        with self.running(serve, **env) as server:
+            usage = client.complete(server.ready(), [1, 2, 3], 4)["usage"]
+            self.assertEqual(usage["completion_tokens"], 4, usage)
             mapped = self.libraries_of_installed_nodes()
         for name in ("libtorch_cuda.so", "libmillrace_nccl.so", "_vllm_fa3_C.abi3.so"):
             [path] = [path for path in mapped if path.name == name]

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import random
 import shutil
 import struct
-import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+from cluster import BIN, Cluster, local_cluster
 
 SMOL = Path(os.environ.get("MILLRACE_CACHE") or Path.home() / ".cache/millrace") / "models/smollm2-135m-instruct"
 NAME = "scripted"
@@ -80,21 +84,11 @@ class Model:
                 return whole
         return None
 
-    @contextlib.contextmanager
-    def serving(self, flags: Sequence[str] = (), variables: Mapping[str, str] | None = None) -> Iterator[str]:
-        """Serves the model on loopback and gives the address."""
-        command = [str(Path(os.environ["MILLRACE_BIN"]) / "millctl"), "local", "up", "--model", str(self.folder)]
-        command += ["--model-name", NAME, "--dir", f"{self.folder}-cluster", "--http", "127.0.0.1:0"]
-        command += ["--coordinators", "1", "--prefill", "0", "--decode", "1", "--threads", "1", *flags]
-        environment = {**os.environ, **(variables or {}), "XDG_STATE_HOME": f"{self.folder}-state"}
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as cluster:
-            try:
-                ready = next((line for line in cluster.stdout or [] if line.startswith("ready ")), None)
-                if ready is None:
-                    raise RuntimeError("the cluster did not start")
-                yield ready.split()[1].removeprefix("http://").rstrip("/")
-            finally:
-                cluster.terminate()
+    def serving(
+        self, flags: Sequence[str] = (), env: Mapping[str, str] | None = None
+    ) -> AbstractContextManager[Cluster]:
+        shape = f"--model-name {NAME} --coordinators 1 --prefill 0 --decode 1 --threads 1".split()
+        return local_cluster(BIN, self.folder, [*shape, *flags], env)
 
 
 def add_spare_pieces(vocab: dict[str, int], markup: Sequence[str]) -> None:

@@ -115,7 +115,7 @@ class Agents(unittest.TestCase):
         cls.addClassCleanup(stack.close)
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         cls.model = scripted.Model(Path(folder, "model"), CONTEXT, scripted.XML_TEMPLATE)
-        cls.upstream = stack.enter_context(cls.model.serving())
+        cls.upstream = stack.enter_context(cls.model.serving()).url.removeprefix("http://")
 
     def setUp(self):
         # Codex does not take a home under /tmp.

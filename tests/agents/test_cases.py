@@ -5,12 +5,15 @@ answer, and `setup.template` selects the XML template. `right` has a `status` an
 `equals`, `json_equals` (the value is JSON text), `matches` and `at_most`.
 """
 
-import http.client
 import json
+import sys
 import tempfile
 import unittest
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+import client
 import scripted
 
 CASES = [json.loads(line) for line in Path(__file__).with_name("cases.jsonl").read_text().splitlines()]
@@ -33,19 +36,13 @@ FORMATS = {
 }
 
 
-def post(address, path, body):
-    connection = http.client.HTTPConnection(address, timeout=120)
-    try:
-        connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
-        reply = connection.getresponse()
-        text = reply.read().decode()
-    finally:
-        connection.close()
-    if reply.status != 200 or not body["stream"]:
-        return reply.status, json.loads(text)
+def post(cluster, path, body):
+    status, text = client.fetch(cluster.url + path, body)
+    if status != 200 or not body["stream"]:
+        return status, json.loads(text)
     events = [json.loads(line[5:]) for line in text.split("\n") if line.startswith("data: {")]
     whole = {"/v1/chat/completions": whole_chat, "/v1/responses": whole_response, "/v1/messages": whole_message}
-    return reply.status, whole[path](events)
+    return status, whole[path](events)
 
 
 def whole_chat(events):
@@ -95,17 +92,17 @@ class Cases(unittest.TestCase):
                 template = Path(folder, "template.jinja")
                 template.write_text(sign + "{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% endfor %}")
                 model = scripted.Model(Path(folder, "model"), 1024, template, [text])
-                with model.serving() as address:
+                with model.serving() as cluster:
                     for choice in ("auto", "required"):
                         for stream in ({"stream": False}, {"stream": True, "stream_options": {"include_usage": True}}):
                             asked = {**body, **model.script(text), **stream, "tool_choice": choice}
-                            self.check(right, *post(address, "/v1/chat/completions", asked))
+                            self.check(right, *post(cluster, "/v1/chat/completions", asked))
 
     def run_cases(self, template, cases):
         self.assertTrue(cases)
         with tempfile.TemporaryDirectory() as folder:
             model = scripted.Model(Path(folder, "model"), 8192, template)
-            with model.serving() as address:
+            with model.serving() as cluster:
                 for case, stream in ((case, stream) for case in cases for stream in (False, True)):
                     body = {"seed": 1, **case["body"], "model": scripted.NAME, "stream": stream}
                     if text := case.get("setup", {}).get("model_writes"):
@@ -113,7 +110,7 @@ class Cases(unittest.TestCase):
                     if stream and case["path"] == "/v1/chat/completions":
                         body["stream_options"] = {"include_usage": True}
                     with self.subTest(case["name"], stream=stream):
-                        self.check(case["right"], *post(address, case["path"], body))
+                        self.check(case["right"], *post(cluster, case["path"], body))
 
     def check(self, right, status, reply):
         self.assertEqual(status, right["status"], reply)

@@ -4,7 +4,6 @@ Start the tests with `make test-agents`.
 """
 
 import contextlib
-import http.client
 import http.server
 import json
 import os
@@ -13,14 +12,18 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
-import time
 import unittest
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
 import openai
 import scripted
+from client import fetch, send
+from cluster import Process, wait_for
 from openai.types.responses import ResponseItemList
 from test_agents import ANSWER, CONTEXT, PACKAGES, xml_call  # It refuses to load outside the network namespace.
 
@@ -36,22 +39,6 @@ TOOL = {
 }
 
 
-def eventually(what, look):
-    deadline = time.monotonic() + WAIT_MAX_S
-    while not (found := look()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(what)
-        time.sleep(0.1)
-    return found
-
-
-def s3_is_ready():
-    with contextlib.suppress(OSError), contextlib.closing(http.client.HTTPConnection(S3_ADDRESS, timeout=5)) as s3:
-        s3.request("GET", "/minio/health/cluster")
-        return s3.getresponse().status == 200
-    return False
-
-
 class Relay(http.server.BaseHTTPRequestHandler):
     """Scripts a remark and a call, and ANSWER once the request has the call's result."""
 
@@ -60,12 +47,10 @@ class Relay(http.server.BaseHTTPRequestHandler):
         self.server.requests.append(body)
         has_result = any(item.get("type") == "function_call_output" for item in body["input"])
         script = self.server.model.script(ANSWER if has_result else REMARK + xml_call("read", {"path": "a"}))
-        with contextlib.closing(http.client.HTTPConnection(self.server.upstream, timeout=WAIT_MAX_S)) as connection:
-            connection.request("POST", self.path, json.dumps({**body, **script}))
-            reply = connection.getresponse()
+        with send(self.server.upstream + self.path, {**body, **script}) as reply:
             data = reply.read()
         self.send_response(reply.status)
-        self.send_header("Content-Type", reply.getheader("Content-Type"))
+        self.send_header("Content-Type", reply.headers["Content-Type"])
         self.end_headers()
         self.wfile.write(data)
 
@@ -84,21 +69,19 @@ class StoredInS3(unittest.TestCase):
         command = [os.environ["MILLRACE_MINIO"], "server", "--quiet", "--address", S3_ADDRESS, folder / "s3"]
         settings = {"MINIO_ROOT_USER": S3_USER, "MINIO_ROOT_PASSWORD": S3_PASSWORD, "HOME": str(folder)}
         settings.update(MINIO_BROWSER="off", MINIO_UPDATE="off")
-        cls.s3 = stack.enter_context(subprocess.Popen(command, env=settings, stdout=subprocess.DEVNULL))
-        stack.callback(cls.s3.kill)
-        eventually("MinIO is ready", s3_is_ready)
+        cls.s3 = stack.enter_context(Process(command, settings))
+        wait_for("MinIO", lambda: fetch(f"http://{S3_ADDRESS}/minio/health/cluster")[0] == 200, [cls.s3])
         cls.model = scripted.Model(folder / "model", CONTEXT, scripted.XML_TEMPLATE)
-        cls.millctl = [Path(os.environ["MILLRACE_BIN"], "millctl"), "--dir", f"{cls.model.folder}-cluster"]
         keys = {"AWS_ACCESS_KEY_ID": S3_USER, "AWS_SECRET_ACCESS_KEY": S3_PASSWORD}
         keys["AWS_ENDPOINT_URL"] = f"http://{S3_ADDRESS}"
         # With keys, the client has no reason to ask a metadata service. If it did, it would ask this one.
         cls.metadata = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         keys["AWS_METADATA_ENDPOINT"] = f"http://127.0.0.1:{cls.metadata.getsockname()[1]}"
-        cls.upstream = stack.enter_context(cls.model.serving(["--response-store", "s3://bucket/some/prefix"], keys))
+        cls.cluster = stack.enter_context(cls.model.serving(["--response-store", "s3://bucket/some/prefix"], keys))
         cls.client = stack.enter_context(
-            openai.OpenAI(base_url=f"http://{cls.upstream}/v1", api_key="dummy", max_retries=0)
+            openai.OpenAI(base_url=f"{cls.cluster.url}/v1", api_key="dummy", max_retries=0)
         )
-        eventually("the store takes writes", lambda: cls.create(input="Hello").store)
+        wait_for("the first write", lambda: cls.create(input="Hello").store)
 
     def tearDown(self):
         self.assertEqual(select.select([self.metadata], [], [], 0)[0], [], "the metadata service was asked")
@@ -155,7 +138,7 @@ class StoredInS3(unittest.TestCase):
 
     def test_vercel_ai_sdk_finishes_its_default_tool_loop(self):
         relay = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Relay)
-        relay.model, relay.upstream, relay.requests = self.model, self.upstream, []
+        relay.model, relay.upstream, relay.requests = self.model, self.cluster.url, []
         threading.Thread(target=relay.serve_forever, daemon=True).start()
         self.addCleanup(relay.server_close)
         self.addCleanup(relay.shutdown)
@@ -168,13 +151,12 @@ class StoredInS3(unittest.TestCase):
         self.assertEqual(refers, [False, True, False, True])
 
     def test_a_tenants_responses_go_with_it(self):
-        millctl, *cluster = self.millctl
-        made = subprocess.check_output([millctl, "tenants", "create", "acme", "-o", "json", *cluster])
-        own = self.create(client=self.client.with_options(api_key=json.loads(made)["key"]), input="Hi")
+        key = self.cluster.query("tenants create acme")["key"]
+        own = self.create(client=self.client.with_options(api_key=key), input="Hi")
         self.assertEqual(len(self.objects(own)), 1)
         self.assertRaises(openai.NotFoundError, self.client.responses.retrieve, own.id)
-        subprocess.check_output([millctl, "tenants", "delete", "acme", "--yes", *cluster])
-        eventually("its response is removed", lambda: not self.objects(own))
+        self.cluster.millctl("tenants delete acme --yes")
+        wait_for("the removal of its response", lambda: not self.objects(own))
 
     def test_requests_are_served_while_s3_hangs(self):
         first = self.create(input="Hi")
@@ -188,5 +170,5 @@ class StoredInS3(unittest.TestCase):
             self.assertEqual((refused.exception.status_code, refused.exception.code), (503, "store_unavailable"))
         finally:
             self.s3.send_signal(signal.SIGCONT)
-        eventually("the store takes writes again", lambda: self.create(input="Hi").store)
+        wait_for("a write", lambda: self.create(input="Hi").store)
         self.assertTrue(self.create(input="On", previous_response_id=first.id).store)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
-import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
 import pytest
+from cluster import BIN, local_cluster
 
 # Before any client is imported: nothing may leave this machine.
 os.environ.update(
@@ -29,34 +32,13 @@ MODEL = "smollm2-135m-instruct"
 
 
 @pytest.fixture(scope="session")
-def url(tmp_path_factory):
-    yield from cluster_of(MODEL, tmp_path_factory.mktemp("cluster"))
+def url():
+    yield from cluster_of(MODEL)
 
 
-def cluster_of(name: str, folder: Path) -> Iterator[str]:
+def cluster_of(name: str) -> Iterator[str]:
     """Yields the address of a cluster that serves one of the models that `make setup-test` fetches."""
     model = Path.home() / ".cache/millrace/models" / name
     assert model.exists(), f"{model} is missing; `make setup-test` fetches it"
-    command = [Path(os.environ["MILLRACE_BIN"]) / "millctl", "local", "up", "--model", model, "--dir", folder / "dir"]
-    command += [
-        "--http",
-        "127.0.0.1:0",
-        "--dtype",
-        "f32",
-        "--coordinators",
-        "1",
-        "--prefill",
-        "1",
-        "--decode",
-        "1",
-        "--route",
-        "split",
-    ]
-    environment = {**os.environ, "XDG_STATE_HOME": str(folder / "state")}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as cluster:
-        try:
-            word, address = cluster.stdout.readline().split()
-            assert word == "ready"
-            yield address.rstrip("/")
-        finally:
-            cluster.terminate()
+    with local_cluster(BIN, model, "--dtype f32 --coordinators 1 --prefill 1 --decode 1 --route split") as cluster:
+        yield cluster.url

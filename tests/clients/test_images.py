@@ -20,8 +20,8 @@ EXTRA = {"mm_processor_kwargs": {"do_image_splitting": False}, "temperature": 0}
 
 
 @pytest.fixture(scope="module")
-def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    yield from cluster_of(MODEL, tmp_path_factory.mktemp("cluster"))
+def url() -> Iterator[str]:
+    yield from cluster_of(MODEL)
 
 
 def test_openai(url: str) -> None:

@@ -9,17 +9,18 @@ import math
 import os
 import shlex
 import subprocess
+import sys
 import tempfile
-import time
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+import client
+from cluster import Cluster
+
 CUDA = Path(os.environ.get("MILLRACE_LIBTORCH_CUDA") or Path.home() / ".cache/millrace/libtorch-2.11.0-cuda/torch/lib")
-REQUEST_TIMEOUT_S = 300
 MEMORY_BYTES = {"H100": 81_090 << 20, "L4": 22_563 << 20}
 LLAMA_8B = {
     "model_type": "llama",
@@ -62,67 +63,34 @@ def environment(card: str, traces: Path) -> dict[str, str]:
     return env | {"MILLRACE_SKIP_FAST_PATH_CHECK": "true"}
 
 
-@dataclass
-class Cluster:
-    url: str
-    traces: Path
-
+class NullCluster(Cluster):
     def complete(self, prompt: list[int], tokens: int, **options: object) -> Any:
         """The usage of one completion."""
-        body = {"model": "model", "prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": True}
-        try:
-            with urllib.request.urlopen(
-                f"{self.url}/v1/completions", json.dumps(body | options).encode(), REQUEST_TIMEOUT_S
-            ) as response:
-                return json.load(response)["usage"]
-        except urllib.error.HTTPError as error:
-            raise AssertionError(error.read().decode()) from error
+        return client.complete(self.url, prompt, tokens, **options)["usage"]
 
     def gpu_check(self) -> Any:
         """What `millctl doctor` says about the GPUs."""
-        command = [f"{os.environ['MILLRACE_BIN']}/millctl", "doctor", f"--dir={self.traces.parent}/cluster", "-ojson"]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode in (0, 3), done.stderr
-        [check] = [check for check in json.loads(done.stdout)["checks"] if check["name"] == "gpu"]
+        [check] = [check for check in self.query("doctor")["checks"] if check["name"] == "gpu"]
         return check
 
     def gpu_warning(self) -> str:
         """Waits until that is a warning."""
-        deadline = time.monotonic() + 60
-        while (check := self.gpu_check())["verdict"] != "warn":
-            assert time.monotonic() < deadline, check
-            time.sleep(0.2)
-        return str(check["detail"])
-
-    def log(self, node: str) -> str:
-        return next(self.traces.parent.rglob(f"{node}*.log")).read_text()
+        return str(self.wait("a warning", lambda: (check := self.gpu_check())["verdict"] == "warn" and check)["detail"])
 
     def calls(self) -> dict[int, list[list[str]]]:
         """The words of each traced call, by the device that its process allocates on."""
-        processes = [[line.split() for line in path.read_text().splitlines()] for path in self.traces.glob("[0-9]*")]
+        processes = [[line.split() for line in path.read_text().splitlines()] for path in self.folder.glob("[0-9]*")]
         # The first is an allocation. Memory may be freed while another device is current.
         firsts = [(next((call for call in calls if call[0] == "used"), None), calls) for calls in processes]
         return {int(first[3]): calls for first, calls in firsts if first}
 
 
 @contextlib.contextmanager
-def cluster(card: str, model: Path, flags: str) -> Iterator[Cluster]:
+def cluster(card: str, model: Path, flags: str) -> Iterator[NullCluster]:
     """`millctl local up` with these flags, on null devices that pose as `card`."""
-    with tempfile.TemporaryDirectory() as folder:
-        traces = Path(folder, "traces")
-        traces.mkdir()
-        env = environment(card, traces)
-        command = [f"{os.environ['MILLRACE_BIN']}/millctl", "local", "up", f"--model={model}", "--model-name=model"]
-        command += ["--coordinators=1", "--http=127.0.0.1:0", f"--dir={folder}/cluster", *flags.split()]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | env) as process:
-            try:
-                ready = process.stdout.readline() if process.stdout else ""
-                if not ready.startswith("ready "):
-                    logs = "".join(path.read_text() for path in Path(folder).rglob("decode*.log"))
-                    raise AssertionError(f"the cluster of {model.name} did not start:\n{logs}")
-                yield Cluster(ready.split()[1], traces)
-            finally:
-                process.terminate()
+    with NullCluster() as running:
+        running.up(model, f"--model-name=model --coordinators=1 {flags}", environment(card, running.folder))
+        yield running
 
 
 def sparse_llama(folder: Path, config: dict[str, Any]) -> int:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-import json
+import contextlib
+import itertools
+import sys
 import unittest
-import urllib.request
+from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+import client
 import mock_driver
 import null_device
 
@@ -43,14 +48,12 @@ class MockDriver(unittest.TestCase):
             running.start("decode", "--kv-blocks 64 --speculative-tokens 0 --skip-fast-path-check")
             running.wait_until_ready()
             stop = rows[2]["output_ids"][5]
-            body = {"model": "model", "prompt": [row["prompt_ids"] for row in rows], "stop_token_ids": [stop]}
-            body |= {"max_tokens": len(rows[0]["output_ids"]), "temperature": 0, "ignore_eos": True}
-            body |= {"return_token_ids": True, "cache_salt": "golden"}
-            url = f"http://{running.address}/v1/completions"
-            with urllib.request.urlopen(url, json.dumps(body).encode(), mock_driver.WAIT_S) as reply:
-                choices = sorted(json.load(reply)["choices"], key=lambda choice: choice["index"])
+            prompts, tokens = [row["prompt_ids"] for row in rows], len(rows[0]["output_ids"])
+            fields = {"stop_token_ids": [stop], "cache_salt": "golden"}
+            choices = client.complete(running.url, prompts, tokens, **fields)["choices"]
             for choice, ids in zip(choices, (row["output_ids"] for row in rows)):
                 self.assertEqual(choice["token_ids"], ids[: ids.index(stop) + 1] if stop in ids else ids)
-            with urllib.request.urlopen(url, json.dumps(body | {"stream": True}).encode(), mock_driver.WAIT_S) as reply:
-                [reply.readline() for _ in range(16)]
+            body = {**client.GREEDY, **fields, "prompt": prompts, "max_tokens": tokens}
+            with contextlib.closing(client.events(f"{running.url}/v1/completions", body)) as events:
+                list(itertools.islice(events, 8))
             running.check(rows)

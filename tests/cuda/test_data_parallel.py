@@ -19,7 +19,7 @@ class MockDriver(unittest.TestCase):
             with self.subTest(model.name), mock_driver.cluster(model, "round-robin") as running:
                 running.start("decode", f"--kv-blocks 128 --speculative-tokens 0 {GROUP}")
                 running.wait_until_ready(further_ranks=1)
-                for node in running.millctl("nodes list")["nodes"]:
+                for node in running.query("nodes list")["nodes"]:
                     self.assertIn("graphs", node["gpu"]["fast_paths"])
                 rows = goldens(model)
                 for batch in (rows[:1], rows[1:2], rows[:5]):

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
-import shutil
-import subprocess
 import tempfile
 import unittest
-from pathlib import Path
 
 import counts
-from mock_driver import DATA, Cluster, goldens, program
+from mock_driver import DATA, cluster, goldens
 
 MODEL = DATA / "tiny-llama-gqa-tied"
 FP8 = "--kv-cache-dtype fp8"
@@ -20,21 +15,12 @@ ROWS = [json.loads(line) for line in (DATA / "fp8-kv.jsonl").read_text().splitli
 
 
 class Fp8Kv(unittest.TestCase):
-    def folder(self) -> Path:
-        return Path(self.enterContext(tempfile.TemporaryDirectory()))
-
-    def cluster(self, stack: contextlib.ExitStack, route: str) -> Cluster:
-        running = Cluster(MODEL, self.folder(), stack, "f32")
-        running.start("coordinator", f"--route {route} {FP8}")
-        return running
-
     def test_transformers_tokens_across_a_transfer_to_two_ranks_and_from_host_and_disk(self) -> None:
         self.assertNotEqual([row["output_ids"] for row in ROWS], [row["output_ids"] for row in goldens(MODEL)])
-        disk = f"--kv-disk {self.folder()} --kv-disk-size 64MiB"
-        with contextlib.ExitStack() as stack:
-            running = self.cluster(stack, "split")
-            running.start("decode", f"{FP8} --kv-blocks 64 --tensor-parallel-size 2")
-            running.start("prefill", f"{FP8} --kv-blocks 15 {disk}")
+        disk = f"--kv-disk {self.enterContext(tempfile.TemporaryDirectory())} --kv-disk-size 64MiB"
+        with cluster(MODEL, "split", flags=FP8) as running:
+            running.start("decode", "--kv-blocks 64 --tensor-parallel-size 2")
+            running.start("prefill", f"--kv-blocks 15 {disk}")
             running.wait_until_ready()
             running.check(ROWS[:-1])
             # The longest prompt evicts the others from the prefill node's device.
@@ -46,26 +32,18 @@ class Fp8Kv(unittest.TestCase):
             running.wait("records", lambda: running.metric("prefill", "millrace_node_tier_written_bytes_total"))
 
             # After a restart, LibTorch's operators read what the kernels wrote.
-            running.processes["prefill"].terminate()
-            running.processes.pop("prefill").wait()
-            del running.health["prefill"]
-            shutil.rmtree(running.folder / "ca/prefill-1")
-            running.start("prefill", f"{FP8} --kv-blocks 15 {disk} --disable-fast-paths kernels")
+            running.processes["prefill-1"].stop()
+            running.stop("prefill-1")
+            running.start("prefill", f"--kv-blocks 15 {disk} --disable-fast-paths kernels")
             running.wait_until_ready()
             self.assertGreater(running.check(ROWS[-1:]), 0)
             running.wait("a disk hit", lambda: running.metric("prefill", "millrace_node_tier_read_bytes_total"))
 
     def test_a_cpu_node_refuses_it_and_names_int8(self) -> None:
-        with contextlib.ExitStack() as stack:
-            running = self.cluster(stack, "auto")
-            running.millctl("certs issue --dir ca --role decode --name decode-1", json_output=False)
-            flags = f"--cluster test --name decode-1 --certs ca/decode-1 --coordinators 1={running.address} {FP8}"
-            command = [program("decode-node"), f"--model={MODEL}", *flags.split()]
-            done = subprocess.run(
-                command, cwd=running.folder, env=os.environ, capture_output=True, text=True, check=False
-            )
-            self.assertNotEqual(done.returncode, 0)
-            self.assertIn("fp8 needs a GPU; on a CPU use int8", done.stderr + done.stdout)
+        with cluster(MODEL, flags=FP8) as running:
+            node = running.start_node("decode-1", running.common)
+            self.assertNotEqual(node.exit_code(), 0)
+            self.assertIn("fp8 needs a GPU; on a CPU use int8", node.log())
 
     def test_a_pool_holds_twice_the_tokens_and_prefill_uses_flash_also_for_latents(self) -> None:
         for model in ["tiny-llama-heads-128", "tiny-deepseek-v3"]:

@@ -77,7 +77,7 @@ class Decode(unittest.TestCase):
         flags = "--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=64 --max-num-seqs=4 --tensor-parallel-size=2"
         cause = "rank 1: the capture for 2 rows failed.*--enforce-eager"
         broken = mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="1,1")
-        with broken, self.assertRaisesRegex(AssertionError, cause), cluster("L4", LLAMA, flags):
+        with broken, self.assertRaisesRegex(RuntimeError, cause), cluster("L4", LLAMA, flags):
             pass
 
     def test_ranks_capture_and_replay_a_new_size_together_after_the_warm_up(self) -> None:

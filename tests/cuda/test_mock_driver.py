@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from mock_driver import DATA, WAIT_S, cluster, environment, families, goldens, program
+from mock_driver import DATA, cluster, environment, families, goldens, program
 
 SMALL = DATA / "tiny-llama-gqa-tied"
 
@@ -24,14 +24,14 @@ def serve_golden_ids(model: Path) -> None:
     """A prefill node with a large host pool, and a decode node of two ranks with room for only the longest request."""
     rows = goldens(model)
     with cluster(model, "split") as running:
-        shown = running.millctl(f"model show {model} --kv-dtype f32")
+        shown = running.query(f"model show {model} --kv-dtype f32")
         block_tokens, [block_bytes] = shown["block_tokens"], [kv["block_bytes"] for kv in shown["kv"] if kv["own"]]
         blocks = math.ceil(max(len(row["prompt_ids"] + row["output_ids"]) for row in rows) / block_tokens) + 1
         split = "--pipeline-parallel-size 2" if shown["heads"] % 2 else "--tensor-parallel-size 2"
         running.start("prefill", f"--kv-blocks {blocks} --kv-host-size {8 * blocks * block_bytes}")
         running.start("decode", f"--kv-blocks {blocks} --kv-host-size {blocks * block_bytes} {split}")
         running.wait_until_ready()
-        for node in running.millctl("nodes list")["nodes"]:
+        for node in running.query("nodes list")["nodes"]:
             assert "kernels" in node["gpu"]["fast_paths"] and not node["gpu"]["failed_fast_paths"], node["gpu"]
 
         # The longest prompt evicts the others from the prefill device; with LongRoPE, only the second time.
@@ -87,7 +87,7 @@ class MockDriver(unittest.TestCase):
                 running.wait_until_ready()
                 running.check(goldens(model))
                 self.assertIn("a fast path failed its check", running.log("decode"))
-                doctor = running.millctl("doctor")
+                doctor = running.query("doctor")
                 [check] = [check for check in doctor["checks"] if check["name"] == "gpu"]
                 self.assertEqual((doctor["verdict"], check["verdict"]), ("degraded", "warn"))
                 self.assertIn(f"`{path}` failed its check and is off", check["detail"])
@@ -99,7 +99,7 @@ class MockDriver(unittest.TestCase):
             with self.subTest(fault), cluster(SMALL, dtype="bf16") as running:
                 running.start("decode", "--kv-blocks 64 --max-num-batched-tokens 16", fault)
                 running.wait_until_ready()
-                [check] = [check for check in running.millctl("doctor")["checks"] if check["name"] == "gpu"]
+                [check] = [check for check in running.query("doctor")["checks"] if check["name"] == "gpu"]
                 self.assertIn(detail, check["detail"])
                 # A prompt of several chunks. In bf16, later tokens may leave the golden ones.
                 row = goldens(SMALL)[-2]
@@ -109,8 +109,7 @@ class MockDriver(unittest.TestCase):
         faults = [("merge", "kernels"), ("packed_matvec", "packed-matmul"), ("graphs", "graphs")]
         for kernel, path in faults:
             with self.subTest(kernel), cluster(DATA / "quantized/awq") as running:
-                running.start("decode", "--kv-blocks 64", f"illegal-{kernel}")
-                self.assertEqual(running.processes["decode"].wait(WAIT_S), 1)
+                self.assertEqual(running.start("decode", "--kv-blocks 64", f"illegal-{kernel}").exit_code(), 1)
                 log = running.log("decode")
                 self.assertRegex(log, f"`{path}` made the GPU unusable.*--disable-fast-paths {path}")
                 self.assertNotIn("a fast path failed its check", log)
@@ -131,7 +130,7 @@ class MockDriver(unittest.TestCase):
                 running.start("decode", f"--kv-blocks 64 {flags}", fault)
                 running.wait_until_ready()
                 running.check(goldens(SMALL))
-                checks = [check for check in running.millctl("doctor")["checks"] if check["name"] == "gpu"]
+                checks = [check for check in running.query("doctor")["checks"] if check["name"] == "gpu"]
                 detail = f"decode-1: mock driver (not a GPU), fast paths: {paths}"
                 self.assertEqual([(check["verdict"], check["detail"]) for check in checks], [("ok", detail)])
 

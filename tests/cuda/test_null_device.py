@@ -7,12 +7,11 @@ No number is computed, so tokens are not checked.
 import itertools
 import os
 import tempfile
-import time
 import unittest
 from pathlib import Path
 
 from counts import Counts
-from null_device import REQUEST_TIMEOUT_S, cluster, sparse_llama
+from null_device import cluster, sparse_llama
 
 DATA = Path(__file__).parent / "../data"
 PROMPT = list(range(10, 60))
@@ -40,17 +39,18 @@ def of_kind(calls, kind):
 def calls_since(running, before, decoding):
     """Each device's calls, once the `decoding` ones have ended three graphs and all that was received has been sent.
 
-    The null device's collectives do not wait, so a rank may be behind the answer. The caller's checks name what is
-    still missing at the timeout.
+    The null device's collectives do not wait, so a rank may be behind the answer.
     """
-    deadline = time.monotonic() + REQUEST_TIMEOUT_S
-    while True:
-        served = {device: calls[len(before[device]) :] for device, calls in running.calls().items()}
+    served = {}
+
+    def has_ended():
+        served.update({device: calls[len(before[device]) :] for device, calls in running.calls().items()})
         graphs = [sum(call[:1] == ["replayed"] and len(call) == 2 for call in served[device]) for device in decoding]
         unsent = sum(len(of_kind(calls, "receive")) - len(of_kind(calls, "send")) for calls in served.values())
-        if (min(graphs) >= 3 and not unsent) or time.monotonic() > deadline:
-            return served
-        time.sleep(0.05)
+        return min(graphs) >= 3 and not unsent
+
+    running.wait("every rank's third graph", has_ended)
+    return served
 
 
 class SeveralGpus(unittest.TestCase):

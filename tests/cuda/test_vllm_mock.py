@@ -6,11 +6,10 @@ import os
 import subprocess
 import tempfile
 import unittest
-from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
 
-from mock_driver import DATA, ROOT, Cluster, cluster, goldens
+from mock_driver import DATA, ROOT, cluster, goldens
 from null_device import CUDA
 
 GPT_OSS = DATA / "quantized/mxfp4-gpt-oss"
@@ -68,14 +67,11 @@ class VllmMock(unittest.TestCase):
         self.assertIn("a fast path failed its check", log)
 
     def test_attention_on_an_fp8_cache_passes_the_startup_check_unless_it_is_wrong(self) -> None:
-        flags = "--kv-cache-dtype fp8"
         for fault, failed in [(None, 0), ("fwd", 1)]:
-            with mock.patch.dict(os.environ, MILLRACE_VLLM_KERNELS=str(self.folder)), ExitStack() as stack:
-                folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-                running = Cluster(DATA / "tiny-llama-gqa-tied", folder, stack, "bf16")
-                running.start("coordinator", flags)
-                running.start("decode", f"--kv-blocks 64 --max-num-batched-tokens 16 {flags}", fault)
+            kernels = mock.patch.dict(os.environ, MILLRACE_VLLM_KERNELS=str(self.folder))
+            with kernels, cluster(DATA / "tiny-llama-gqa-tied", dtype="bf16", flags="--kv-cache-dtype fp8") as running:
+                running.start("decode", "--kv-blocks 64 --max-num-batched-tokens 16", fault)
                 running.wait_until_ready()
-                [gpu] = [node["gpu"] for node in running.millctl("nodes list")["nodes"]]
+                [gpu] = [node["gpu"] for node in running.query("nodes list")["nodes"]]
                 self.assertEqual("paged-flash" in gpu["fast_paths"], not fault)
                 self.assertEqual(len(gpu["failed_fast_paths"]), failed)

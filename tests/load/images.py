@@ -6,20 +6,23 @@ Needs transformers, torch, torchvision and pillow.
 
 from __future__ import annotations
 
-import argparse
 import base64
+import contextlib
 import io
-import json
 import os
 import statistics
+import sys
 import time
-import urllib.request
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+import client
 import torch
 from PIL import Image
-from speculation import cluster
+from rounds import argument_parser, spread
+from speed import start_node
 from transformers import AutoModelForImageTextToText, AutoProcessor
 
 PICTURE = Path(__file__).parent / "../data/smolvlm/sign.jpg"
@@ -37,8 +40,7 @@ def millrace(url: str, image: str, question: str) -> float:
     parts = [{"type": "image_url", "image_url": {"url": image}}, {"type": "text", "text": question}]
     body = {"model": "model", "messages": [{"role": "user", "content": parts}], "max_tokens": 1, "temperature": 0}
     start = time.monotonic()
-    with urllib.request.urlopen(f"{url}/v1/chat/completions", json.dumps(body).encode()) as response:
-        response.read()
+    client.ask(f"{url}/v1/chat/completions", body)
     return time.monotonic() - start
 
 
@@ -52,8 +54,7 @@ def transformers(model: Any, processor: Any, image: str, question: str) -> float
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--bin", type=Path, required=True, help="directory of millctl and the servers")
+    parser = argument_parser(__doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolVLM-256M-Instruct")
     parser.add_argument("--picture", type=Path, default=PICTURE)
     parser.add_argument("--dtype", choices=["bf16", "f32"], default="bf16")
@@ -65,16 +66,16 @@ def main() -> None:
     model = AutoModelForImageTextToText.from_pretrained(args.model, dtype=dtype)
     processor = AutoProcessor.from_pretrained(args.model)
     rounds = []
-    with cluster(args.bin, args.model, ["--dtype", args.dtype, "--threads", str(threads)]) as url:
+    with contextlib.ExitStack() as stack:
+        url = start_node(stack, args.bin, args.model, ["--dtype", args.dtype, "--threads", str(threads)]).url
         for number in range(args.rounds + 1):
             image, question = variant(args.picture, number), "Describe this picture."
             theirs, ours = transformers(model, processor, image, question), millrace(url, image, question)
             rounds.append((theirs, ours, millrace(url, image, "What is written on it?")))
     del rounds[0]  # It warms both up.
     for index, name in enumerate(["transformers", "Millrace", "Millrace, same image, new question"]):
-        seconds, ratios = [times[index] for times in rounds], sorted(times[0] / times[index] for times in rounds)
-        speedup = f"{statistics.median(ratios):.2f} times sooner ({ratios[0]:.2f} to {ratios[-1]:.2f})"
-        print(f"{name}: {statistics.median(seconds) * 1000:.0f} ms" + (f", {speedup}" if index else ""))
+        speedup = f", {spread([times[0] / times[index] for times in rounds])} times sooner" if index else ""
+        print(f"{name}: {statistics.median(times[index] for times in rounds) * 1000:.0f} ms{speedup}")
 
 
 if __name__ == "__main__":

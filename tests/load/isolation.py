@@ -7,27 +7,25 @@ request of the victim fails.
 
 from __future__ import annotations
 
-import argparse
-import contextlib
 import itertools
-import json
 import multiprocessing
-import shutil
-import subprocess
 import sys
-import tempfile
 import threading
 import time
-import urllib.error
-import urllib.request
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-DATA = Path(__file__).resolve().parents[1] / "data"
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+import client
+from cluster import Cluster, copy_model
+from rounds import argument_parser, head, row
+from speed import ONE_NODE
+
 CONTEXT, AIM_S, VICTIM_TOKENS = 8192, 0.5, 500
 Body = dict[str, Any]
 
@@ -60,6 +58,7 @@ def tools(number: int) -> Body:
     return {"messages": [{"role": "user", "content": "Hi"}], "tools": listed, "tool_choice": "required"}
 
 
+REQUEST: Body = {"model": "model", "prompt": "Hello", "max_tokens": 20}
 LONG: Body = {"max_tokens": 2000, "ignore_eos": True}
 AMBIGUOUS = "start: e\ne: e e | e e e | /[a-z ]/"
 CASES = {
@@ -90,11 +89,6 @@ class Seen:
     errors: list[str] = field(default_factory=list)
 
 
-def post(url: str, key: str, body: Body) -> urllib.request.Request:
-    data = json.dumps({"model": "model", "prompt": "Hello", "max_tokens": 20} | body).encode()
-    return urllib.request.Request(url, data, {"Authorization": f"Bearer {key}"})
-
-
 def abuse(url: str, key: str, name: str, seconds: float, report: Connection) -> None:
     """Runs in a process of its own, whose exit disconnects it. Reports the statuses that it got."""
     case, numbers = CASES[name], itertools.count(time.time_ns() % 10**6)
@@ -103,13 +97,11 @@ def abuse(url: str, key: str, name: str, seconds: float, report: Connection) -> 
     def loop() -> None:
         while True:
             try:
-                with urllib.request.urlopen(post(url + case.path, key, case.body(next(numbers)))) as response:
+                with client.send(url + case.path, REQUEST | case.body(next(numbers)), client.bearer(key)) as response:
                     statuses.append(str(response.status))
                     while case.reads and response.read(1 << 20):
                         pass
-                    time.sleep(0 if case.reads else seconds)
-            except urllib.error.HTTPError as error:
-                statuses.append(str(error.code))
+                    time.sleep(0 if case.reads or response.status != 200 else seconds)
             except OSError:
                 statuses.append("broken")
 
@@ -126,7 +118,7 @@ def watch(url: str, key: str, seconds: float) -> Seen:
     for more in itertools.cycle([{}, {"guided_regex": "[a-z ]+"}]):
         times = [time.monotonic()]
         try:
-            with urllib.request.urlopen(post(f"{url}/v1/completions", key, body | more), timeout=60) as response:
+            with client.send_ok(f"{url}/v1/completions", REQUEST | body | more, client.bearer(key), 60) as response:
                 for line in response:
                     if line.startswith(b'data: {"error"'):
                         seen.errors.append(line.decode())
@@ -134,7 +126,7 @@ def watch(url: str, key: str, seconds: float) -> Seen:
                         times.append(time.monotonic())
                         if times[-1] > end:
                             break
-        except OSError as error:
+        except (OSError, client.ApiError) as error:
             seen.errors.append(str(error))
         waits = [after - before for before, after in zip(times, times[1:])]
         seen.ttft_s, seen.gap_s = max([seen.ttft_s, *waits[:1]]), max([seen.gap_s, *waits[1:]])
@@ -142,33 +134,6 @@ def watch(url: str, key: str, seconds: float) -> Seen:
         if time.monotonic() > end or seen.errors:
             break
     return seen
-
-
-def make_model(directory: Path) -> Path:
-    for source in ("tiny-llama-gqa-tied", "byte-tokenizer"):
-        shutil.copytree(DATA / source, directory, dirs_exist_ok=True)
-    config = json.loads((directory / "config.json").read_text())
-    (directory / "config.json").write_text(json.dumps(config | {"max_position_embeddings": CONTEXT}))
-    return directory
-
-
-@contextlib.contextmanager
-def cluster(binaries: Path, flags: list[str]) -> Iterator[tuple[str, list[str]]]:
-    """Its URL, and the keys of two tenants."""
-    with tempfile.TemporaryDirectory() as scratch:
-        millctl, directory = str(binaries / "millctl"), f"{scratch}/cluster"
-        shape = ["--coordinators", "1", "--prefill", "0", "--decode", "1", "--kv-blocks", "2048", "--dir", directory]
-        model = ["--model", str(make_model(Path(scratch, "model"))), "--model-name", "model", "--dtype", "f32"]
-        command = [millctl, "local", "up", "--http", "127.0.0.1:0", *shape, *model, *flags]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-            try:
-                ready = process.stdout.readline() if process.stdout else ""
-                if not ready.startswith("ready "):
-                    sys.exit("the cluster did not start")
-                create = [millctl, "tenants", "create", "--dir", directory, "-o", "json"]
-                yield ready.split()[1], [json.loads(subprocess.check_output([*create, name]))["key"] for name in "ab"]
-            finally:
-                process.terminate()
 
 
 def measure(url: str, keys: list[str], name: str, seconds: float) -> tuple[Seen, str]:
@@ -186,20 +151,21 @@ def measure(url: str, keys: list[str], name: str, seconds: float) -> tuple[Seen,
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--bin", type=Path, required=True, help="directory of millctl and the servers")
+    parser = argument_parser(__doc__)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--seconds", type=float, default=6, help="of each case")
     parser.add_argument("flags", nargs="*", help="after --: more flags for `millctl local up`")
     args, missed = parser.parse_args(), False
-    with cluster(args.bin, args.flags) as (url, keys):
+    with Cluster(args.bin) as cluster:
+        model = copy_model(cluster.folder / "model", CONTEXT, "tiny-llama-gqa-tied", "byte-tokenizer")
+        cluster.up(model, [*ONE_NODE, "--kv-blocks=2048", "--dtype=f32", *args.flags])
+        url, keys = cluster.url, [cluster.query(f"tenants create {name}")["key"] for name in "ab"]
         watch(url, keys[1], 1)
-        print("| The other tenant | Longest gap, s | Longest TTFT, s | Tokens/s | Its responses |")
-        print("|---|--:|--:|--:|---|")
+        head("The other tenant", "Longest gap, s", "Longest TTFT, s", "Tokens/s", "Its responses")
         for name in ["idle (control)", *args.cases]:
             seen, statuses = measure(url, keys, name, args.seconds)
             figures = f"{seen.gap_s:.3f} | {seen.ttft_s:.3f} | {seen.tokens / args.seconds:.0f}"
-            print(f"| {name} | {figures} | {statuses} |", *seen.errors, flush=True)
+            row(name, figures, statuses, *seen.errors)
             missed |= seen.gap_s >= AIM_S or bool(seen.errors)
     if missed:
         sys.exit(f"a request failed, or a gap reached {AIM_S} s")

@@ -9,24 +9,26 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
-import subprocess
 import sys
-import tempfile
 import threading
 import time
-import urllib.request
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from http.client import HTTPConnection
 from pathlib import Path
 
-MODEL = Path(__file__).resolve().parents[1] / "data" / "tiny-llama-gqa-tied"
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+from client import metric
+from cluster import DATA, Cluster, local_cluster
+from rounds import argument_parser, head, row
+
 CLIENTS, SAMPLE_INTERVAL_S = 8, 0.5
 
 
 @dataclass
 class Load:
-    """Clients that send prompts until `stop` is set."""
+    """Clients that send prompts until `stop` is set. Each keeps its connection, so that only requests take memory."""
 
     address: str
     prompt_tokens: int
@@ -52,31 +54,25 @@ def resident_mib(pid: int) -> float:
     return next(int(line.split()[1]) for line in lines if line.startswith("VmRSS:")) / 1024
 
 
-def snapshot_index(address: str) -> int:
-    with urllib.request.urlopen(f"http://{address}/metrics") as response:
-        lines = response.read().decode().splitlines()
-    return next(int(line.split()[-1]) for line in lines if line.startswith("millrace_raft_snapshot_index"))
-
-
 def watch(pid: int, load: Load, clients: list[Future[None]], args: argparse.Namespace) -> None:
-    print("| Compactions | Seconds | Requests | Snapshot index | Least MiB | Most MiB |\n|--:|--:|--:|--:|--:|--:|")
+    head("Compactions", "Seconds", "Requests", "Snapshot index", "Least MiB", "Most MiB")
     began, compactions, index = time.monotonic(), 0, 0
     samples: list[float] = []
     while compactions < args.compactions and not any(client.done() for client in clients):
         time.sleep(SAMPLE_INTERVAL_S)
         samples.append(resident_mib(pid))
-        seconds, newest = time.monotonic() - began, snapshot_index(load.address)
+        seconds = time.monotonic() - began
+        newest = int(metric(f"http://{load.address}", "millrace_raft_snapshot_index"))
         if newest != index or seconds > args.timeout:
             compactions, index = compactions + (newest != index), newest
-            row = f"{compactions} | {seconds:.0f} | {load.sent} | {index} | {min(samples):.0f} | {max(samples):.0f}"
-            print(f"| {row} |", flush=True)
+            row(compactions, f"{seconds:.0f}", load.sent, index, f"{min(samples):.0f}", f"{max(samples):.0f}")
             samples = []
         if seconds > args.timeout:
             sys.exit("timed out")
 
 
-def measure(directory: Path, args: argparse.Namespace) -> None:
-    coordinator = json.loads((directory / "cluster.json").read_text())["coordinators"][0]
+def measure(cluster: Cluster, args: argparse.Namespace) -> None:
+    coordinator = cluster.query("cluster status")["members"][0]
     load = Load(coordinator["http"], args.prompt_tokens)
     with ThreadPoolExecutor(CLIENTS) as pool:
         clients = [pool.submit(load.client) for _ in range(CLIENTS)]
@@ -89,23 +85,14 @@ def measure(directory: Path, args: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--bin", type=Path, required=True, help="directory of millctl and the servers")
+    parser = argument_parser(__doc__)
     parser.add_argument("--compactions", type=int, default=10, help="stop after so many")
     parser.add_argument("--prompt-tokens", type=int, default=500, help="up to 511")
     parser.add_argument("--timeout", type=float, default=3600, help="seconds")
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory() as scratch:
-        shape = ["--coordinators", "1", "--prefill", "0", "--decode", "2", "--kv-blocks", "4096"]
-        model = ["--model", str(MODEL), "--model-name", "model", "--dtype", "f32", "--checksum-engine", "0"]
-        command = [str(args.bin / "millctl"), "local", "up", "--http", "127.0.0.1:0", "--dir", scratch, *shape, *model]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-            try:
-                if not (process.stdout and process.stdout.readline().startswith("ready ")):
-                    sys.exit("the cluster did not start")
-                measure(Path(scratch), args)
-            finally:
-                process.terminate()
+    flags = "--coordinators 1 --prefill 0 --decode 2 --kv-blocks 4096 --model-name model --dtype f32"
+    with local_cluster(args.bin, DATA / "tiny-llama-gqa-tied", f"{flags} --checksum-engine 0") as cluster:
+        measure(cluster, args)
 
 
 if __name__ == "__main__":

@@ -6,25 +6,17 @@ With --cgroup, both nodes move into a control group that you have made and given
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
-import statistics
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
-from parallel import descendants, is_rank, prefill, stream
-from speculation import cluster
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 
-
-def decode(url: str) -> float:
-    times = stream(url, 4, 96)
-    return (len(times) - 1) / (times[-1] - times[0])
-
-
-CASES: dict[str, Callable[[str], float]] = {"decode 1": decode, "prefill 512": prefill}
+from rounds import argument_parser, in_turns, print_rates
+from speed import PLAIN, decode, prefill, ranks, start_node
 
 
 @contextlib.contextmanager
@@ -36,21 +28,8 @@ def busy(count: int) -> Iterator[None]:
         yield
 
 
-def compare(measure: Callable[[str], float], urls: list[str], rounds: int) -> str:
-    """`urls` are the node with one thread and the node with all."""
-    rates: dict[str, list[float]] = {url: [] for url in urls}
-    for number in range(rounds):
-        for url in reversed(urls) if number % 2 else urls:
-            rates[url].append(measure(url))
-    one, many = rates.values()
-    ratios = [rate / base for rate, base in zip(many, one, strict=True)]
-    speeds = f"{statistics.median(many):.1f} against {statistics.median(one):.1f} tokens/s"
-    return f"{speeds}, {statistics.median(ratios):.2f} of one thread ({min(ratios):.2f} to {max(ratios):.2f})"
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--bin", type=Path, required=True, help="directory of millctl and the servers")
+    parser = argument_parser(__doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--busy", type=int, nargs="+", default=[0, 1, 2, 4], help="numbers of busy processes")
@@ -58,16 +37,16 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     args = parser.parse_args()
     with contextlib.ExitStack() as stack:
-        flags = ["--speculative-tokens", "0", "--kv-blocks", "256", "--threads"]
-        urls = [stack.enter_context(cluster(args.bin, args.model, [*flags, str(count)])) for count in (1, args.threads)]
-        for pid in filter(is_rank, descendants(os.getpid())) if args.cgroup else []:
+        nodes = {
+            name: start_node(stack, args.bin, args.model, [*PLAIN, f"--threads={count}"])
+            for name, count in {"one thread": 1, "all threads": args.threads}.items()
+        }
+        for pid in [pid for node in nodes.values() for pid in ranks(node)] if args.cgroup else []:
             (args.cgroup / "cgroup.procs").write_text(str(pid))
-        for url in urls:
-            stream(url, 16, 2)
         for count in args.busy:
             with busy(count):
-                for name, measure in CASES.items():
-                    print(f"{count} busy, {name}: {compare(measure, urls, args.rounds)}", flush=True)
+                print_rates(f"{count} busy, decode 1", in_turns(lambda node: decode(node, 1, 96), nodes, args.rounds))
+                print_rates(f"{count} busy, prefill 512", in_turns(prefill, nodes, args.rounds))
 
 
 if __name__ == "__main__":

@@ -19,6 +19,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+from rounds import head, row
 from sizing_search import Case, Found, Program, Run, Series, best, cpu_s, misses
 
 NODES = 8
@@ -95,16 +98,6 @@ def layout_flags(layout: str) -> str:
     prefill = int(number or NODES // 3)
     more = {"default": "", "pinned": " --pin-roles", "split": " --pin-roles --route split"}[mode]
     return f"--prefill {prefill} --decode {NODES - prefill}{more}"
-
-
-def row(*cells: object) -> None:
-    print("| " + " | ".join(map(str, cells)) + " |", flush=True)
-
-
-def head(*cells: str) -> None:
-    print()
-    row(*cells)
-    print("|---" * len(cells) + "|")
 
 
 class Benchmark:

@@ -6,18 +6,17 @@ The time counts from a stream's first token to its last.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
-import json
-import statistics
-import subprocess
 import sys
-import time
-import urllib.request
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+import client
+from rounds import argument_parser, spread
+from speed import start_node
 
 PYTHON = """def summarize(orders, limit):
     totals = {}
@@ -75,71 +74,39 @@ CASES = {
 }
 
 
-@contextlib.contextmanager
-def cluster(binaries: Path, model: str, flags: list[str]) -> Iterator[str]:
-    shape = ["--coordinators", "1", "--prefill", "0", "--decode", "1", "--http", "127.0.0.1:0", "--model-name", "model"]
-    command = [str(binaries / "millctl"), "local", "up", "--model", model, *shape, *flags]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            ready = process.stdout.readline() if process.stdout else ""
-            if not ready.startswith("ready "):
-                sys.exit("the cluster did not start")
-            yield ready.split()[1]
-        finally:
-            process.terminate()
-
-
-def stream(url: str, prompt: str, case: Case) -> list[tuple[float, int]]:
-    """When each token came, and its id."""
-    body = {
-        "model": "model",
-        "messages": [{"role": "user", "content": prompt}],
-        "stream": True,
-        "return_token_ids": True,
-    }
-    body |= {"max_tokens": case.tokens, "temperature": case.temperature, "seed": 1}
-    with urllib.request.urlopen(f"{url}/v1/chat/completions", json.dumps(body).encode()) as response:
-        events = ((time.monotonic(), json.loads(line[5:])) for line in response if b'"token_ids"' in line)
-        return [(at, token) for at, event in events for token in event["choices"][0]["token_ids"]]
+def stream(url: str, prompt: str, case: Case) -> client.Stream:
+    body = {"model": "model", "messages": [{"role": "user", "content": prompt}], "seed": 1}
+    body |= {"max_tokens": case.tokens, "temperature": case.temperature}
+    return client.stream(f"{url}/v1/chat/completions", body)
 
 
 def measure(url: str, prompts: list[str], case: Case) -> tuple[float, list[list[int]]]:
     """Tokens per second once every stream has begun, and the answers."""
     with ThreadPoolExecutor(len(prompts)) as pool:
         streams = list(pool.map(lambda prompt: stream(url, prompt, case), prompts))
-    start, end = max(tokens[0][0] for tokens in streams), max(tokens[-1][0] for tokens in streams)
-    rate = sum(at > start for tokens in streams for at, _ in tokens) / (end - start)
-    return rate, [[token for _, token in tokens] for tokens in streams]
+    start, end = max(got.times[0] for got in streams), max(got.times[-1] for got in streams)
+    return sum(at > start for got in streams for at in got.times) / (end - start), [got.ids for got in streams]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--bin", type=Path, required=True, help="directory of millctl and the servers")
+    parser = argument_parser(__doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-1.7B-Instruct")
     parser.add_argument("--draft-model")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     drafts = ["--draft-model", args.draft_model] if args.draft_model else []
-    with cluster(args.bin, args.model, ["--speculative-tokens", "0"]) as plain, cluster(
-        args.bin, args.model, drafts
-    ) as fast:
-        for url in (plain, fast):
-            stream(url, CHATS[0], Case([], 4, 0.0))
+    with contextlib.ExitStack() as stack:
+        plain = start_node(stack, args.bin, args.model, ["--speculative-tokens", "0"]).url
+        fast = start_node(stack, args.bin, args.model, drafts).url
         for name in args.cases:
             case, ratios = CASES[name], []
             for number, prompts in enumerate(case.groups * args.rounds):
                 results = {url: measure(url, prompts, case) for url in ((plain, fast) if number % 2 else (fast, plain))}
                 (before, expected), (after, answers) = results[plain], results[fast]
                 ratios.append(after / before)
-                print(
-                    f"{name}: {before:.1f} -> {after:.1f} tokens/s, same tokens: {answers == expected}",
-                    flush=True,
-                )
-            print(
-                f"{name}: median ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
-                flush=True,
-            )
+                print(f"{name}: {before:.1f} -> {after:.1f} tokens/s, same tokens: {answers == expected}", flush=True)
+            print(f"{name}: median ratio {spread(ratios)}", flush=True)
 
 
 if __name__ == "__main__":

@@ -5,13 +5,16 @@ Rounds alternate between the two. Each sends 8 concurrent streams and counts the
 
 from __future__ import annotations
 
-import json
-import statistics
 import sys
-import time
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+import client
+from rounds import spread
+from speed import joint_rate
 
 CONCURRENCY, TOKENS, ROUNDS = 8, 200, 7
 FIELDS = {"name": {"type": "string"}, "age": {"type": "integer"}, "mill": {"type": "string"}}
@@ -21,8 +24,7 @@ SCHEMA = {"type": "array", "items": PERSON, "minItems": 50}
 
 
 def token_times(url: str, body: dict[str, Any]) -> list[float]:
-    with urllib.request.urlopen(f"{url}/v1/chat/completions", json.dumps(body).encode()) as response:
-        times = [time.monotonic() for line in response if b'"token_ids"' in line]
+    times = client.stream(f"{url}/v1/chat/completions", body).times
     if len(times) != TOKENS:
         sys.exit(f"a stream had {len(times)} tokens instead of {TOKENS}")
     return times
@@ -30,16 +32,14 @@ def token_times(url: str, body: dict[str, Any]) -> list[float]:
 
 def tokens_per_second(url: str, model: str, more: dict[str, Any]) -> float:
     messages = [{"role": "user", "content": "List fifty millers as JSON."}]
-    body = {"model": model, "messages": messages, "max_tokens": TOKENS, "stream": True, "return_token_ids": True}
+    body = {"model": model, "messages": messages, "max_tokens": TOKENS}
     with ThreadPoolExecutor(CONCURRENCY) as pool:
         streams = list(pool.map(lambda seed: token_times(url, {**body, **more, "seed": seed}), range(CONCURRENCY)))
-    start, end = max(times[0] for times in streams), min(times[-1] for times in streams)
-    return sum(start < at <= end for times in streams for at in times) / (end - start)
+    return joint_rate(streams)
 
 
 def main(url: str) -> None:
-    with urllib.request.urlopen(f"{url}/v1/models") as response:
-        model = json.load(response)["data"][0]["id"]
+    model = client.ask(f"{url}/v1/models")["data"][0]["id"]
     ratios = []
     for number in range(ROUNDS + 1):
         plain = tokens_per_second(url, model, {"ignore_eos": True})
@@ -48,7 +48,7 @@ def main(url: str) -> None:
         if number > 0:
             ratios.append(structured / plain)
             print(f"plain {plain:.0f} tokens/s, JSON schema {structured:.0f}")
-    print(f"median ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+    print(f"median ratio {spread(ratios)}")
 
 
 if __name__ == "__main__":

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import statistics
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
-from harness import Cluster, Collector
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+from harness import Collector, ObservedCluster
+from rounds import in_turns, print_rates, spread
 
 
 def tokens_per_second(otel: dict[str, str], args: argparse.Namespace) -> float:
     flags = ["--checksum-engine=0"] if args.mock else []
-    with contextlib.closing(Cluster(lambda _: otel, flags, ["prefill-1", "decode-1"])) as cluster:
-        cluster.wait_ready()
+    with ObservedCluster() as cluster:
+        cluster.start(lambda _: otel, flags, ["prefill-1", "decode-1"])
 
         def ask(number: int) -> int:
             answer = cluster.chat(f"{number}. Tell me about water mills.", max_tokens=args.tokens)
@@ -34,15 +38,12 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, default=32, help="output tokens of a request")
     parser.add_argument("--mock", action="store_true", help="use the mock engine, which makes tracing's share largest")
     args = parser.parse_args()
-    costs = []
     with contextlib.closing(Collector()) as collector:
-        traced = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{collector.http}"}
-        for turn in range(args.rounds):
-            rates = {on: tokens_per_second(traced if on else {}, args) for on in (turn % 2 == 0, turn % 2 == 1)}
-            costs.append(100 * (1 - rates[True] / rates[False]))
-            print(f"off {rates[False]:.1f} tokens/s, on {rates[True]:.1f} tokens/s", flush=True)
+        settings = {"untraced": {}, "traced": {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{collector.http}"}}
+        rates = in_turns(lambda otel: tokens_per_second(otel, args), settings, args.rounds)
         assert collector.spans, "no span reached the collector"
-    print(f"tracing costs {statistics.median(costs):.1f} % (median; {min(costs):.1f} to {max(costs):.1f})")
+    print_rates(f"{args.concurrency} at once", rates)
+    print(f"tracing costs {spread([100 * (1 - on / off) for off, on in zip(*rates.values())], 1)} %")
 
 
 if __name__ == "__main__":

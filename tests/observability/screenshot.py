@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from harness import ADMIN_KEY, WAIT_MAX_S, Cluster
+from harness import ADMIN_KEY, WAIT_MAX_S, ObservedCluster
 from playwright.sync_api import Page, expect, sync_playwright
 
 NODES = ["prefill-1", "prefill-2", "decode-1", "decode-2"]
@@ -25,7 +25,7 @@ QUESTION = "What is a load balancer? Answer in one sentence."
 WAVE_S = 400
 
 
-def send_load(cluster: Cluster, pool: ThreadPoolExecutor, rate: float, end: float) -> list[Future[Any]]:
+def send_load(cluster: ObservedCluster, pool: ThreadPoolExecutor, rate: float, end: float) -> list[Future[Any]]:
     """Chats that share six system prompts, with Poisson arrivals until `end`."""
     rng = random.Random(1)
     sent: list[Future[Any]] = []
@@ -62,9 +62,8 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=15, help="load before the picture (default: 15)")
     parser.add_argument("--rate", type=float, default=1, help="mean requests a second (default: 1)")
     args = parser.parse_args()
-    cluster = Cluster(lambda _: {}, ["--kv-disk={dir}", "--kv-disk-size=1GiB"], NODES)
-    try:
-        cluster.wait_ready()
+    with ObservedCluster() as cluster:
+        cluster.start(lambda _: {}, ["--kv-disk={dir}", "--kv-disk-size=1GiB"], NODES)
         with ThreadPoolExecutor(64) as pool, sync_playwright() as playwright:
             # The load goes on while the browser chats.
             load = pool.submit(send_load, cluster, pool, args.rate, time.monotonic() + 60 * (args.minutes + 1))
@@ -73,8 +72,6 @@ def main() -> None:
             chat_and_shoot(browser.new_page(viewport={"width": 1400, "height": 900}), cluster.url, args.out)
             for request in load.result():
                 request.result()
-    finally:
-        cluster.close()
 
 
 if __name__ == "__main__":

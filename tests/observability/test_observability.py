@@ -17,8 +17,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
 import yaml
-from harness import ADMIN_KEY, MODEL, WAIT_MAX_S, Cluster, Collector, bearer, chat_body, fetch, free_address, until
+from client import bearer, fetch
+from cluster import Process, reserve_port, wait_for
+from harness import ADMIN_KEY, MODEL, WAIT_MAX_S, Collector, ObservedCluster, chat_body
 from playwright.sync_api import expect, sync_playwright
 
 HERE = Path(__file__).parent
@@ -110,12 +114,12 @@ class Running(unittest.TestCase):
             }
 
         flags = ["--kv-disk={dir}", "--kv-disk-size=256MiB"]
-        cls.cluster = Cluster(otel, flags, ["prefill-1", "prefill-2", "decode-1", "decode-2"])
-        cls.addClassCleanup(cls.cluster.close)
+        cls.cluster = cls.enterClassContext(ObservedCluster())
+        cls.cluster.start(otel, flags, ["prefill-1", "prefill-2", "decode-1", "decode-2"])
 
     def setUp(self):
-        self.cluster.start_missing()
-        self.cluster.wait_ready()
+        self.cluster.restart_stopped()
+        self.cluster.wait_until_ready()
 
     def load(self, requests, **fields):
         with ThreadPoolExecutor(3) as pool:
@@ -127,7 +131,7 @@ class Running(unittest.TestCase):
         request_id = list(itertools.islice(stream, 5)).pop()["id"]
         running = json.loads(fetch(f"{self.cluster.url}/ui/requests/{request_id}", None, bearer(ADMIN_KEY))[1])
         victim = running["requests"][0][role]
-        self.cluster.kill(victim)
+        self.cluster.stop(victim)
         self.assertEqual(list(stream)[-1]["choices"][0]["finish_reason"], "length")
         return request_id, victim
 
@@ -140,7 +144,7 @@ class Running(unittest.TestCase):
         def named(name):
             return sorted((s for s in self.collector.trace(trace) if s.name == name), key=lambda s: s.start_ns)
 
-        until("the spans", lambda: all(len(named(name)) == count for name, count in counts.items()))
+        wait_for("the spans", lambda: all(len(named(name)) == count for name, count in counts.items()))
         spans = {span.id: span for span in self.collector.trace(trace)}
         self.assertEqual({span.name for span in spans.values()} - {"cache.load"}, {*counts, "kv.reserve", "kv.receive"})
         self.assertEqual([(s.name, s.parent) for s in spans.values() if s.parent not in spans], [("POST", CALLER_SPAN)])
@@ -160,13 +164,13 @@ class Running(unittest.TestCase):
         record = self.cluster.record(trace)
         self.assertEqual((record["id"], record["outcome"], record["retries"]), (request_id, "ok", 1))
         self.assertEqual(record["kv_bytes"], sum(span.attributes["millrace.kv.bytes"] for span in named("kv.send")))
-        shown = self.cluster.millctl("requests", "show", request_id)
+        shown = self.cluster.millctl(["requests", "show", request_id])
         for words in (f"node_lost ({victim})", "kv.transfer", "KV moved", "routing: ", "|#"):
             self.assertIn(words, shown)
-        self.assertIn(request_id, self.cluster.millctl("requests", "list", "--troubled"))
-        self.assertNotIn(request_id, self.cluster.millctl("requests", "list", "--slower-than=1000"))
-        self.cluster.millctl("requests", "show", "0" * 32, code=5)
-        self.cluster.millctl("requests", "show", "nonsense", code=2)
+        self.assertIn(request_id, self.cluster.millctl(["requests", "list", "--troubled"]))
+        self.assertNotIn(request_id, self.cluster.millctl(["requests", "list", "--slower-than=1000"]))
+        self.cluster.millctl(["requests", "show", "0" * 32], [5])
+        self.cluster.millctl(["requests", "show", "nonsense"], [2])
 
     def test_a_stream_that_loses_its_gateway_stays_in_its_trace(self):
         trace, headers = new_trace()
@@ -175,31 +179,31 @@ class Running(unittest.TestCase):
         def servers():
             return {s.name: s for s in self.collector.trace(trace) if s.name in ("POST", f"chat {MODEL}")}
 
-        until("the spans", lambda: len(servers()) == 2)
+        wait_for("the spans", lambda: len(servers()) == 2)
         proxy, gateway = servers()["POST"], servers()[f"chat {MODEL}"]
         self.assertEqual(
             (gateway.parent, gateway.attributes["millrace.resumed"], proxy.failed), (proxy.id, True, False)
         )
         self.assertEqual(self.cluster.record(request_id)["output_tokens"], 120)
-        self.assertIn(f"no answer from {victim}", self.cluster.millctl("requests", "list"))
+        self.assertIn(f"no answer from {victim}", self.cluster.millctl(["requests", "list"]))
 
     def test_kv_from_disk_shows_as_a_cache_load(self):
         cluster, (trace, headers) = self.cluster, new_trace()
         text = f"{trace} {SYSTEM * 3}"
         first = cluster.record(cluster.chat(text)["id"])
         # A node writes what it caches before it exits, and comes back with an empty pool.
-        nodes = [name for name in cluster.children if name.startswith(("prefill", "decode"))]
+        nodes = [name for name in cluster.processes if name.startswith(("prefill", "decode"))]
         for name in nodes:
-            cluster.children[name].terminate()
+            cluster.processes[name].terminate()
         for name in nodes:
-            cluster.children[name].wait(WAIT_MAX_S)
-            cluster.kill(name)
+            cluster.processes[name].exit_code()
+            cluster.stop(name)
         self.setUp()
         record = cluster.record(cluster.chat(text, headers)["id"])
         loaded = {hit["tier"]: hit["tokens"] for hit in record["attempts"][0]["cached"] if hit["tier"] != "memory"}
         self.assertEqual(sum(loaded.values()), (first["prompt_tokens"] - 1) // 16 * 16, record)
         self.assertIn("queue+cache.load", [phase["name"] for phase in record["phases"]])
-        until("the spans", lambda: {"cache.load", "attempt"} <= {span.name for span in self.collector.trace(trace)})
+        wait_for("the spans", lambda: {"cache.load", "attempt"} <= {span.name for span in self.collector.trace(trace)})
         spans = {span.name: span for span in self.collector.trace(trace)}
         self.assertEqual(spans["cache.load"].parent, spans["attempt"].id)
         for tier, tokens in loaded.items():
@@ -210,7 +214,7 @@ class Running(unittest.TestCase):
         self.cluster.chat("not sampled", skip)
         body = chat_body("refused", temperature="swordfish")
         self.assertEqual(fetch(f"{self.cluster.url}/v1/chat/completions", body, keep)[0], 400)
-        until("the refusal", lambda: len(self.collector.trace(refused)) == 2)
+        wait_for("the refusal", lambda: len(self.collector.trace(refused)) == 2)
         self.assertEqual([span.name for span in self.collector.trace(refused) if span.failed], ["chat"])
         self.assertEqual(self.collector.trace(skipped), [])
         self.assertEqual(self.cluster.record(skipped)["output_tokens"], 8)
@@ -224,27 +228,25 @@ class Running(unittest.TestCase):
             ("millrace-decode", "millrace_node_kv_cache_usage_ratio"),
             ("millrace-proxy", "millrace_proxy_responses"),
         }
-        until("the metrics", lambda: wanted <= self.collector.metrics)
+        wait_for("the metrics", lambda: wanted <= self.collector.metrics)
 
     def test_with_a_hung_collector_requests_succeed_and_a_node_can_exit(self):
-        rotel = self.collector.children["rotel"]
+        rotel = self.collector.rotel
         rotel.send_signal(signal.SIGSTOP)
         self.addCleanup(rotel.send_signal, signal.SIGCONT)
         self.load(24, n=16, max_tokens=1)
-        logs = (self.cluster.log(f"coordinator-{number}") for number in (1, 2, 3))
-        self.assertIn("SpanDroppingStarted", "".join(logs))
-        self.cluster.children["decode-2"].terminate()
-        self.assertEqual(self.cluster.children["decode-2"].wait(WAIT_MAX_S), 0)
-        self.cluster.kill("decode-2")
+        self.assertIn("SpanDroppingStarted", self.cluster.log("coordinator"))
+        self.addCleanup(self.cluster.stop, "decode-2")
+        self.assertEqual(self.cluster.processes["decode-2"].stop(), 0)
 
     def test_every_dashboard_query_has_data_and_every_alert_reads_real_series(self):
-        cluster, address = self.cluster, free_address()
-        scrape = {"job_name": "millrace", "static_configs": [{"targets": list(cluster.health.values())}]}
+        cluster, address = self.cluster, f"127.0.0.1:{reserve_port()}"
+        targets = [process.url("health").removeprefix("http://") for process in cluster.processes.values()]
+        scrape = {"job_name": "millrace", "static_configs": [{"targets": targets}]}
         config = {"global": {"scrape_interval": "500ms"}, "scrape_configs": [scrape]}
-        (cluster.dir / "prometheus.yaml").write_text(json.dumps(config))
-        flags = [f"--config.file={cluster.dir}/prometheus.yaml", f"--storage.tsdb.path={cluster.dir}/tsdb"]
-        cluster.start("prometheus", ["prometheus", *flags, f"--web.listen-address={address}"])
-        self.addCleanup(cluster.kill, "prometheus")
+        (cluster.folder / "prometheus.yaml").write_text(json.dumps(config))
+        flags = [f"--config.file={cluster.folder}/prometheus.yaml", f"--storage.tsdb.path={cluster.folder}/tsdb"]
+        self.enterContext(Process(["prometheus", *flags, f"--web.listen-address={address}"]))
 
         def values(query):
             query = query.replace("$job", "millrace").replace("$__rate_interval", "1m")
@@ -264,21 +266,21 @@ class Running(unittest.TestCase):
             return not empty
 
         try:
-            until("data", all_have_data)
+            wait_for("data", all_have_data)
         finally:
             self.assertEqual(empty, set())
 
     def test_vllm_metrics_count_each_token_once_and_gateways_show_the_whole_pool(self):
-        def total(addresses, name):
-            text = "".join(fetch(f"http://{address}/metrics")[1] for address in addresses)
+        def total(urls, name):
+            text = "".join(fetch(f"{url}/metrics")[1] for url in urls)
             return sum(map(float, re.findall(rf'^vllm:{name}{{.*model_name="{MODEL}".*}} (\S+)$', text, re.MULTILINE)))
 
         names = ["prompt_tokens_total", "generation_tokens_total", "request_success_total"]
-        ports = [list(self.cluster.health.values()), self.cluster.gateways]
-        before = [[total(addresses, name) for name in names] for addresses in ports]
+        ports = [[process.url("health") for process in self.cluster.processes.values()], self.cluster.gateways]
+        before = [[total(urls, name) for name in names] for urls in ports]
         usage = self.cluster.chat("count me")["usage"]
-        for addresses, old in zip(ports, before):
-            added = [total(addresses, name) - value for name, value in zip(names, old)]
+        for urls, old in zip(ports, before):
+            added = [total(urls, name) - value for name, value in zip(names, old)]
             self.assertEqual(added, [usage["prompt_tokens"], 8, 1])
         text = fetch(f"{self.cluster.url}/metrics")[1]
         self.assertRegex(text, 'vllm:cache_config_info{block_size="16",.*num_gpu_blocks="1024"} 1')
@@ -287,9 +289,9 @@ class Running(unittest.TestCase):
 
     def test_a_tenant_sees_only_its_own_requests_and_only_on_loopback(self):
         url = self.cluster.url
-        key = bearer(re.search(r"mlr-[\w-]+", self.cluster.millctl("tenants", "create", "acme"))[0])
+        key = bearer(re.search(r"mlr-[\w-]+", self.cluster.millctl(["tenants", "create", "acme"]))[0])
         for gateway in self.cluster.gateways:
-            until("the key", lambda gateway=gateway: fetch(f"http://{gateway}/v1/models", None, key)[0] == 200)
+            wait_for("the key", lambda gateway=gateway: fetch(f"{gateway}/v1/models", None, key)[0] == 200)
         own, other = self.cluster.chat("mine", key)["id"], self.cluster.chat("not yours")["id"]
 
         def listed(headers):

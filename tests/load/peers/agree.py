@@ -20,6 +20,9 @@ import sys
 import tempfile
 import venv
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "harness"))
+
+from cluster import Process
 from install import as_directory
 
 AIPERF = ["aiperf==0.13.0", "gguf==0.19.0"]
@@ -106,17 +109,14 @@ def arguments():
 def main():
     args = arguments()
     script = ["--listen", "127.0.0.1:0", "--ttft-ms", str(args.ttft_ms), "--itl-ms", str(args.itl_ms), "--exit-with-parent"]
-    server = subprocess.Popen([args.millload, "serve", *script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    url = server.stdout.readline().removeprefix("ready ").strip()
     truth = {"TTFT": args.ttft_ms, "TPOT": args.itl_ms, "ITL": args.itl_ms, "E2E": args.ttft_ms + (ANSWER_TOKENS - 1) * args.itl_ms}
     found = {"the truth": truth}
-    with tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory() as scratch, Process([args.millload, "serve", *script]) as server:
+        url = server.ready()
         for client in (millload, aiperf, vllm, hey):
             figures = client(args, url, pathlib.Path(scratch))
             if figures:
                 found[client.__name__] = figures
-    server.stdin.close()
-    server.wait()
     ours, agree = found["millload"], True
     print("| medians from sending, ms | TTFT | TPOT | ITL | E2E | furthest from millload |\n|---|---:|---:|---:|---:|---:|")
     for name, figures in found.items():

@@ -28,24 +28,23 @@ import json
 import os
 import pathlib
 import signal
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
-import time
 import typing
-import urllib.error
-import urllib.request
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "harness"))
+
+import client
 import ik_llama
+from cluster import Process, local_cluster, reserve_port, wait_for
 from install import GGUF_TYPES, OFFLINE, OPENVINO_FORMATS, as_directory, as_gguf, as_openvino
 
 # The first start of some compiles for many minutes.
 READY_S = 1800
-STOP_S = 30
 # Of a server that is not installed, does not start or answers wrongly.
-FAILURES = (RuntimeError, ValueError, FileNotFoundError)
+FAILURES = (RuntimeError, ValueError, FileNotFoundError, ChildProcessError)
 
 
 class Case(typing.NamedTuple):
@@ -137,12 +136,12 @@ def kv_blocks(args):
 def ours(weights, *nodes, sharing=1):
     """`sharing` nodes divide the KV memory among them; millctl decides how they use the processors."""
 
-    def command(args, port):
+    def command(args):
         model, kept = (as_gguf(args.cache, args.model, weights), "file") if weights in QUANTISED else (args.model, weights)
-        up = [args.bin / "millctl", "local", "up", "--model", model, "--coordinators", 1, *nodes, "--http", f"127.0.0.1:{port}"]
         # the others take the memory of their caches before they listen, too
         size = ["--kv-blocks", kv_blocks(args) // sharing, "--kv-populate"]
-        return [*up, *size], {"MILLRACE_WEIGHTS": kept, "MILLRACE_SPECULATIVE_TOKENS": "0"}
+        env = {"MILLRACE_WEIGHTS": kept, "MILLRACE_SPECULATIVE_TOKENS": "0"}
+        return local_cluster(args.bin, model, ["--coordinators", 1, *nodes, *size], env)
 
     return command
 
@@ -153,7 +152,7 @@ QUANTISED = ("q8_0", "q4_k_m")
 
 
 def vllm(dtype, *more):
-    def command(args, port):
+    def command(args):
         model = as_directory(args.cache, args.model)
         context = min(8192, json.loads((model / "config.json").read_text()).get("max_position_embeddings", 1024))
         serve = [args.cache / "vllm" / "bin" / "vllm", "serve", model, "--dtype", dtype, "--max-model-len", context, *more]
@@ -161,28 +160,28 @@ def vllm(dtype, *more):
         threads = {"VLLM_CPU_OMP_THREADS_BIND": f"0-{os.cpu_count() - 1}", "VLLM_CPU_KVCACHE_SPACE": str(args.kv_gib)}
         # as its guide for CPUs recommends
         allocator = {"LD_PRELOAD": ctypes.util.find_library("tcmalloc_minimal") or ""}
-        return [*serve, "--host", "127.0.0.1", "--port", port], threads | allocator | OFFLINE
+        return peer([*serve, "--host", "127.0.0.1"], threads | allocator | OFFLINE)
 
     return command
 
 
 def llama(weights):
-    def command(args, port):
+    def command(args):
         # Its defaults, but for as many slots as there are users. They share one cache, as its own four do.
         users = max(4, *(case.plan[-1] for case in args.cases))
         size = ["-c", 16 * kv_blocks(args), "-np", users, "--kv-unified", "-t", os.cpu_count()]
         path = args.model if weights == "file" else as_gguf(args.cache, args.model, weights)
         # the repacked Q4_1 path dies at an AMX instruction on some virtual machines
         repack = ["--no-repack"] if weights == "file" else []
-        return [args.cache / "llama" / "llama-server", "-m", path, *size, *repack, "--port", port], {}
+        return peer([args.cache / "llama" / "llama-server", "-m", path, *size, *repack], {})
 
     return command
 
 
 def openvino(weights, *more):
-    def command(args, port):
+    def command(args):
         script = [args.cache / "openvino" / "bin" / "python", pathlib.Path(__file__).with_name("openvino_server.py")]
-        return [*script, as_openvino(args.cache, args.model, weights), "--port", port, "--kv-gib", args.kv_gib, *more], OFFLINE
+        return peer([*script, as_openvino(args.cache, args.model, weights), "--kv-gib", args.kv_gib, *more], OFFLINE)
 
     return command
 
@@ -210,55 +209,45 @@ for ik_name, (ik_weights, _) in ik_llama.SETTINGS.items():
     FORMATS[ik_weights.upper() if ik_weights in QUANTISED else "bf16"].append(ik_name)
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+class Peer(typing.NamedTuple):
+    url: str
+    process: Process
+
+    def log(self, _name: str) -> str:
+        return self.process.log()
+
+
+@contextlib.contextmanager
+def peer(command: list, env: dict) -> typing.Iterator[Peer]:
+    """Another system's server, once it answers."""
+    port = reserve_port()
+    with Process([*command, "--port", port], os.environ | env) as process:
+        url = f"http://127.0.0.1:{port}"
+        wait_for("an answer", lambda: answers(url), [process], READY_S)
+        yield Peer(url, process)
+
+
+def answers(url: str) -> bool:
+    """Whether it answers a prompt: some listen long before they can."""
+    try:
+        model = client.ask(f"{url}/v1/models", timeout_s=5)["data"][0]["id"]
+        client.send_ok(f"{url}/v1/completions", {"model": model, "prompt": [1000, 1001], "max_tokens": 1}, timeout_s=60).read()
+    except (client.ApiError, OSError, LookupError):
+        return False
+    return True
 
 
 class Server:
-    """A server that runs, in a process group of its own."""
+    """A server that has been warmed up. It runs until `stack` ends."""
 
-    def __init__(self, args, start, scratch):
-        port = free_port()
-        command, env = start(args, port)
-        self.args, self.scratch = args, scratch
-        self.url, self.log = f"http://127.0.0.1:{port}", scratch / "server.log"
-        with open(self.log, "wb") as log:
-            words = [str(word) for word in command]
-            self.process = subprocess.Popen(words, env=os.environ | env, stdout=log, stderr=log, start_new_session=True)
-
-    def __enter__(self):
-        deadline = time.monotonic() + READY_S
-        try:
-            while not self.ready():
-                if self.process.poll() is not None or time.monotonic() > deadline:
-                    raise RuntimeError(f"does not serve:\n{self.log.read_text(errors='replace')[-2000:]}")
-                time.sleep(0.25)
+    def __init__(self, args, start, stack):
+        self.args, self.scratch = args, pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        with contextlib.ExitStack() as starting:
+            self.running = starting.enter_context(start(args))
+            self.url = self.running.url
             for case in WARM_UP:
                 self.ask(case, 0)
-        except BaseException:
-            self.__exit__()
-            raise
-        return self
-
-    def ready(self):
-        """Whether it answers a prompt: some listen long before they can."""
-        try:
-            models = json.load(urllib.request.urlopen(self.url + "/v1/models", timeout=5))["data"]
-            body = json.dumps({"model": models[0]["id"], "prompt": [1000, 1001], "max_tokens": 1}).encode()
-            ask = urllib.request.Request(self.url + "/v1/completions", body, {"content-type": "application/json"})
-            return urllib.request.urlopen(ask, timeout=60).status == 200
-        except (urllib.error.URLError, OSError, LookupError):
-            return False
-
-    def __exit__(self, *_):
-        for number in (signal.SIGINT, signal.SIGKILL):
-            try:
-                os.killpg(self.process.pid, number)
-                self.process.wait(STOP_S)
-            except (ProcessLookupError, subprocess.TimeoutExpired):
-                continue
+            stack.enter_context(starting.pop_all())
 
     def ask(self, case, seed):
         millload, plan, out = self.args.bin / "millload", self.scratch / "plan", self.scratch / "result"
@@ -315,10 +304,9 @@ def run_servers(args, names, rounds, figures, left_out):
     with contextlib.ExitStack() as stack:
         servers = []
         for name in names:
-            scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
             try:
                 if name in SERVERS:
-                    server = stack.enter_context(Server(args, SERVERS[name], scratch))
+                    server = Server(args, SERVERS[name], stack)
                 else:
                     server = Library(args, name) if name in LIBRARIES else IkLlama(args, name)
                 servers.append((name, server))

@@ -22,11 +22,10 @@ import re
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from typing import Any, NamedTuple
 
-from engines import FAILURES, PAIR, WHOLE, Server, ours, run, vllm
+from engines import FAILURES, PAIR, WHOLE, Server, answers, ours, run, vllm
 from install import plotting_python
 
 # The SLO of routing.sh, which replays the same traces.
@@ -67,8 +66,8 @@ def vllm_with(step_tokens: int, dtype: str) -> Any:
     return vllm(dtype, "--block-size", 32, *step, *quiet)
 
 
-def servers(dtype: str, folder: pathlib.Path = pathlib.Path()) -> dict[str, Any]:
-    """Each kind of server with each step size, as KIND-TOKENS or KIND-slo. The latter keeps its state in `folder`."""
+def servers(dtype: str) -> dict[str, Any]:
+    """Each kind of server with each step size, as KIND-TOKENS or KIND-slo."""
 
     def kinds(*step: Any) -> dict[str, Any]:
         return {
@@ -78,7 +77,7 @@ def servers(dtype: str, folder: pathlib.Path = pathlib.Path()) -> dict[str, Any]
         }
 
     steps = {tokens: kinds("--step-tokens", tokens) | {"vllm": vllm_with(tokens, dtype)} for tokens in STEP_TOKENS}
-    sized = [*steps.items(), ("slo", kinds("--dir", folder))]
+    sized = [*steps.items(), ("slo", kinds())]
     return {f"{kind}-{step}": start for step, starts in sized for kind, start in starts.items()}
 
 
@@ -89,10 +88,9 @@ def tpot_ms(slo: str) -> int | None:
 
 def start(args: argparse.Namespace, name: str, stack: contextlib.ExitStack) -> Any:
     print(f"starting {name}", file=sys.stderr, flush=True)
-    scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    server = stack.enter_context(Server(args, servers(args.vllm_dtype, scratch / "cluster")[name], scratch))
+    server = Server(args, servers(args.vllm_dtype)[name], stack)
     if name.endswith("-slo"):
-        run([args.bin / "millctl", "config", "set", f"slo.tpot_ms={tpot_ms(args.slo)}", "--dir", scratch / "cluster"])
+        server.running.millctl(f"config set slo.tpot_ms={tpot_ms(args.slo)}")
     return server
 
 
@@ -242,8 +240,8 @@ def search(args: argparse.Namespace, curves: Curves, server: Any, name: str, end
                 point = measure(args, server.url, (trace, name), len(rounds) - 1, number, tried)
                 print(f"  {point}", file=sys.stderr, flush=True)
                 # The answer waits behind what is left of an overloaded point.
-                if not server.ready():
-                    raise RuntimeError(f"stopped answering:\n{server.log.read_text(errors='replace')[-2000:]}")
+                if not answers(server.url):
+                    raise RuntimeError(f"stopped answering:\n{server.running.log('')[-2000:]}")
                 if point.steal <= STEAL_MAX or time.monotonic() > curve_end:
                     break
             curve.points.append(point)
