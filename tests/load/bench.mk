@@ -1,0 +1,119 @@
+# The benchmarks, for the Makefile to include. `make bench NAME=x` and `make bench-x` run the same, always with the release profile.
+#
+# A benchmark has a line `about.NAME`, a command `run.NAME`, and its prerequisites at the end. ARGS go to the command, after the
+# variable that only this benchmark reads.
+
+script = python3 -B tests/load/$(1).py --bin "$(bin)" $(2) $(ARGS)
+example = cargo run --release --example $(1) -- $(2) $(ARGS)
+release = $(target_dir)/release
+traces = '$(or $(TRACES),$(error set TRACES to the folder of the traces; see docs/load.md))'
+# A model's path for other engines; a Hugging Face id is downloaded first.
+model_path = $$(if test -e '$(1)'; then echo '$(1)'; else "$(bin)/millctl" model pull '$(1)' -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["dir"])'; fi)
+peers = --model "$$model" --cache '$(cache)/peers'
+install_peers = model="$(call model_path,$(1))" && python3 -B tests/load/peers/install.py $(peers)
+# Other systems, for `make bench PEERS=1`; made last, so that it is there only when they are.
+peers_python := $(cache)/peers/bin/python-with-peers
+
+about.cached = GPT-2 with and without a KV cache, with a plot in cached.svg (fetches 550 MB once)
+run.cached = $(fetch) --models gpt2 && $(call example,cached,--model '$(or $(own_model),$(cache)/models/gpt2)' --svg cached.svg $(CACHED_ARGS))
+about.cluster = a local cluster under load; the default (PEERS=1 measures other systems beside it)
+run.cluster = cargo build --release && $(if $(PEERS),MILLRACE_PEERS_PYTHON='$(peers_python)') "$(release)/millbench" $(BENCH_ARGS) $(ARGS)
+about.cuda-capacity = the KV tokens of DeepSeek-V3 on 16 null H100s, data parallel against tensor parallel (fetches 2.8 GB once)
+run.cuda-capacity = MILLRACE_BIN="$(bin)" python3 -B tests/cuda/capacity.py $(ARGS)
+about.cuda-counts = launches and copies in a decode step on the null device (ARGS=models; fetches 2.8 GB once)
+run.cuda-counts = cargo build --release --workspace --example steps && MILLRACE_BIN="$(release)" python3 -B tests/cuda/counts.py $(ARGS)
+about.data-parallel = two data-parallel ranks against two tensor-parallel ranks, on a random MoE model (writes 2 GB)
+run.data-parallel = $(call script,data_parallel)
+about.draft-head = decode steps with an MTP head against plain ones, on a random model of 1B parameters (writes 2.6 GB)
+run.draft-head = $(call example,draft_head,$(DRAFT_HEAD_ARGS))
+about.engines = our engine beside vLLM, llama.cpp and OpenVINO on SmolLM2-1.7B (MODEL=; installs 28 GB once)
+run.engines = $(call install_peers,$(or $(own_model),HuggingFaceTB/SmolLM2-1.7B-Instruct)) && $(call script,peers/engines,$(peers) $(ENGINES_ARGS))
+about.goodput = requests/s within an SLO beside vLLM, as a table and a plot (TRACES=folder)
+run.goodput = $(call install_peers,$(demo_model)) --peers vllm && \
+	$(call script,peers/goodput,$(peers) --traces $(traces) --out "$(target_dir)/goodput" $(GOODPUT_ARGS))
+about.images = TTFT with an image, beside transformers (needs transformers, torch, torchvision and pillow)
+run.images = $(call script,images)
+about.isolation = one tenant's gaps between tokens while another does the worst that the limits allow
+run.isolation = $(call script,isolation,$(ISOLATION_ARGS))
+about.kv-quality = perplexity and speed in f32, in bf16 and with int8 KV (ARGS=text files, or --speed; MODEL=)
+run.kv-quality = $(call example,kv_quality,--model '$(model)')
+about.load = millload's figures against known delays, and its ceiling (PEERS=1: against AIPerf, vLLM's client and hey)
+run.load = cargo build --release --bin millload && "$(release)/millload" check && "$(release)/millload" ceiling $(CEILING_ARGS) $(ARGS) \
+	$(if $(PEERS),&& python3 -B tests/load/peers/agree.py --millload "$(release)/millload" --model '$(model)' --cache '$(cache)/peers' $(PEERS_ARGS))
+about.lora = decode steps with a LoRA adapter in each row, against the base model (MODEL=)
+run.lora = $(call example,lora,--model '$(demo_model)')
+about.matmul = matmul rates of the weight formats (ARGS=threads and columns)
+run.matmul = $(call example,matmul)
+about.memory = a coordinator's memory over several compactions of its log
+run.memory = $(call script,memory,$(MEMORY_ARGS))
+about.migration = the gap that a drain adds to a 32,000-token stream, on mock nodes at GPU speed
+run.migration = $(call script,migration,$(MIGRATION_ARGS))
+about.mock-cluster = SLO attainment of real processes with a mock engine, beside the simulator's (TRACES=folder)
+run.mock-cluster = $(call script,mock_cluster,--traces $(traces) --out "$(target_dir)/mock-cluster" $(MOCK_ARGS))
+about.parallel = speed and memory of two CPU ranks against one process, with SmolLM2-1.7B (fetches 3.4 GB once)
+run.parallel = $(call script,parallel)
+about.placement = a gateway's placement of one request among up to 1,000 nodes
+run.placement = $(call example,placement)
+about.responses = the TTFT that a chain of stored responses adds, and its space
+run.responses = $(call script,responses,$(RESPONSES_ARGS))
+about.routing = routing policies against each other (TRACES=folder; REQUESTS=)
+run.routing = cargo build --release && tests/load/routing.sh "$(release)" '$(model)' $(traces) "$(target_dir)/routing" $(EXPERIMENT_ARGS) $(ARGS)
+about.scale = placement, and then a coordinator with 100 mock node processes
+run.scale = cargo run --release --example placement && $(call script,fleet,$(SCALE_ARGS))
+about.shared-host = a node with all threads against one with a single thread, beside busy processes
+run.shared-host = $(call script,shared_host)
+about.sizing = simulated goodput per GPU of the default cluster and of the best static layout (TRACES=folder)
+run.sizing = cargo build --release --bin millload && \
+	python3 -B tests/load/sizing.py --bin "$(release)" --traces $(traces) --out "$(target_dir)/sizing" $(SIZING_ARGS) $(ARGS)
+about.sparse = a decode step with sparse attention against the dense step
+run.sparse = $(call example,sparse)
+about.speculation = speculative against plain decoding, with SmolLM2-1.7B (fetches 3.4 GB once)
+run.speculation = $(call script,speculation,$(SPECULATION_ARGS))
+about.structured = decode speed under a JSON schema against plain sampling (ARGS=the URL of a running cluster)
+run.structured = python3 -B tests/load/structured.py $(ARGS)
+about.sweep = memory and time of a sweep of shared storage, over a synthetic listing (RECORDS=)
+run.sweep = SWEEP_RECORDS=$(or $(RECORDS),4000000) cargo test --release --workspace --test sweep_memory -- --nocapture $(ARGS)
+about.tiers = cached prompt tokens with large pools, small pools, and small pools with disks (ARGS=a trace and a small pool's blocks)
+run.tiers = tests/load/tiers.sh "$(bin)" '$(model)' $(or $(ARGS),$(error set ARGS to a trace and the blocks of a small pool))
+about.tracing = the throughput that tracing every request costs (installs a collector)
+run.tracing = tests/observability/install-tools && \
+	MILLRACE_BIN="$(bin)" '$(cache)/observability/bin/python' -B tests/observability/overhead.py $(TRACING_ARGS) $(ARGS)
+about.wan = KV transfer beside TLS over TCP, on an emulated link with delay and loss
+run.wan = $(build_millbench) $(call script,wan,$(WAN_ARGS))
+about.weights = the rate of weights from a peer, beside that of KV transfers
+run.weights = $(build_millbench) $(call script,weights,--dir "$(target_dir)/weights" $(WEIGHTS_ARGS))
+
+build_millbench = $(if $(BIN),,cargo build --release --bin millbench &&)
+benchmarks := $(sort $(patsubst about.%,%,$(filter about.%,$(.VARIABLES))))
+list_benchmarks = printf '%-14s %s\n' $(foreach name,$(benchmarks),$(name) "$(about.$(name))")
+# Some systems export NAME as the host's name.
+benchmark := $(or $(if $(filter command line,$(origin NAME)),$(NAME)),cluster)
+
+.PHONY: bench bench-list cached $(addprefix bench-,$(benchmarks))
+
+bench: $(addprefix bench-,$(filter $(benchmark),list $(benchmarks))) ## run a benchmark (NAME=, ARGS=...); NAME=list lists them
+ifeq ($(filter $(benchmark),list $(benchmarks)),)
+	@{ echo "bench: there is no benchmark '$(benchmark)'. NAME is one of:"; $(list_benchmarks); } >&2; exit 2
+else ifeq ($(benchmark),cluster)
+	$(if $(PEERS),$(if $(BENCH_ARGS)$(ARGS),,$(MAKE) bench-engines))
+endif
+
+bench-list:
+	@$(list_benchmarks)
+
+$(addprefix bench-,$(benchmarks)): bench-%:
+	$(run.$*)
+
+cached: bench-cached
+
+$(addprefix bench-,cuda-capacity data-parallel engines goodput images isolation memory migration mock-cluster parallel): programs
+$(addprefix bench-,responses scale shared-host speculation tiers tracing wan weights): programs
+$(addprefix bench-,draft-head goodput lora matmul sparse sweep): setup
+$(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4
+bench-cuda-capacity bench-cuda-counts: setup-cuda
+bench-cluster: $(if $(PEERS),$(peers_python))
+
+$(peers_python):
+	python3 -m venv '$(cache)/peers'
+	'$(cache)/peers/bin/pip' install --quiet mooncake-transfer-engine-non-cuda==0.3.13.post1
+	ln -s python3 '$@'
