@@ -13,6 +13,8 @@ REPOSITORY = "localhost/millrace"
 WORK = Path("/var/lib/images")
 PACKAGE = WORK / "package"
 CONTROL_BYTES_MAX = 100_000_000
+# The uncompressed size of each image that has been built.
+BYTES: dict[str, int] = {}
 
 
 def build_all(binaries: Path) -> None:
@@ -24,10 +26,14 @@ def build_all(binaries: Path) -> None:
     load("pause")
     for name in ("control", "node-cpu"):
         build(name)
-        size = load(name)
-        print(f"  image {name}: {size / 1e6:.0f} MB")
-        check(name != "control" or size < CONTROL_BYTES_MAX, "the control image exceeds 100 MB")
+        BYTES[name] = load(name)
+        print(f"  image {name}: {BYTES[name] / 1e6:.0f} MB")
         run("ctr", "-n", "k8s.io", "images", "tag", f"{REPOSITORY}/{name}:test", f"{REPOSITORY}/{name}:next")
+
+
+def check_release_size() -> None:
+    """Needs programs of the release profile."""
+    check(BYTES["control"] < CONTROL_BYTES_MAX, "the control image exceeds 100 MB")
 
 
 def build_cuda() -> None:

@@ -38,6 +38,7 @@ SCENARIOS = {
     "install": scenarios.install,
     "chart": configuration.chart,
     "sizing": lambda _: sizing.rendering(),
+    "release-size": lambda _: images.check_release_size(),
     "notes": scenarios.notes,
     "files": scenarios.files,
     "metrics": scenarios.metrics,
@@ -61,7 +62,7 @@ SCENARIOS = {
 }
 SHORT = ("chart", "notes", "files", "metrics", "forget", "kill", "restart")
 # These use the container runtime, images, volumes or ports of the private cluster.
-PRIVATE_ONLY = {"notes", "forget", "kill", "upgrade", "https", "errors", "memory"}
+PRIVATE_ONLY = {"release-size", "notes", "forget", "kill", "upgrade", "https", "errors", "memory"}
 VALUES = Path(__file__).with_name("values.yaml")
 
 
