@@ -21,11 +21,14 @@ PROGRAMS = ["millctl", "coordinator", "prefill-node", "decode-node", "millproxy"
 # An option that this many commands of a program have, word for word, is described once.
 SHARED_MIN = 3
 TIMEOUT_S = 60
+# Wider than any paragraph of help.
+UNWRAPPED_COLUMNS = 10_000
 INTRO = """\
 # CLI reference
 
 `make docs` generates these pages from the programs' `--help`; to change them, edit the doc comments of their arguments.
-Every command takes `-h` and `--help`, and every program `-V` and `--version`.
+Every command takes `-h` and `--help`, and every program `-V` and `--version`. For the commands that run nodes, `-h`
+shows only the common flags. Help is 100 columns wide, or as wide as `COLUMNS` says, and never wider than the terminal.
 
 | Program | Purpose |
 |---|---|
@@ -64,6 +67,7 @@ def help_of(binaries: Path, name: str) -> str:
     program, *words = name.split()
     # Help shows the values of variables, so the programs get none but the loader's, and no terminal.
     environment = {key: value for key, value in os.environ.items() if key == "LD_LIBRARY_PATH"}
+    environment["COLUMNS"] = str(UNWRAPPED_COLUMNS)
     try:
         done = subprocess.run(
             [str(binaries / program), *words, "--help"],

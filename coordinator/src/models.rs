@@ -23,8 +23,9 @@ pub(crate) type Checkpoints = Arc<BTreeMap<String, Arc<Checkpoint>>>;
 /// Models beside `--model`, and vLLM's flags for that one.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub(crate) struct ModelArgs {
-    /// Serve a model: NAME=PATH[,dtype=TYPE][,kv-dtype=TYPE][,block-tokens=N][,max-model-len=N][,chat-template=FILE]. Repeat for several. PATH may be a Hugging Face id; a directory may lack the weights.
-    /// The first three options default to the flags of the same names
+    /// Serve a model: NAME=PATH[,OPTION...], with the options dtype=TYPE, kv-dtype=TYPE, block-tokens=N, max-model-len=N and
+    /// chat-template=FILE. Repeat for several. PATH may be a Hugging Face id; a directory may lack the weights. The first three options
+    /// default to the flags of the same names
     #[arg(long, value_name = "NAME=PATH")]
     serve: Vec<ModelSpec>,
     #[command(flatten)]

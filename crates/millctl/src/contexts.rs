@@ -24,9 +24,7 @@ pub enum ContextCommand {
         name: String,
     },
     /// Add or replace a context
-    #[command(
-        after_help = "Example:\n  millctl context add prod --certs certs/admin \\\n    --coordinators coordinator-1=10.0.0.1:7000,coordinator-2=10.0.0.2:7000,coordinator-3=10.0.0.3:7000"
-    )]
+    #[command(after_help = "Example:\n  millctl context add prod --certs certs/admin --coordinators 10.0.0.1:7000,10.0.0.2:7000")]
     Add {
         /// The context's name
         name: String,

@@ -51,15 +51,17 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use millrace_net::telemetry::tell;
+use millrace_options::with_summary;
 pub use millrace_proxy as front;
 
 use self::exit::Exit;
+use self::local::summaries;
 
 /// Run, inspect and operate Millrace clusters.
 ///
 /// Exit codes: 0 ok, 1 failed, 2 usage, 3 degraded, 4 unreachable or no quorum, 5 not found, 6 conflict, 7 timeout, 8 denied.
 #[derive(Parser, Debug)]
-#[command(name = "millctl", version, max_term_width = 110)]
+#[command(name = "millctl", version)]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -83,10 +85,12 @@ impl Cli {
 #[allow(clippy::large_enum_variant, reason = "one is parsed for each process")]
 enum Command {
     /// Serve a model on this machine, with the flags of `vllm serve`
+    #[command(mut_args = with_summary(summaries::SERVE))]
     Serve(local::serve::ServeArgs),
     /// Chat with a model in the terminal
     Chat(chat::ChatArgs),
     /// Add this machine to a cluster as a node, and stay in the foreground; prints `ready NAME` when it serves
+    #[command(mut_args = with_summary(summaries::JOIN))]
     Join(local::join::JoinArgs),
     /// Create, list and revoke the tokens for `millctl join`
     #[command(subcommand)]
@@ -151,6 +155,7 @@ enum Command {
 #[allow(clippy::large_enum_variant, reason = "one is parsed for each process")]
 enum LocalCommand {
     /// Start a cluster and stay in the foreground until SIGINT or SIGTERM; prints `ready http://HOST:PORT` when it serves
+    #[command(mut_args = with_summary(summaries::UP))]
     Up(local::UpArgs),
     /// List the clusters running on this machine
     Status(local::StatusArgs),
@@ -216,10 +221,9 @@ mod tests {
 
     use super::*;
 
-    /// The command lines of an example: those that begin with `millctl`, joined where a `\` goes on, without what another program does.
+    /// The command lines of an example: those that begin with `millctl`, without what another program does.
     fn lines(help: &str) -> Vec<Vec<String>> {
-        let joined = help.replace("\\\n", " ");
-        let ours = joined.lines().map(str::trim).filter(|line| line.starts_with("millctl "));
+        let ours = help.lines().map(str::trim).filter(|line| line.starts_with("millctl "));
         let words = |line: &str| -> Vec<String> {
             let end = line.find([';', '|', '>', '#']).unwrap_or(line.len());
             let end = line.find("&&").unwrap_or(end).min(end);

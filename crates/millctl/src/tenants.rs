@@ -86,7 +86,7 @@ pub struct Limits {
     #[arg(long)]
     running_max: Option<u32>,
     /// Prompt tokens in a minute on each gateway; 0 for no limit
-    #[arg(long)]
+    #[arg(long, value_name = "TOKENS")]
     prompt_tokens_per_minute: Option<u64>,
     /// Output tokens of one request; 0 for no limit
     #[arg(long = "output-tokens-max", alias = "answer-tokens-max", value_name = "TOKENS")]

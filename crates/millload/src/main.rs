@@ -11,21 +11,23 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Subcommand};
 use millload::command::{Arguments, main as run};
+use millrace_options::fit_help;
 
 use crate::planner::Planner;
 
 fn main() -> ExitCode {
-    let mut command = Planner::augment_subcommands(Arguments::command());
-    if let [flag, shell] = &std::env::args_os().skip(1).collect::<Vec<_>>()[..]
+    let command = || Planner::augment_subcommands(Arguments::command());
+    let words: Vec<_> = std::env::args_os().collect();
+    if let [_, flag, shell] = &words[..]
         && flag == "--completion"
         && let Some(shell) = shell.to_str().and_then(|shell| shell.parse::<clap_complete::Shell>().ok())
     {
         let mut script = Vec::new();
-        clap_complete::generate(shell, &mut command, "millload", &mut script);
+        clap_complete::generate(shell, &mut command(), "millload", &mut script);
         print!("{}", String::from_utf8_lossy(&script));
         return ExitCode::SUCCESS;
     }
-    let matches = command.get_matches();
+    let matches = command().try_get_matches_from(&words).unwrap_or_else(|error| fit_help(error, command, &words).exit());
     let result = match matches.subcommand_name().is_some_and(Planner::has_subcommand) {
         true => Planner::from_arg_matches(&matches).map(|planner| planner.main()),
         false => Arguments::from_arg_matches(&matches).map(|arguments| run(&arguments)),

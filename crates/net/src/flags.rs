@@ -5,6 +5,7 @@
 //! lists both. A flag that the command defines always takes precedence over those lists.
 
 mod dotted;
+mod help;
 mod line;
 mod model;
 mod objects;
@@ -18,6 +19,7 @@ use clap::error::ErrorKind;
 use clap::{Command, Parser};
 use clap_complete::Shell;
 
+pub use self::help::fit_help;
 use self::line::Line;
 pub use self::model::{ChatTemplateSource, ModelFlags, ModelLen, parse_count};
 use crate::telemetry::tell;
@@ -68,7 +70,8 @@ pub fn try_parse_from<T: Parser>(words: Vec<OsString>) -> Result<(T, Vec<String>
     if !line.refusals.is_empty() {
         return Err(usage(&[line.refusals.clone(), line.invalid_values()].concat()));
     }
-    match T::try_parse_from(words.iter().chain(&line.words)) {
+    words.extend_from_slice(&line.words);
+    match T::try_parse_from(&words).map_err(|error| fit_help(error, T::command, &words)) {
         Ok(parsed) => Ok((parsed, line.notes)),
         Err(error) if error.use_stderr() => {
             let invalid = line.invalid_values();

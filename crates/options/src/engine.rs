@@ -37,38 +37,38 @@ pub struct EngineFlags {
     #[arg(long, env = "MILLRACE_DEVICE", default_value = "cpu")]
     pub device: Device,
     /// The memory of a GPU.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "KV cache")]
     pub gpu_memory: GpuMemoryFlags,
     /// The fast paths of a GPU.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Engine")]
     pub fast_paths: FastPathFlags,
     /// How the model is split.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Parallelism")]
     pub parallel: ParallelFlags,
     /// LoRA adapters.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "LoRA adapters")]
     pub lora: LoraFlags,
     /// Run the CUDA decoder, with its device and host pools, on the CPU: for tests
     #[arg(long, hide = true, env = "MILLRACE_LIBTORCH_DECODER")]
     pub libtorch_decoder: bool,
     /// Most draft tokens that speculative decoding verifies for a sequence in one step; 0 turns it off
     #[arg(long, alias = "spec-tokens", env = "MILLRACE_SPECULATIVE_TOKENS", default_value_t = DRAFT_TOKENS, value_name = "N")]
-    #[arg(value_parser = value_parser!(u8).range(..=DRAFT_TOKENS_MAX as i64))]
+    #[arg(value_parser = value_parser!(u8).range(..=DRAFT_TOKENS_MAX as i64), help_heading = "Speculative decoding")]
     pub speculative_tokens: u8,
     /// A small model with the same tokenizer that drafts tokens, beside the lookup in the request's context: directory, GGUF file or Hugging Face id
-    #[arg(long, env = "MILLRACE_DRAFT_MODEL", value_name = "MODEL")]
+    #[arg(long, env = "MILLRACE_DRAFT_MODEL", value_name = "MODEL", help_heading = "Speculative decoding")]
     pub draft_model: Option<PathBuf>,
     /// How to draft, as in vLLM: {"method": "mtp", "num_speculative_tokens": 2}. The methods are mtp, eagle3, ngram and draft_model. Short: -sc
-    #[arg(long, env = "MILLRACE_SPECULATIVE_CONFIG", value_name = "JSON")]
+    #[arg(long, env = "MILLRACE_SPECULATIVE_CONFIG", value_name = "JSON", help_heading = "Speculative decoding")]
     pub speculative_config: Option<SpeculativeConfig>,
     /// Plan a decode step while the one before computes, also on a CPU; on a GPU this is the default. A pipeline has its own overlap
-    #[arg(long, overrides_with = "no_async_scheduling")]
+    #[arg(long, overrides_with = "no_async_scheduling", help_heading = "Scheduler")]
     pub async_scheduling: bool,
     /// Plan each step only when the one before has ended
-    #[arg(long, overrides_with = "async_scheduling")]
+    #[arg(long, overrides_with = "async_scheduling", help_heading = "Scheduler")]
     pub no_async_scheduling: bool,
     /// Do not load the model's vision encoder; a request whose image a node would have to encode fails
-    #[arg(long, env = "MILLRACE_LANGUAGE_MODEL_ONLY")]
+    #[arg(long, env = "MILLRACE_LANGUAGE_MODEL_ONLY", help_heading = "Model")]
     pub language_model_only: bool,
     /// Compute checksums of the KV instead of the model, with this delay for each token: for tests of the cluster
     #[arg(long, hide = true, value_name = "MICROSECONDS")]

@@ -12,6 +12,7 @@ mod data_rank;
 mod declarations;
 pub mod defaults;
 mod engine;
+mod help;
 mod hosts;
 mod limits;
 mod node;
@@ -20,9 +21,12 @@ mod speculative;
 mod step;
 mod tiers;
 
+pub use millrace_net::flags::fit_help;
+
 pub use self::data_rank::DataRank;
 pub use self::declarations::{FromNode, NodeCommandLine, Shared, declarations};
 pub use self::engine::{DRAFT_TOKENS_MAX, Device, EngineFlags, FastPath, FastPathFlags, LoraFlags, ParallelFlags, Switch, Weights};
+pub use self::help::with_summary;
 pub use self::hosts::HostFlags;
 pub use self::limits::LimitFlags;
 pub use self::node::{CLUSTER_MODEL, NodeFlags};

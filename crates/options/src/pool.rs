@@ -29,7 +29,7 @@ pub enum PoolSize {
 pub struct GpuMemoryFlags {
     /// Share of the GPU's memory that the node uses.
     #[arg(help = format!(
-        "Share of the GPU's memory for weights, activations and the KV pool, unless --kv-blocks or --kv-cache-size is given \
+        "Share of the GPU's memory for weights, activations and the KV pool, unless a flag gives the pool's size \
          [default: {GPU_MEMORY_UTILIZATION}]"
     ))]
     #[arg(long, value_name = "FRACTION", value_parser = parse_fraction)]

@@ -17,10 +17,10 @@ pub struct DeviceArgs {
     /// next GPUs. `auto` takes all GPUs, or else the CPU
     #[arg(long, env = "MILLRACE_DEVICE", value_name = "LIST", value_delimiter = ',', default_value = CPU, value_parser = parse_device)]
     device: Vec<String>,
-    #[arg(from_node = "gpu-memory-utilization")]
+    #[arg(from_node = "gpu-memory-utilization", help_heading = "KV cache")]
     #[arg(help = format!("Share of each GPU's memory that is used; nodes on one GPU divide it equally [default: {GPU_MEMORY_UTILIZATION}]"))]
     gpu_memory_utilization: Option<f64>,
-    #[arg(from_node = "kv-host-size")]
+    #[arg(from_node = "kv-host-size", help_heading = "KV cache")]
     kv_host_size: Option<ByteSize>,
 }
 

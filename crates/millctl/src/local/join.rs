@@ -46,12 +46,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Example:\n  millctl join 10.0.0.1:7400 --token TOKEN\n  millctl join    # later: the same node again, without a token"
+    next_help_heading = "Cluster",
+    after_help = "Example:\n  millctl join 10.0.0.1:7400 --token TOKEN\n  millctl join    # later: the same node, without a token"
 )]
 #[command(mut_arg("device", |arg| arg.default_value("auto")), mut_arg("wait", |arg| arg.default_value("3600")))]
 pub struct JoinArgs {
     /// The first machine's --listen address [default: the one that was joined before]
-    #[arg(value_name = "HOST[:PORT]")]
+    #[arg(value_name = "HOST[:PORT]", help_heading = None)]
     address: Option<String>,
     /// The token that the first machine printed; needed only the first time
     #[arg(long, env = TOKEN_VARIABLE, hide_env_values = true)]

@@ -20,6 +20,7 @@ mod place;
 mod process;
 pub mod serve;
 mod specs;
+pub mod summaries;
 mod watcher;
 
 use std::net::{Ipv4Addr, SocketAddr};

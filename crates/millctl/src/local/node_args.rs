@@ -25,11 +25,11 @@ use crate::lora::absolute;
 pub struct NodeArgs {
     #[command(flatten)]
     forwarded: Forwarded,
-    #[arg(from_node = "draft-model", help_heading = "Engine")]
+    #[arg(from_node = "draft-model", help_heading = "Speculative decoding")]
     draft_model: Option<PathBuf>,
-    #[arg(from_node = "speculative-config", help_heading = "Engine")]
+    #[arg(from_node = "speculative-config", help_heading = "Speculative decoding")]
     speculative_config: Option<SpeculativeConfig>,
-    #[arg(from_node = "lora-modules", help_heading = "Engine")]
+    #[arg(from_node = "lora-modules", help_heading = "LoRA adapters")]
     lora_modules: Vec<LoraModule>,
     #[arg(from_node = "kv-disk-size", help_heading = "Storage tiers")]
     #[arg(help = "Also keep this much KV of each node on disk, such as 20GiB; it is under --dir and survives restarts")]
@@ -41,14 +41,14 @@ pub struct NodeArgs {
     #[command(flatten, next_help_heading = "Devices")]
     pub devices: DeviceArgs,
     /// Ranks that share each layer of a node; P,D gives prefill and decode nodes different sizes. Short: -tp
-    #[arg(long, env = "MILLRACE_TENSOR_PARALLEL_SIZE", value_name = "N|P,D", default_value = "1")]
+    #[arg(long, env = "MILLRACE_TENSOR_PARALLEL_SIZE", value_name = "N|P,D", default_value = "1", help_heading = "Parallelism")]
     tensor_parallel_size: Sizes,
     /// Pipeline stages of a node; P,D gives prefill and decode nodes different sizes. Short: -pp
-    #[arg(long, env = "MILLRACE_PIPELINE_PARALLEL_SIZE", value_name = "N|P,D", default_value = "1")]
+    #[arg(long, env = "MILLRACE_PIPELINE_PARALLEL_SIZE", value_name = "N|P,D", default_value = "1", help_heading = "Parallelism")]
     pipeline_parallel_size: Sizes,
     /// With --enable-expert-parallel and a MoE model: data-parallel ranks of a node, which share the experts; P,D gives prefill and decode
     /// nodes different sizes. Otherwise it multiplies the decode nodes. Short: -dp
-    #[arg(long, value_name = "N|P,D")]
+    #[arg(long, value_name = "N|P,D", help_heading = "Parallelism")]
     data_parallel_size: Option<Sizes>,
     /// See [`Self::resolve_data_parallel`].
     #[arg(skip)]

@@ -11,7 +11,7 @@ use super::UpArgs;
 
 const EXAMPLE: &str = "Example:
   millctl serve HuggingFaceTB/SmolLM2-135M-Instruct
-  millctl serve Qwen/Qwen3-8B --port 8000 --max-model-len 32K --served-model-name qwen --tensor-parallel-size 2
+  millctl serve Qwen/Qwen3-8B --port 8000 --max-model-len 32K --tensor-parallel-size 2
   millctl serve model.gguf --listen 10.0.0.1";
 
 /// The flags of `local up`, with the model as an argument and other defaults.

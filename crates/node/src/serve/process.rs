@@ -26,6 +26,8 @@ use crate::telemetry::{self, fatal, otlp};
 /// Time for the exit handlers of libraries.
 const EXIT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
 
+type Open<'a> = Box<dyn FnOnce(HostLinks) -> Result<Opened> + Send + 'a>;
+
 /// What the binary brings: an engine and what it serves.
 pub struct Opened {
     /// Computes.
@@ -54,6 +56,11 @@ pub fn run_node(
     hosts: &HostFlags,
     open: impl FnOnce(HostLinks) -> Result<Opened> + Send,
 ) -> ExitCode {
+    run_boxed(role, args, hosts, Box::new(open))
+}
+
+/// Not generic, so that the node is compiled here and not again in each caller.
+fn run_boxed(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) -> ExitCode {
     if let Err(error) = telemetry::init(args.log) {
         fatal(args.log, &error.to_string());
         return ExitCode::FAILURE;
@@ -85,12 +92,7 @@ fn bound_exit() {
     _ = std::thread::Builder::new().name("exit".into()).spawn(kill);
 }
 
-fn run_to_end(
-    role: Role,
-    args: &NodeFlags,
-    hosts: &HostFlags,
-    open: impl FnOnce(HostLinks) -> Result<Opened> + Send,
-) -> Result<()> {
+fn run_to_end(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) -> Result<()> {
     let identity = Identity::load(&args.certs).with_context(|| format!("certificates of {}", args.certs.display()))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     // A model takes minutes to load: what else is wrong is said before.

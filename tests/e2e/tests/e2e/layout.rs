@@ -71,8 +71,9 @@ const EDGES: &[(&str, &[&str])] = &[
         "millrace-node",
         &["millrace-api", "millrace-checkpoint", "millrace-core", "millrace-kernels", "millrace-net", "millrace-options"],
     ),
-    ("prefill-node", &["millrace-core", "millrace-model", "millrace-node", "millrace-options"]),
-    ("decode-node", &["millrace-core", "millrace-model", "millrace-node", "millrace-options"]),
+    ("millrace-node-main", &["millrace-core", "millrace-model", "millrace-node", "millrace-options"]),
+    ("prefill-node", &["millrace-node-main"]),
+    ("decode-node", &["millrace-node-main"]),
     (
         "coordinator",
         &[
@@ -104,7 +105,7 @@ const TESTED: &[&str] = &[
     "millload",
 ];
 /// Members that have LibTorch; all others must build without it.
-const WITH_LIBTORCH: [&str; 4] = ["millrace-c10d", "millrace-model", "prefill-node", "decode-node"];
+const WITH_LIBTORCH: [&str; 5] = ["millrace-c10d", "millrace-model", "millrace-node-main", "prefill-node", "decode-node"];
 
 /// The workspace as Cargo resolves it for this machine.
 fn metadata() -> Metadata {

@@ -1,4 +1,4 @@
-//! The help of every command is in the field's words, and every program has completions.
+//! The help of every command is in the field's words and fits the terminal, and every program has completions.
 
 use millrace_e2e::process::binary;
 
@@ -12,19 +12,47 @@ const PRIVATE: &str = "hand-over front ticket objective doubt lane cell holder r
 const PRIVATE_PHRASES: [&str; 5] = ["route whole", "route split", "split, whole", "under split", "not whole"];
 /// More options than this need headings.
 const OPTIONS_MAX: usize = 20;
+/// The commands that take a node's flags.
+const RUN_NODES: [(&str, &str); 5] =
+    [("millctl", "serve"), ("millctl", "local up"), ("millctl", "join"), ("prefill-node", ""), ("decode-node", "")];
+/// Flags that size one thing. The first is the one to use.
+const ALTERNATIVES: [&[&str]; 3] = [
+    &["--kv-cache-size", "--kv-blocks", "--kv-cache-memory-bytes", "--gpu-memory-utilization"],
+    &["--step-tokens", "--prompt-step-ms", "--max-num-batched-tokens"],
+    &["--speculative-config", "--speculative-tokens", "--draft-model"],
+];
 
-/// The help of `program` and of all its subcommands.
+/// What `program` prints into a pipe, with `COLUMNS` set to `columns`.
+async fn help_of(machine: &Machine, program: &str, line: &str, columns: Option<usize>) -> String {
+    let mut command = machine.command(&binary(program), line);
+    let output = command.envs(columns.map(|columns| ("COLUMNS", columns.to_string()))).output().await.unwrap();
+    assert!(output.status.success(), "{program} {line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The long flags that `help` describes.
+fn flags(help: &str) -> Vec<&str> {
+    let entries = help.lines().filter(|line| line.starts_with("      --") || line.starts_with("  -"));
+    entries.filter_map(|line| line.split(' ').find(|word| word.starts_with("--"))).collect()
+}
+
+/// The indented lines after the first line that starts with `title`, up to one that is indented no more than that.
+fn below(help: &str, title: &str) -> String {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let lines = help.lines().skip_while(|line| !line.starts_with(title)).skip(1);
+    lines.take_while(|line| line.is_empty() || indent(line) > indent(title)).collect::<Vec<_>>().join("\n")
+}
+
+/// The path and the `--help` of `program` and of all its subcommands.
 async fn all_help(machine: &Machine, program: &str) -> Vec<(String, String)> {
     let (mut all, mut open) = (Vec::new(), vec![String::new()]);
     while let Some(path) = open.pop() {
-        let output = machine.command(&binary(program), &format!("{path} --help")).output().await.unwrap();
-        assert!(output.status.success(), "{program}{path}: {output:?}");
-        let help = String::from_utf8(output.stdout).unwrap();
+        let help = help_of(machine, program, &format!("{path} --help"), None).await;
         let commands = help.split("\n\n").filter_map(|block| block.strip_prefix("Commands:\n")).flat_map(str::lines);
         let names =
             commands.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).filter(|name| !["", "help"].contains(name));
         open.extend(names.map(|name| format!("{path} {name}")));
-        all.push((format!("{program}{path}"), help));
+        all.push((path, help));
     }
     all
 }
@@ -48,17 +76,60 @@ async fn help_has_no_private_words_and_long_help_has_headings() {
     );
     let (machine, mut wrong, mut commands) = (Machine::new(None), Vec::new(), 0);
     for program in PROGRAMS {
-        for (command, help) in all_help(&machine, program).await {
+        for (path, help) in all_help(&machine, program).await {
+            let command = format!("{program}{path}");
             commands += 1;
             wrong.extend(private_words(&help).into_iter().map(|word| format!("{command}: {word}")));
-            let unheaded = help.split_once("\nOptions:\n").map_or("", |(_, rest)| rest).lines();
-            let unheaded = unheaded.take_while(|line| line.is_empty() || line.starts_with(' '));
-            if unheaded.filter(|line| line.starts_with("      --") || line.starts_with("  -")).count() > OPTIONS_MAX {
+            if flags(&below(&help, "Options:")).len() > OPTIONS_MAX {
                 wrong.push(format!("{command}: more than {OPTIONS_MAX} options without a heading"));
             }
         }
     }
     assert!(commands > 60 && wrong.is_empty(), "{commands} commands: {wrong:#?}");
+}
+
+#[tokio::test]
+async fn all_help_fits_the_terminal_or_100_columns() {
+    let (machine, mut wrong) = (Machine::new(None), Vec::new());
+    for program in PROGRAMS {
+        for (path, _) in all_help(&machine, program).await {
+            for (flag, columns) in ["-h", "--help"].into_iter().flat_map(|flag| [None, Some(80), Some(60)].map(|it| (flag, it))) {
+                let help = help_of(&machine, program, &format!("{path} {flag}"), columns).await;
+                let wide = help.lines().filter(|line| line.chars().count() > columns.unwrap_or(100));
+                wrong.extend(wide.map(|line| format!("{program}{path} {flag} at {columns:?}: {line}")));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test]
+async fn short_help_of_the_commands_that_run_nodes_has_the_common_flags_in_under_60_lines() {
+    let machine = Machine::new(None);
+    for (program, path) in RUN_NODES {
+        for columns in [None, Some(80)] {
+            let help = help_of(&machine, program, &format!("{path} -h"), columns).await;
+            assert!(help.lines().count() < 60 && (12..=20).contains(&flags(&help).len()), "{help}");
+            assert!(below(&help, "Example:").contains(&format!("{program} {path}")), "{help}");
+            assert!(help.lines().last().unwrap().contains("--help lists all"), "{help}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn long_help_of_the_commands_that_run_nodes_groups_every_flag_and_says_which_to_use() {
+    let machine = Machine::new(None);
+    for (program, path) in RUN_NODES {
+        let help = help_of(&machine, program, &format!("{path} --help"), Some(1000)).await;
+        assert!(flags(&below(&help, "Options:")).iter().all(|flag| ["--help", "--version"].contains(flag)), "{help}");
+        for alternatives in ALTERNATIVES {
+            let text = |flag: &str| below(&help, &format!("      {flag} "));
+            assert!(text(alternatives[0]).contains("Use this"), "{program} {path} {}", alternatives[0]);
+            for flag in &alternatives[1..] {
+                assert!(text(flag).contains(alternatives[0]), "{program} {path} {flag}");
+            }
+        }
+    }
 }
 
 #[tokio::test]

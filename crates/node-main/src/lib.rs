@@ -1,0 +1,66 @@
+//! The `main` of `prefill-node` and `decode-node`. It gives the event loop of `millrace-node`, which has no LibTorch, the engine of
+//! `millrace-model`.
+
+mod command_line;
+
+use std::process::ExitCode;
+
+use millrace_core::message::Role;
+use millrace_model::args::ComputeArgs;
+use millrace_model::open::{self, ModelOptions};
+use millrace_model::pool_size::{PoolSize, StepLimits};
+use millrace_model::ranks::{Hosts, child_rank};
+use millrace_node::flags;
+use millrace_node::serve::follower::{Follower, Following};
+use millrace_node::serve::hosts::HostLinks;
+use millrace_node::serve::process::{Opened, run_node};
+use millrace_options::{LimitFlags, NodeCommandLine, NodeFlags, Shared};
+
+use self::command_line::{Decode, Prefill};
+
+/// Runs this process as `prefill-node`.
+#[must_use]
+pub fn prefill() -> ExitCode {
+    run(Role::Prefill, flags::parse::<Prefill>().flags)
+}
+
+/// Runs this process as `decode-node`, which also does the work of `millctl gpu-check`.
+#[must_use]
+pub fn decode() -> ExitCode {
+    millrace_model::device::gpu_check::run_if_asked().unwrap_or_else(|| run(Role::Decode, flags::parse::<Decode>().flags))
+}
+
+fn run(role: Role, flags: NodeCommandLine) -> ExitCode {
+    let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags.of_process();
+    let node = limits.apply(node, pool_size != PoolSize::Unstated);
+    let overrides = engine.hf_overrides.clone().unwrap_or_default();
+    let compute = ComputeArgs::from(engine);
+    let default_step = compute.default_step();
+    let compute = move |links: HostLinks| compute.on_hosts(Hosts::new(links.index, links.count, move || links.connect()));
+    if let Some(follower) = Follower::of(role, &node, &hosts, child_rank().is_some()) {
+        let node = node.clone();
+        return follower.run(move |Following { links, on_serving, on_end, .. }| match links.fetch_model(&node, &overrides) {
+            Ok(node) => compute(links).follow(&model(&node), node.threads(), &on_serving, on_end),
+            Err(error) => format!("{error:#}"),
+        });
+    }
+    let node = limits.on_device(node, default_step);
+    run_node(role, &node, &hosts, |links| {
+        let node = links.fetch_model(&node, &overrides)?;
+        let steps = StepLimits::new(node.step_tokens, node.rows);
+        within_limits(compute(links).paged_on_gpu().open_sized(&model(&node), node.threads(), pool_size, steps)?, &limits)
+    })
+}
+
+fn model(node: &NodeFlags) -> ModelOptions<'_> {
+    let NodeFlags { dtype, block_tokens, kv_blocks, .. } = *node;
+    ModelOptions { path: &node.model, name: node.model_name.as_deref(), dtype, block_tokens, slots: kv_blocks as usize }
+}
+
+fn within_limits(opened: open::Opened, limits: &LimitFlags) -> anyhow::Result<Opened> {
+    let open::Opened { engine, slab, identity, positions } = opened;
+    // With sliding windows there are more blocks than whole ones, and this is an upper bound.
+    let pool_tokens = slab.slots().saturating_mul(identity.layout.block_tokens.into());
+    let positions = limits.context(positions, pool_tokens).map_err(anyhow::Error::msg)?;
+    Ok(Opened { engine, slab, identity, positions })
+}
