@@ -192,6 +192,11 @@ impl<M: StateMachine> Driver<M> {
             Ok(Stop::Failed(failure)) => Some(failure),
             Err(panic) => Some(RaftFailure::Invariant(panic_text(panic.as_ref()))),
         };
+        self.end(failure);
+    }
+
+    /// Publishes the last status.
+    pub fn end(&self, failure: Option<RaftFailure>) {
         if let Some(failure) = &failure {
             tracing::error!(id = self.config.id, %failure, "the replica stops");
         }

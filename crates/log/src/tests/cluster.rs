@@ -1,8 +1,8 @@
-//! Elections, commits and the loss of leaders on real threads; `history` has the faults.
+//! Elections, commits and the loss of leaders; `history` has the faults.
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn the_leader_commits_and_the_others_name_it() {
     let cluster = Cluster::start();
     let leader = cluster.leader_of(&[1, 2, 3]).await;
@@ -18,7 +18,7 @@ async fn the_leader_commits_and_the_others_name_it() {
     assert!(leader.status().committed >= 50 && leader.status().failure.is_none());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     let mut cluster = Cluster::start();
     let mut acknowledged = cluster.commit_many(0..20).await;
@@ -35,7 +35,7 @@ async fn a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     cluster.agree_on(&acknowledged).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_leader_that_is_cut_off_loses_what_waits_and_rejoins() {
     let cluster = Cluster::start();
     let mut acknowledged = cluster.commit_many(0..5).await;
@@ -50,7 +50,7 @@ async fn a_leader_that_is_cut_off_loses_what_waits_and_rejoins() {
     assert!(!cluster.journal(old_id).iter().any(|(_, c)| c == b"never"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_log_longer_than_a_message_is_sent_in_pieces() {
     let mut cluster = Cluster::start();
     let late = cluster.leader_of(&[1, 2, 3]).await.status().id % REPLICAS + 1;

@@ -24,7 +24,7 @@ async fn outgrow(cluster: &Cluster, id: u64) -> (Vec<(u64, Vec<u8>)>, RaftHandle
     (acknowledged, cluster.handle(id))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_follower_with_a_full_disk_lags_and_catches_up() {
     let cluster = Cluster::start();
     let before = cluster.commit_many(0..3).await;
@@ -42,7 +42,7 @@ async fn a_follower_with_a_full_disk_lags_and_catches_up() {
     assert!(!handle.status().disk_full);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_leader_with_a_full_disk_hands_over() {
     let cluster = Cluster::start();
     cluster.commit(b"x").await;

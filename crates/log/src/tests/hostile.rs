@@ -88,7 +88,7 @@ fn strange_snapshot(rng: &mut StdRng, message: &mut Message, index: u64) {
     meta.set_conf_state(state);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn hostile_frames_crash_nobody_and_the_others_go_on() {
     let cluster = Cluster::start();
     *cluster.faults.tapped.lock().unwrap() = Some(Vec::new());
@@ -110,7 +110,7 @@ async fn hostile_frames_crash_nobody_and_the_others_go_on() {
             cluster.handle(to).step(3, &encode(present.as_ref().unwrap_or(&lie)));
         }
         if i % 20 == 0 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            pause(1).await;
         }
     }
     cluster.commit(b"still here").await;
@@ -141,7 +141,7 @@ fn in_the_present(rng: &mut StdRng, mut message: Message, now: &RaftStatus) -> M
     message
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn messages_that_panic_raft_are_refused() {
     let cluster = Cluster::start();
     cluster.commit_many(0..5).await;

@@ -31,7 +31,7 @@ impl Cluster {
                 return;
             }
             assert!(Instant::now() < deadline, "{change:?}: {error}, {now:?}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            pause(10).await;
         }
     }
 
@@ -51,7 +51,7 @@ impl Cluster {
 }
 
 /// Two founders and a learner that is taking the second's place: the way out of the joint state needs the learner, and it is cut off.
-async fn joint(log: LogLimits) -> Option<(Cluster, Vec<(u64, Vec<u8>)>)> {
+async fn joint(log: LogLimits) -> (Cluster, Vec<(u64, Vec<u8>)>) {
     let mut cluster = Cluster::found(&[1, 2], log);
     let acknowledged = cluster.commit_many(0..5).await;
     cluster.restart(3);
@@ -63,23 +63,19 @@ async fn joint(log: LogLimits) -> Option<(Cluster, Vec<(u64, Vec<u8>)>)> {
     // The learner counts as alive for a moment after this.
     cluster.cut(&[3]);
     let replace = Change::Replace { old: 2, new: 3 };
-    leader.change(replace, leader.status().members_index, b"replaced".to_vec()).await.ok()?;
+    leader.change(replace, leader.status().members_index, b"replaced".to_vec()).await.unwrap();
     // The entry with which the joint state will end tells both that it has begun, and is on both disks.
     let is_joint = |id: u64| {
         let status = cluster.handle(id).status();
         status.members.is_joint() && status.last_index > status.members_index
     };
-    let both = until("both are joint", || {
-        let both = [1, 2].into_iter().all(is_joint);
-        (both || leader.status().role != Role::Leader).then_some(both)
-    })
-    .await;
-    both.then_some((cluster, acknowledged))
+    until("both are joint", || [1, 2].into_iter().all(is_joint).then_some(())).await;
+    (cluster, acknowledged)
 }
 
 /// The cluster stays joint over a restart of everybody, with and without snapshots.
 async fn stays_joint_over_a_restart(log: LogLimits) {
-    let (mut cluster, mut acknowledged) = under_one_leader(|| joint(log)).await;
+    let (mut cluster, mut acknowledged) = joint(log).await;
     for id in [1, 2] {
         cluster.crash(id).await;
         cluster.restart(id);
@@ -142,7 +138,7 @@ impl Stepping {
 mod slow {
     use super::*;
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn a_learner_follows_without_a_vote_and_votes_when_promoted() {
         let mut cluster = Cluster::start();
         let mut acknowledged = cluster.commit_many(0..10).await;
@@ -174,7 +170,7 @@ mod slow {
         cluster.agree_on(&acknowledged).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn a_learner_is_promoted_only_when_it_has_the_log() {
         let mut cluster = Cluster::start();
         cluster.change(Change::AddLearner(4)).await;
@@ -201,7 +197,7 @@ mod slow {
         cluster.settled(&[1, 2, 3, 4], &[1, 2, 3, 4], &[]).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn a_replica_joins_by_snapshot_when_the_log_is_cut() {
         let mut cluster = Cluster::found(&[1, 2, 3], SMALL_LOG);
         let mut acknowledged = cluster.commit_many(0..60).await;
@@ -221,7 +217,7 @@ mod slow {
         cluster.agree_on(&acknowledged).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn a_removed_replica_stops_and_says_so() {
         let cluster = Cluster::start();
         let mut acknowledged = cluster.commit_many(0..10).await;
@@ -249,7 +245,7 @@ mod slow {
         cluster.agree_on(&acknowledged).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn a_removal_that_would_cost_the_quorum_is_refused() {
         let cluster = Cluster::start();
         let dead = cluster.leader().await.status().id % 3 + 1;
@@ -266,7 +262,7 @@ mod slow {
         cluster.settled(&rest, &rest, &[]).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn who_missed_its_removal_is_told_by_most_and_not_by_one() {
         let cluster = Cluster::start();
         cluster.agree_on(&[]).await;
@@ -286,18 +282,18 @@ mod slow {
         assert_eq!(cluster.ended(away).await, RaftFailure::Removed("you were removed".into()));
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn a_joint_state_survives_a_restart_from_the_log() {
         stays_joint_over_a_restart(LogLimits::default()).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn a_joint_state_survives_a_restart_from_a_snapshot() {
         stays_joint_over_a_restart(LogLimits { entries_max: 1, bytes_max: 1 << 20, entries_kept: 0 }).await;
     }
 
     /// Voters 1, 2, 3 give way to 4, 5, 6 one by one, while frames are lost and overtaken and replicas crash in the middle.
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn voters_are_exchanged_under_faults_and_nothing_is_lost() {
         let mut cluster = Cluster::found(&[1, 2, 3], SMALL_LOG);
         let mut acknowledged = cluster.commit_many(0..10).await;
@@ -340,7 +336,7 @@ mod slow {
         cluster.agree_on(&acknowledged).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn the_heir_is_who_has_most_of_the_log() {
         let cluster = Cluster::start();
         cluster.commit(b"x").await;

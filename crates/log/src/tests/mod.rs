@@ -1,5 +1,5 @@
-//! Scenarios over three replicas in one process, wired by a network that can cut and drop. Times here are deadlines,
-//! generous ones; nothing asserts how long a thing takes.
+//! Scenarios over three replicas in one process, wired by a network that can cut and drop. They run in virtual time, so a busy
+//! machine deposes no leader. A replica that is alone has its real threads. The only real times are deadlines, generous ones.
 
 mod batching;
 mod cluster;
@@ -8,6 +8,7 @@ mod full;
 mod history;
 mod hostile;
 mod members;
+mod network;
 mod ship;
 mod world;
 
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
+use self::network::{Network, pause};
 use super::codec::{Reader, put_bytes, put_u64};
 use super::disk::{Disk, OsDisk};
 use super::handle::start_on;
@@ -29,8 +31,6 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const REPLICAS: u64 = 3;
 /// Highest number that a replica may have.
 const SLOTS: usize = 9;
-/// Runs of a scenario in which a leader must stay: a busy machine may depose it too, but not in each of them.
-const RUNS_MAX: usize = 5;
 
 type Applied = Arc<Mutex<Vec<(u64, Vec<u8>)>>>;
 
@@ -96,8 +96,9 @@ struct Cluster {
     log: LogLimits,
     founders: Vec<u64>,
     faults: Arc<Faults>,
+    network: Arc<Mutex<Network>>,
     /// By id - 1; `None` while a replica is down.
-    slots: Arc<Mutex<Vec<Option<RaftHandle>>>>,
+    slots: Mutex<Vec<Option<RaftHandle>>>,
     journals: Vec<Journal>,
     disks: Vec<SimDisk>,
 }
@@ -108,9 +109,11 @@ impl Cluster {
     }
 
     fn found(founders: &[u64], log: LogLimits) -> Self {
-        let slots = Arc::new(Mutex::new(vec![None; SLOTS]));
+        let slots = Mutex::new(vec![None; SLOTS]);
+        let faults = Arc::<Faults>::default();
+        let network = Network::start(Arc::clone(&faults));
         let (journals, disks) = (vec![Journal::default(); SLOTS], (0..SLOTS).map(|_| SimDisk::default()).collect());
-        let mut cluster = Self { log, founders: founders.to_vec(), faults: Arc::default(), slots, journals, disks };
+        let mut cluster = Self { log, founders: founders.to_vec(), faults, network, slots, journals, disks };
         founders.iter().for_each(|id| cluster.restart(*id));
         cluster
     }
@@ -121,39 +124,12 @@ impl Cluster {
 
     /// Starts a replica from whatever is in its directory, with an empty state machine. One that is no founder joins.
     fn restart(&mut self, id: u64) {
-        let (outgoing, mut frames) = mpsc::channel::<(u64, Vec<u8>)>(4096);
         let journal = Journal::default();
         self.journals[id as usize - 1] = journal.clone();
         let founders = if self.founders.contains(&id) { self.founders.clone() } else { Vec::new() };
         let config = RaftConfig { log: self.log, ..test_config(id, founders, "/d".into()) };
-        let handle = start_on(Arc::new(self.disk(id).clone()), config, journal, outgoing).unwrap();
+        let handle = self.network.lock().unwrap().open(self.disk(id).clone(), config, journal);
         self.slots.lock().unwrap()[id as usize - 1] = Some(handle);
-        let (slots, faults) = (Arc::clone(&self.slots), Arc::clone(&self.faults));
-        std::thread::spawn(move || {
-            let mut held = Vec::new();
-            while let Some((mut to, mut frame)) = frames.blocking_recv() {
-                let odds = faults.delay_one_in.load(Ordering::Relaxed);
-                if odds > 0 && rand::random_range(0..odds) == 0 {
-                    held.push((to, frame));
-                    if held.len() < 4 {
-                        continue;
-                    }
-                    (to, frame) = held.swap_remove(rand::random_range(0..held.len()));
-                }
-                let cut = faults.cut.load(Ordering::Relaxed) & (1 << id | 1 << to) != 0;
-                let odds = faults.lose_one_in.load(Ordering::Relaxed);
-                if cut || odds > 0 && rand::random_range(0..odds) == 0 {
-                    continue;
-                }
-                if let Some(tapped) = faults.tapped.lock().unwrap().as_mut() {
-                    tapped.push(frame.clone());
-                }
-                let receiver = slots.lock().unwrap()[to as usize - 1].clone();
-                if let Some(receiver) = receiver {
-                    receiver.step(id, &frame);
-                }
-            }
-        });
     }
 
     /// Ends a replica, whose host then loses power.
@@ -218,7 +194,7 @@ impl Cluster {
                     return (handle, u64::from_le_bytes(answer.try_into().unwrap()));
                 }
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            pause(10).await;
         }
         panic!("not committed: {:?}", self.running().iter().map(RaftHandle::status).collect::<Vec<_>>());
     }
@@ -285,16 +261,6 @@ fn test_config(id: u64, voters: Vec<u64>, dir: PathBuf) -> RaftConfig {
     RaftConfig { tick: Duration::from_millis(20), reserve_bytes: 1 << 20, ..RaftConfig::new(id, voters, dir, "test") }
 }
 
-/// What a scenario gives that needs one leader throughout; it gives nothing when that was lost.
-async fn under_one_leader<T>(scenario: impl AsyncFn() -> Option<T>) -> T {
-    for _ in 0..RUNS_MAX {
-        if let Some(outcome) = scenario().await {
-            return outcome;
-        }
-    }
-    panic!("leadership was lost in each of {RUNS_MAX} runs");
-}
-
 /// Polls until there is a value; panics after [`DEADLINE`].
 async fn until<T>(what: &str, mut value: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + DEADLINE;
@@ -303,6 +269,6 @@ async fn until<T>(what: &str, mut value: impl FnMut() -> Option<T>) -> T {
             return value;
         }
         assert!(Instant::now() < deadline, "waited in vain for: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        pause(5).await;
     }
 }

@@ -27,12 +27,8 @@ async fn one_behind() -> (Cluster, u64, Vec<(u64, Vec<u8>)>) {
     (cluster, late, acknowledged)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn a_snapshot_of_many_chunks_arrives_and_the_leader_stays() {
-    under_one_leader(snapshot_of_many_chunks).await;
-}
-
-async fn snapshot_of_many_chunks() -> Option<()> {
     let (mut cluster, late, mut acknowledged) = one_behind().await;
     let rest: Vec<u64> = (1..=REPLICAS).filter(|id| *id != late).collect();
     let leader = cluster.leader_of(&rest).await.status();
@@ -41,21 +37,21 @@ async fn snapshot_of_many_chunks() -> Option<()> {
     until("the snapshot is installed", || (cluster.handle(late).status().snapshot_index > 13).then_some(())).await;
     cluster.agree_on(&acknowledged).await;
     let now = cluster.handle(leader.id).status();
+    assert_eq!((now.role, now.term), (Role::Leader, leader.term));
     let names = cluster.disk(late).names();
     assert!(!names.iter().any(|name| name.starts_with("inbound")), "{names:?}");
     // What came by snapshot is also what a restart finds.
     cluster.crash(late).await;
     cluster.restart(late);
     cluster.agree_on(&acknowledged).await;
-    ((now.role, now.term) == (Role::Leader, leader.term)).then_some(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn lost_chunks_are_sent_again_and_a_receiver_that_restarts_begins_anew() {
     let (mut cluster, late, acknowledged) = one_behind().await;
     cluster.faults.lose_one_in.store(6, Ordering::Relaxed);
     cluster.restart(late);
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    until("a chunk arrives", || cluster.disk(late).names().into_iter().find(|name| name.starts_with("inbound"))).await;
     cluster.crash(late).await;
     cluster.restart(late);
     until("the snapshot is installed", || (cluster.handle(late).status().snapshot_index > 13).then_some(())).await;
@@ -147,7 +143,7 @@ fn a_follower_without_room_lets_the_leader_wait() {
     assert_eq!(follower.says_to(&begin), [(HERE, 0)]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn snapshots_of_liars_leave_nothing_behind() {
     let cluster = Cluster::start();
     cluster.commit_many(0..5).await;
