@@ -15,21 +15,28 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from mock_driver import DATA, cluster, environment, families, goldens, program
+from mock_driver import DATA, MockCluster, cluster, environment, families, goldens, program
 
 SMALL = DATA / "tiny-llama-gqa-tied"
+# For models with large blocks. Two requests of one block must fit with the spare block that admits each, and with their
+# sliding windows, but not once each has grown by two.
+DECODE_BLOCKS_MIN = 6
 
 
 def serve_golden_ids(model: Path) -> None:
-    """A prefill node with a large host pool, and a decode node of two ranks with room for only the longest request."""
+    """A prefill node with a large host pool, and a decode node of two ranks with a small pool."""
     rows = goldens(model)
-    with cluster(model, "split") as running:
-        shown = running.query(f"model show {model} --kv-dtype f32")
-        block_tokens, [block_bytes] = shown["block_tokens"], [kv["block_bytes"] for kv in shown["kv"] if kv["own"]]
-        blocks = math.ceil(max(len(row["prompt_ids"] + row["output_ids"]) for row in rows) / block_tokens) + 1
+    with MockCluster() as idle:
+        shown = idle.query(f"model show {model} --kv-dtype f32")
+    block_tokens, [block_bytes] = shown["block_tokens"], [kv["block_bytes"] for kv in shown["kv"] if kv["own"]]
+    blocks = math.ceil(max(len(row["prompt_ids"] + row["output_ids"]) for row in rows) / block_tokens) + 1
+    decode_blocks = max(blocks, DECODE_BLOCKS_MIN)
+    # Within two blocks no request can outgrow its spare one.
+    longer = f'--hf-overrides={{"max_position_embeddings":{4 * block_tokens}}}'
+    with cluster(model, "split", flags=longer if shown["context_tokens"] <= 2 * block_tokens else "") as running:
         split = "--pipeline-parallel-size 2" if shown["heads"] % 2 else "--tensor-parallel-size 2"
         running.start("prefill", f"--kv-blocks {blocks} --kv-host-size {8 * blocks * block_bytes}")
-        running.start("decode", f"--kv-blocks {blocks} --kv-host-size {blocks * block_bytes} {split}")
+        running.start("decode", f"--kv-blocks {decode_blocks} --kv-host-size {decode_blocks * block_bytes} {split}")
         running.wait_until_ready()
         for node in running.query("nodes list")["nodes"]:
             assert "kernels" in node["gpu"]["fast_paths"] and not node["gpu"]["failed_fast_paths"], node["gpu"]
@@ -47,13 +54,13 @@ def serve_golden_ids(model: Path) -> None:
 
         def outgrow_the_pool() -> float:
             """These all fit at first. They preempt one another unless the first end before the last begin."""
-            first_blocks = len(rows[2]["prompt_ids"]) // block_tokens + 1
-            running.check([rows[2]] * max(2, (blocks - 1) // first_blocks - 1), more_tokens=min(2 * block_tokens, 160))
+            row = [row for row in rows if len(row["prompt_ids"]) <= block_tokens][-1]
+            first_blocks = len(row["prompt_ids"]) // block_tokens + 1
+            more_tokens = (first_blocks + 1) * block_tokens - len(row["prompt_ids"])
+            running.check([row] * max(2, (decode_blocks - 1) // first_blocks - 1), more_tokens)
             return running.metric("decode", "millrace_node_preemptions_total")
 
-        # In a pool of a few large blocks, the headroom that admits a request holds its whole answer.
-        if blocks > 4:
-            running.wait("a preemption", outgrow_the_pool)
+        running.wait("a preemption", outgrow_the_pool)
         logs = running.log("prefill") + running.log("decode")
         assert "ERROR" not in logs, logs
 
