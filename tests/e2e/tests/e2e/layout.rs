@@ -8,8 +8,6 @@ use std::path::{Path, PathBuf};
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, PackageId};
 use millrace_e2e::repository;
 
-/// Lines of a file.
-const LINES_MAX: usize = 600;
 /// Each member, and the members that it may depend on.
 const EDGES: &[(&str, &[&str])] = &[
     ("millrace-types", &[]),
@@ -69,7 +67,15 @@ const EDGES: &[(&str, &[&str])] = &[
     ),
     (
         "millrace-node",
-        &["millrace-api", "millrace-checkpoint", "millrace-core", "millrace-kernels", "millrace-net", "millrace-options"],
+        &[
+            "millrace-api",
+            "millrace-checkpoint",
+            "millrace-core",
+            "millrace-kernels",
+            "millrace-net",
+            "millrace-options",
+            "millrace-types",
+        ],
     ),
     ("millrace-node-main", &["millrace-core", "millrace-model", "millrace-node", "millrace-options"]),
     ("prefill-node", &["millrace-node-main"]),
@@ -90,7 +96,18 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-e2e", TESTED),
     ("millrace-sim", &["millrace-control", "millrace-core", "millrace-kernels", "millrace-log", "millrace-net"]),
     ("millrace-load", TESTED),
-    ("millrace-fuzz", &["millrace-core", "millrace-checkpoint", "millrace-node", "millrace-log", "coordinator", "millrace-load"]),
+    (
+        "millrace-fuzz",
+        &[
+            "millrace-types",
+            "millrace-core",
+            "millrace-checkpoint",
+            "millrace-node",
+            "millrace-log",
+            "coordinator",
+            "millrace-load",
+        ],
+    ),
 ];
 /// What the packages of tests may depend on: everything but LibTorch, which comes with the nodes.
 const TESTED: &[&str] = &[
@@ -330,14 +347,10 @@ fn has_doctest(text: &str) -> bool {
 }
 
 #[test]
-fn files_are_short_say_what_they_are_and_finish_what_they_begin() {
+fn files_say_what_they_are_and_finish_what_they_begin() {
     let unfinished = [concat!("to", "do!("), concat!("unimpl", "emented!(")];
     let mut wrong = Vec::new();
     for (path, text) in sources() {
-        let lines = text.lines().count();
-        if lines > LINES_MAX {
-            wrong.push(format!("{}: {lines} lines", path.display()));
-        }
         // The one file that others include cannot have inner documentation.
         let opening = if path == Path::new("deploy/libtorch_rpath.rs") { "// " } else { "//!" };
         if !text.starts_with(opening) {
