@@ -12,14 +12,16 @@ from unittest import mock
 import suites
 from suites import History, Suite
 
-SUITES = [Suite(name, "true {}", name, slice_s=200, slices=("1", "2", "3")) for name in ("a", "b")]
+SUITES = [Suite(name, name, whole=(f"true {name}",), cases=(f"true {name} 1", f"true {name} 2")) for name in "ab"]
 
 
-class Rotation(unittest.TestCase):
+class Choice(unittest.TestCase):
     def setUp(self):
-        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        self.enterContext(mock.patch.dict(os.environ, CI_BASE=""))
-        self.printed = self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        stack = contextlib.ExitStack()
+        self.addCleanup(stack.close)
+        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        stack.enter_context(mock.patch.dict(os.environ, CI_BASE=""))
+        stack.enter_context(contextlib.redirect_stdout(io.StringIO()))
         self.git("init", "--quiet")
         self.commit(1, a="old", b="old")
         self.commit(5, other="new")
@@ -35,48 +37,54 @@ class Rotation(unittest.TestCase):
         with mock.patch.dict(os.environ, GIT_COMMITTER_DATE=f"2026-01-{day:02}T12:00:00Z"):
             self.git("commit", "--quiet", "--message", "change")
 
-    def plan(self, chosen=SUITES):
+    def plans(self, chosen=SUITES, is_whole=False):
         self.history = History(self.folder, self.folder / "passed.json")
-        return suites.plan([it for suite in chosen for it in self.history.slices(suite)], self.history.head)
+        return [suites.plan(suite, self.history, is_whole) for suite in chosen]
 
-    def run_ci(self, elapsed_s=0, chosen=SUITES):
-        return suites.run(self.plan(chosen), self.history, elapsed_s)
+    def run_ci(self, chosen=SUITES, is_whole=False):
+        plans = self.plans(chosen, is_whole)
+        return suites.report(plans, suites.run(plans, self.history))
 
     def due(self, chosen=SUITES):
-        return sorted(it.key for it in self.plan(chosen) if it.is_due)
+        return [it.suite.name for it in self.plans(chosen) for _ in it.commands]
 
-    def test_without_changes_every_slice_gets_its_turn(self):
-        seen = []
-        for _ in range(3):
-            seen += [it.key for it in self.plan()]
-            self.assertTrue(self.run_ci())
-        self.assertEqual(sorted(seen), ["a 1", "a 2", "a 3", "b 1", "b 2", "b 3"])
+    def test_without_changes_nothing_runs_and_the_report_says_so(self):
+        lines = [f"ci: left out of {name}: all (its inputs have not changed)" for name in "ab"]
+        self.assertEqual(self.run_ci().splitlines(), lines)
 
-    def test_new_machines_rotate_by_the_commit(self):
-        slices = [it for suite in SUITES for it in History(self.folder, None).slices(suite)]
-        self.assertEqual(len({it.key for commit in range(30) for it in suites.plan(slices, str(commit))}), 6)
-
-    def test_a_change_makes_its_suite_due_until_it_passes(self):
+    def test_a_change_runs_one_case_of_its_suite_until_it_passes(self):
         self.commit(5, a="new")
-        self.assertEqual(self.due(), ["a 1", "a 2", "a 3"])
-        self.assertTrue(self.run_ci())
+        self.assertEqual(self.due(), ["a"])
+        self.assertRegex(self.run_ci(), r"ci: a: passed .*\nci: left out of a: all but `true a [12]`\n")
         self.assertEqual(self.due(), [])
         (self.folder / "a").write_text("not committed")
-        self.assertEqual(self.due(), ["a 1", "a 2", "a 3"])
+        self.assertEqual(self.due(), ["a"])
 
-    def test_a_slice_that_fails_or_is_deferred_stays_due(self):
+    def test_the_commit_chooses_the_case(self):
         self.commit(5, a="new")
-        failing = [Suite("a", "false", "a", slice_s=1)]
-        self.assertFalse(self.run_ci(chosen=failing))
-        self.assertEqual(self.due(failing), ["a"])
-        self.assertTrue(self.run_ci(elapsed_s=suites.DUE_LIMIT_S))
-        self.assertIn("DEFERRED", self.printed.getvalue())
+        self.plans()
+        chosen = set()
+        for self.history.head in ("f0", "f1"):
+            chosen.update(suites.plan(SUITES[0], self.history, is_whole=False).commands)
+        self.assertEqual(chosen, set(SUITES[0].cases))
+
+    def test_a_suite_that_fails_stays_due_and_hides_no_other(self):
+        self.commit(5, a="new", b="new")
+        chosen = [Suite("a", "a", whole=(), cases=("false",)), SUITES[1]]
+        self.assertRegex(self.run_ci(chosen), r"ci: a: FAILED .*\nci: b: passed ")
         self.commit(20, other="much later")
-        self.assertEqual(len(self.due()), 2)
+        self.assertEqual(self.due(chosen), ["a"])
+
+    def test_a_whole_run_leaves_out_nothing(self):
+        after = self.folder / "after"
+        report = self.run_ci([Suite("a", "a", whole=("false", f"touch {after}"), cases=()), SUITES[1]], is_whole=True)
+        self.assertRegex(report, r"^ci: a: FAILED .*\nci: b: passed .*\n$")
+        self.assertTrue(after.exists())
 
     def test_every_input_names_files_of_this_project(self):
-        clone = os.environ.get("GIT_CLONE") or suites.ROOT
-        for suite in suites.all_suites():
-            self.assertTrue(suite.slices, suite.name)
+        """Through this test's own repository, so that it also works in a source archive."""
+        listing = ["git", f"--git-dir={self.folder}/.git", "ls-files", "--others", "--exclude-standard"]
+        for suite in suites.SUITES:
+            self.assertTrue(suite.whole, suite.name)
             for pathspec in suite.inputs.split():
-                self.assertTrue(subprocess.check_output(["git", "-C", clone, "ls-files", pathspec]), pathspec)
+                self.assertTrue(subprocess.check_output([*listing, pathspec], cwd=suites.ROOT), pathspec)

@@ -1,4 +1,4 @@
-# Builds the wheels, the archive, the images and the chart from a tag such as v0.3.0, and drafts a release.
+# Runs every test, builds the wheels, the archive, the images and the chart from a tag such as v0.4.0, and drafts a release.
 # It uploads nothing to PyPI.
 name: release
 
@@ -7,45 +7,80 @@ on:
     tags: ["v*"]
 
 permissions:
-  contents: write
-  packages: write
+  contents: read
 
 jobs:
-  release:
-    # The binaries need a glibc as new as the builder's, so this is the oldest runner.
-    runs-on: ubuntu-22.04
-    timeout-minutes: 180
-    env:
-      CARGO_INCREMENTAL: "0"
-      GH_TOKEN: ${{ github.token }}
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # The tests build earlier releases from the history.
+          fetch-depth: 0
 
       - name: Check the tag against the versions
         run: |
           version=${GITHUB_REF_NAME#v}
           grep -qxF "version = \"$version\"" Cargo.toml || { echo "Cargo.toml is not at $version"; exit 1; }
           grep -qxF "appVersion: $version" deploy/helm/millrace/Chart.yaml || { echo "the chart is not at $version"; exit 1; }
-          echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_ENV"
+
+      - name: Free disk for models and tools
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc /opt/hostedtoolcache
+
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: ${{ runner.temp }}/bin/micromamba
+          init-shell: none
+
+      # The heavy suites install Debian's packages, and make network namespaces and a private Kubernetes.
+      - name: Test
+        run: |
+          rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          docker run --rm --init --privileged --env CARGO_INCREMENTAL=0 --volume /tmp --volume "$PWD:/src" --workdir /src \
+            --volume "$RUNNER_TEMP/bin/micromamba:/usr/local/bin/micromamba" "docker.io/library/rust:$rust-bookworm" bash -euc '
+              apt-get update -qq
+              apt-get install -qqy python3-dev python3-pip python3-venv iproute2
+              rustup component add clippy rustfmt
+              git config --global --add safe.directory "*"
+              make test-all'
+
+  release:
+    needs: test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    permissions:
+      contents: write
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
 
       - name: Free disk for the CUDA image
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
 
-      - name: Install Rust
-        run: rustup default "$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
-
-      - name: Test
-        run: make test
-
+      # The programs need a glibc as new as the builder's. This image has the one that torch's wheel needs.
       - name: Build the wheels and the archive
-        run: make wheel wheel-cuda dist
+        run: |
+          rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install "$rust" --profile minimal
+          docker run --rm --env CARGO_INCREMENTAL=0 --volume "$PWD:/src" --workdir /src \
+            --volume "$(rustc "+$rust" --print sysroot):/opt/rust:ro" quay.io/pypa/manylinux_2_28_x86_64 bash -euc '
+              export PATH=/opt/rust/bin:/opt/python/cp311-cp311/bin:$PATH
+              git config --global --add safe.directory "*"
+              make wheel wheel-cuda dist'
+          sudo chown -R "$(id -u)" dist
 
+      # --old-file keeps the archive that the container built.
       - name: Build and push the images
         run: |
+          echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_ENV"
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          make images IMAGES='control node-cpu node-cuda' REPOSITORY="$REGISTRY" PUSH=1
+          make --old-file=dist images IMAGES='control node-cpu node-cuda' REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}" PUSH=1
 
       - name: Package the chart with those images as its default
         run: |
