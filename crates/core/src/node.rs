@@ -13,6 +13,7 @@ mod asked;
 mod batching;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
+mod details;
 mod doubts;
 mod engine_health;
 mod group;
@@ -53,7 +54,7 @@ pub use setup::NodeSetup;
 use crate::batch::{Batch, SchedulerInput};
 use crate::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, ReplicaId, SlotRef, Time};
 use crate::layout::KvLayout;
-use crate::message::{Assignment, Frame, Message, RoleChange, Trial};
+use crate::message::{Assignment, Frame, Message, NodeDetails, RoleChange, Trial};
 use crate::transfer::pace::Pace;
 use crate::transfer::{Span, recv, send};
 use crate::watchdog::Watchdog;
@@ -106,6 +107,8 @@ pub struct Counts {
 #[derive(Debug)]
 pub struct Node {
     name: String,
+    /// What [`Self::details`] starts from.
+    details: NodeDetails,
     layout: KvLayout,
     head: Option<crate::layout::HeadPages>,
     now: Time,

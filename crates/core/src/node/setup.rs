@@ -46,6 +46,8 @@ pub struct NodeSetup {
     pub encodes_images: bool,
     /// The capacity of the engine's [adapter cache](crate::engine::Engine::adapters); 0 without one.
     pub adapters_max: usize,
+    /// The highest rank of an adapter in that cache; 0 without one.
+    pub max_lora_rank: u32,
     /// [`Engine::pipeline_depth`](crate::engine::Engine::pipeline_depth). With more than 1, no step runs beside a load.
     pub pipeline_depth: usize,
     /// [`Engine::schedules_async`](crate::engine::Engine::schedules_async).
@@ -59,6 +61,8 @@ pub struct NodeSetup {
     pub checks_engine: bool,
     /// `None` for a node that keeps its role and reports neither that nor its work, as those of release 0.1 do.
     pub roles: Option<RoleSetup>,
+    /// Its `--zone`; empty for none.
+    pub zone: String,
 }
 
 impl NodeSetup {
@@ -79,12 +83,14 @@ impl NodeSetup {
             offloads_masks: false,
             encodes_images: false,
             adapters_max: 0,
+            max_lora_rank: 0,
             pipeline_depth: 1,
             async_scheduling: false,
             step_timeout_us: 0,
             shutdown_timeout_us: super::DRAIN_MAX_US,
             checks_engine: false,
             roles: None,
+            zone: String::new(),
         }
     }
 }
@@ -93,6 +99,7 @@ impl Node {
     /// A node that is not a member yet. Its first outputs open its storage.
     #[must_use]
     pub fn from_setup(setup: NodeSetup) -> Self {
+        let details = super::details::of_setup(&setup);
         let NodeSetup {
             join,
             batch,
@@ -113,6 +120,8 @@ impl Node {
             shutdown_timeout_us,
             checks_engine,
             roles,
+            max_lora_rank: _,
+            zone: _,
         } = setup;
         let roles = roles.map(|setup| Roles::new(setup, join.role, batch.rows_max));
         let mut scheduler = match windows {
@@ -134,6 +143,7 @@ impl Node {
         device.into_iter().for_each(|report| scheduler.device_reported(report));
         let mut node = Self {
             name: join.name.clone(),
+            details,
             layout: join.model.layout,
             head,
             now: Time(0),

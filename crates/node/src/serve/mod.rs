@@ -39,7 +39,7 @@ use anyhow::{Context, Result};
 use millrace_core::batch::BatchConfig;
 use millrace_core::engine::Engine;
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
-use millrace_core::message::{Capabilities, Hello, Join, ModelIdentity, NodeDetails};
+use millrace_core::message::{Hello, Join, ModelIdentity};
 use millrace_core::node::{Node, NodeSetup, RoleSetup};
 use millrace_kernels::slab::KvSlab;
 use millrace_net::address::HostPort;
@@ -100,14 +100,7 @@ impl Config {
         if let Some(digest) = engine.config_digest() {
             dialer.report_config(digest);
         }
-        let mut details = NodeDetails::default();
-        details.offers_model = offer.as_ref().map(|offer| offer.origin());
-        details.ranks = engine.ranks();
-        details.gpu = engine.gpu();
         let group = group::Group::watch(engine.group());
-        details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
-        details.live_migration = true;
-        details.zone = self.zone;
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
         tokio::spawn(dialer.clone().accept(offer.clone()));
@@ -119,6 +112,7 @@ impl Config {
         setup.head = engine.head_kv().map(|head| head.pages);
         setup.tiers = Some(storage.config);
         setup.roles = self.roles;
+        setup.zone = self.zone;
         setup.shutdown_timeout_us = self.shutdown_timeout_us;
         setup.speculation = engine.speculation();
         setup.async_scheduling = engine.schedules_async();
@@ -132,15 +126,16 @@ impl Config {
         let images = engine.image_encoder().map(|encoder| images::ImageWorkers::start(&encoder, &events_tx)).transpose()?;
         setup.encodes_images = images.is_some();
         let cache = engine.adapters();
-        details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
         setup.adapters_max = cache.as_ref().map_or(0, |cache| cache.capacity);
+        setup.max_lora_rank = cache.as_ref().map_or(0, |cache| u32::try_from(cache.rank_max).unwrap_or(u32::MAX));
         setup.checks_engine = true;
-        let mut capabilities = Capabilities::default();
-        (capabilities.images, capabilities.max_model_len) = (setup.encodes_images, setup.batch.context_max);
-        capabilities.max_lora_rank = cache.as_ref().map_or(0, |cache| u32::try_from(cache.rank_max).unwrap_or(u32::MAX));
         let node = Node::from_setup(setup);
-        capabilities.context_tokens = node.batch().context_max();
-        details.capabilities = Some(capabilities);
+        let mut details = node.details();
+        details.offers_model = offer.as_ref().map(|offer| offer.origin());
+        details.ranks = engine.ranks();
+        details.gpu = engine.gpu();
+        details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
+        details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
         let adapters = cache.map(|cache| adapters::AdapterWorkers::new(cache.loader, events_tx.clone()));
         let compute = Compute::start(engine, events_tx, self.by_layer).context("starting the engine's thread")?;
         let drive = drive::Drive {
