@@ -87,6 +87,7 @@ impl Simulator {
         let (engine, mut setup) = (Engine::new(&self.setup, host), NodeSetup::new(join.clone(), self.setup.batch(host)));
         setup.tiers = Some(self.setup.tiers());
         setup.roles.get_or_insert_default().pinned = self.setup.pins_roles;
+        setup.zone.clone_from(&host.zone);
         setup.device = engine.cache.as_ref().map(|cache| cache.report());
         if let Some(drafts) = &self.setup.drafts {
             setup.speculation = drafts.speculation(&self.setup.model.spec, self.setup.batch(host).rows_max as usize);

@@ -1,6 +1,7 @@
 //! Whole clusters with a few requests, whose times follow from the timing model and the bandwidths.
 
 mod groups;
+mod roles;
 mod zones;
 
 use std::collections::BTreeMap;
@@ -127,6 +128,25 @@ fn an_answer_survives_the_loss_or_the_drain_of_its_node() {
         assert!(undisturbed.ends_with(&answer.tokens) && answer.stats.usage.completion_tokens == 300);
         assert_eq!(answer.stats.usage.timings.attempts, 2, "{fault:?}");
     }
+}
+
+#[test]
+fn a_drained_sequence_decodes_while_its_kv_is_copied() {
+    let mut slow = setup(0, 2);
+    // The copy takes over half a second.
+    slow.link_bytes_per_s = 1e9;
+    let mut simulator = Simulator::new(slow).unwrap();
+    simulator.submit(0, request(1, 4096, 300)).unwrap();
+    while simulator.run_until(500_000).is_some() {}
+    let busy = simulator.node_stats().into_iter().find(|node| node.steps > 0).unwrap();
+    assert!(simulator.inject(&busy.name, Fault::SetState(NodeState::Draining)));
+    let mut times_us = vec![simulator.now_us()];
+    while simulator.run_until(10_000_000).is_some() {
+        times_us.push(simulator.now_us());
+    }
+    assert!(simulator.node_stats().iter().all(|node| node.decode_tokens > 0), "the sequence has not moved");
+    let gap_us = times_us.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
+    assert!(gap_us < 100_000, "it stood still for {gap_us} us");
 }
 
 #[test]

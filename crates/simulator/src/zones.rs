@@ -1,7 +1,7 @@
 //! Sites: each pair has one link in each direction, which all its nodes share, and a delay. Nothing is lost on it.
 
 use millrace_core::ids::Time;
-use millrace_core::message::{Frame, NodeDetails, PathSample};
+use millrace_core::message::{Frame, PathSample};
 use millrace_core::node::LinkNo;
 
 use crate::network::End;
@@ -81,14 +81,13 @@ impl Simulator {
 
     /// Does nothing unless `link` leads to a coordinator.
     pub(crate) fn send_details(&mut self, host: usize, link: LinkNo, paths: Vec<PathSample>) {
-        let group = self.group_details(host);
-        let has_details = self.has_zones() || group.is_some();
-        if let Some(to @ End::Coordinator(_)) = self.network.other_end(link, End::Node(host)).filter(|_| has_details) {
-            let mut details = NodeDetails::default();
-            (details.zone, details.rtt_us) = (self.hosts[host].zone.clone(), 2 * self.distance_us(End::Node(host), to));
-            (details.paths, details.data_parallel) = (paths, group);
-            self.send(link, End::Node(host), Frame::NodeDetails(details));
-        }
+        let Some(to @ End::Coordinator(_)) = self.network.other_end(link, End::Node(host)) else { return };
+        let Some(process) = &self.hosts[host].process else { return };
+        let mut details = process.machine.details();
+        details.rtt_us = 2 * self.distance_us(End::Node(host), to);
+        details.paths = paths;
+        details.data_parallel = self.group_details(host);
+        self.send(link, End::Node(host), Frame::NodeDetails(details));
     }
 
     pub(crate) fn report_paths(&mut self, host: usize) {
