@@ -11,9 +11,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Subcommand};
 use millload::command::{Arguments, main as run};
-use millrace_options::fit_help;
 
-use crate::planner::Planner;
+use crate::planner::{Planner, fit_help};
 
 fn main() -> ExitCode {
     let command = || Planner::augment_subcommands(Arguments::command());
