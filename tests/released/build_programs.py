@@ -1,8 +1,8 @@
 """Builds a release's servers from the git history, once, and prints their folder, for `make test-upgrade`.
 
 The sources, the lock file and the features are the release's. The build has a temporary target directory, which starts
-with a copy of the dependencies that this checkout has compiled, so build the checkout first. The release's own crates,
-and dependencies that differ from today's, are compiled without optimisation, which is enough for tiny models.
+with a copy of the dependencies that this checkout has compiled for its tests, so build those first. The release's own
+crates, and dependencies that differ from today's, are compiled without optimisation, which is enough for tiny models.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from check_rust_api import ROOT, extract, metadata, releases, with_todays_profiles
+from check_rust_api import PROFILE, ROOT, extract, metadata, releases
 
 CACHE = Path.home() / ".cache/millrace/released"
 PROGRAMS = ("coordinator", "prefill-node", "decode-node")
@@ -45,17 +45,24 @@ def copy_dependencies(lock_file: Path, compiled: Path, to: Path) -> None:
                 (shutil.copytree if path.is_dir() else shutil.copy2)(path, to / kind / path.name)
 
 
+def with_todays_profiles(manifest: str) -> str:
+    """Cargo reuses a compiled dependency only under the same profile. Profiles are the last tables of a manifest."""
+    _, start, profiles = (ROOT / "Cargo.toml").read_text().partition("\n[profile.")
+    return manifest.partition(start)[0] + start + profiles
+
+
 def build(source: Path, target: Path) -> None:
-    copy_dependencies(source / "Cargo.lock", Path(metadata(ROOT)["target_directory"], "release"), target / "release")
+    copy_dependencies(source / "Cargo.lock", Path(metadata(ROOT)["target_directory"], PROFILE), target / PROFILE)
     manifest, wrapper = source / "Cargo.toml", source / "unoptimised-rustc"
     manifest.write_text(with_todays_profiles(manifest.read_text()))
     wrapper.write_text(UNOPTIMISED_RUSTC)
     wrapper.chmod(0o755)
-    command = ["cargo", "build", "--locked", "--release", "--workspace", f"--manifest-path={manifest}"]
+    command = ["cargo", "build", "--locked", f"--profile={PROFILE}", "--workspace"]
+    command += [f"--manifest-path={manifest}", *(f"--bin={name}" for name in PROGRAMS)]
     folders = {"CARGO_TARGET_DIR": str(target), "CARGO_BUILD_BUILD_DIR": str(target)}
     env = dict(os.environ, **folders, RUSTC_WRAPPER=str(wrapper), CARGO_INCREMENTAL="0")
     # In this checkout Cargo reads the location of LibTorch.
-    if subprocess.call([*command, *(f"--bin={name}" for name in PROGRAMS)], cwd=ROOT, env=env, stdout=sys.stderr):
+    if subprocess.call(command, cwd=ROOT, env=env, stdout=sys.stderr):
         sys.exit("the release does not build")
 
 
@@ -67,7 +74,7 @@ def install(repository: Path, commit: str, folder: Path) -> None:
         build(source, target)
         programs.mkdir()
         for name in PROGRAMS:
-            (target / "release" / name).rename(programs / name)
+            (target / PROFILE / name).rename(programs / name)
         if not can_start(programs):
             sys.exit(f"the programs of {commit} were built, but do not start")
         shutil.rmtree(folder, ignore_errors=True)
