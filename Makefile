@@ -132,7 +132,7 @@ endif
 
 test: test-programs ## run the quick tests and a few real clusters
 	$(pool) quick '$(unittest) discover -s deploy -p test_fetch.py' '$(unittest) discover -s .ci' \
-		'python3 -B docs/generate_cli.py --check'
+		'$(unittest) discover -s tests -p test_run.py' '$(unittest) discover -s tests/harness' 'python3 -B docs/generate_cli.py --check'
 
 # ALSO= takes further commands for the pool, each in single quotes.
 test-long: test-programs ## run the slow tests and the other clusters (SLICE=)
@@ -158,7 +158,8 @@ test-oldest-python: test-programs #- run `make test`'s scripts with Python 3.8 (
 	test -x '$(oldest_python)/bin/python3' || \
 		micromamba create --quiet --yes --prefix '$(oldest_python)' --override-channels --channel conda-forge python=3.8 pip
 	export PATH='$(oldest_python)/bin':"$$PATH" MILLRACE_BIN="$(built)"; \
-	$(unittest) discover -s deploy -p test_fetch.py && $(unittest) discover -s .ci && python3 -B docs/generate_cli.py --check
+	$(unittest) discover -s deploy -p test_fetch.py && $(unittest) discover -s .ci && $(unittest) discover -s tests/harness && \
+	python3 -B docs/generate_cli.py --check && $(unittest) discover -s tests -p test_run.py
 
 # The published models that are too large for `make test`, at the commits of their reference answers.
 WEIGHTS ?= granite-4.0-350m olmo-2-0425-1b-instruct smollm3-3b
@@ -234,6 +235,7 @@ check-rust: setup #- rustfmt and clippy
 	@cargo fmt --version >/dev/null 2>&1 || { echo "check: rustfmt is missing: rustup component add rustfmt" >&2; exit 1; }
 	@cargo clippy --version >/dev/null 2>&1 || { echo "check: clippy is missing: rustup component add clippy" >&2; exit 1; }
 	cargo fmt --all --check
+	@# tests/released/check_rust_api.py reuses what this command leaves.
 	cargo clippy --profile local --workspace --all-targets -- -D warnings
 
 audit: #- check Cargo.lock against the RustSec advisories; exceptions are in .cargo/audit.toml (needs the network; AUDIT_ARGS=...)

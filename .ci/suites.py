@@ -42,16 +42,17 @@ RELEASES = sorted(path.name for path in (ROOT / "tests/data/released").iterdir()
 SUITES = (
     Suite(
         "oldest-python",
-        ".ci/*.py deploy/fetch.py deploy/download.py deploy/test_fetch.py docs/generate_cli.py tests/run.py",
+        ".ci/*.py deploy/fetch.py deploy/download.py deploy/test_fetch.py docs/generate_cli.py tests/run.py "
+        "tests/harness",
         whole=("make test-oldest-python",),
         cases=("make test-oldest-python",),
     ),
     Suite(
         "packages",
         "deploy/*.py crates/checkpoint/src/hub* crates/model/src/device/gpu_check* crates/node/src/serve/weights* "
-        "crates/control/src/weights.rs",
+        "crates/control/src/weights.rs tests/harness",
         whole=("make test-packages",),
-        cases=make("test-packages", "TESTS", "Pull", "Downloads"),
+        cases=make("test-packages", "TESTS", "install_can_be_repeated Pull", "a_machine to_itself"),
     ),
     Suite(
         "wheel",
@@ -68,7 +69,7 @@ SUITES = (
     ),
     Suite(
         "namespaces",
-        "crates/net crates/millctl/src/local crates/model/src/ranks crates/node/src/serve/hosts.rs",
+        "crates/net crates/millctl/src/local crates/model/src/ranks crates/node-main crates/node/src/serve/hosts.rs",
         whole=("make test-namespaces",),
         cases=("make test-namespaces",),
         install="command -v ip || { apt-get update -qq && apt-get install -qqy iproute2; }",
@@ -77,7 +78,7 @@ SUITES = (
         "planted-bugs",
         "tests/sim crates/control crates/types/src/planted.rs",
         whole=("make sim MUTANTS=1",),
-        cases=("make sim MUTANTS=1 SEEDS=1",),
+        cases=make("sim SEEDS=1", "MUTANTS", "Skip", "Turn", "Credit", "Delta"),
     ),
     Suite(
         "matrix",
@@ -87,38 +88,38 @@ SUITES = (
     ),
     Suite(
         "cuda",
-        "tests/cuda kernels/*cuda* crates/c10d crates/model/src/cuda crates/model/src/device* "
+        "tests/cuda tests/harness kernels/*cuda* crates/c10d crates/model/src/cuda crates/model/src/device* "
         "crates/model/src/forward crates/options/src/defaults.rs",
         whole=("make test-cuda LARGE=1",),
-        cases=make("test-cuda", "TESTS", "test_async"),
+        cases=make("test-cuda", "TESTS", "test_async.MockDriver illegal_address", "test_async.NullDevice"),
         install="make setup-cuda",
     ),
     Suite(
         "clients",
-        "tests/clients crates/api coordinator/src/http",
+        "tests/clients tests/harness crates/api coordinator/src/http",
         whole=("make test-clients",),
         cases=make("test-clients", "PYTEST_ARGS", "test_sdks.py"),
         install="tests/clients/run --version",
     ),
     Suite(
         "agents",
-        "tests/agents crates/api/src/adapters* coordinator/src/http/stored*",
+        "tests/agents tests/harness crates/api/src/adapters* coordinator/src/http/stored*",
         whole=("make test-agents",),
-        cases=make("test-agents", "TESTS", "test_stored"),
+        cases=make("test-agents", "TESTS", "test_codex", "tenants_responses s3_hangs vercel"),
     ),
     Suite(
         "observability",
         "tests/observability coordinator/*ui* *metrics.rs crates/net/src/telemetry* deploy/helm/millrace/files "
-        "crates/millctl/src/chat*",
+        "crates/millctl/src/chat* tests/harness",
         whole=("make test-observability",),
-        cases=make("test-observability", "TESTS", "test_terminal_chat"),
+        cases=make("test-observability", "TESTS", "one_connected_trace loses_its_gateway vllm_metrics"),
         install="tests/observability/install-tools",
     ),
     Suite(
         "kubernetes",
         "tests/kubernetes deploy/helm deploy/containers crates/memory",
         whole=("make test-kubernetes",),
-        cases=make("test-kubernetes", "SCENARIOS", "chart"),
+        cases=make("test-kubernetes", "SCENARIOS", "install"),
         install="tests/kubernetes/install-tools",
     ),
     Suite(
@@ -192,7 +193,8 @@ def run(plans: list[Plan], history: History) -> list[str]:
     for it in (it for it in plans if it.commands):
         started = time.monotonic()
         print(f"ci: {it.suite.name}: running", flush=True)
-        has_passed = succeeds(it.suite.install) and all([succeeds(command) for command in it.commands])
+        outcomes = [succeeds(command) for command in it.commands] if succeeds(it.suite.install) else [False]
+        has_passed = all(outcomes)
         history.note(it.suite, has_passed)
         results.append(f"{it.suite.name}: {'passed' if has_passed else 'FAILED'} in {time.monotonic() - started:.0f} s")
         print(f"ci: {results[-1]}", flush=True)

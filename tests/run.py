@@ -31,6 +31,9 @@ FILTERS = {"quick": ["--skip", "slow::"], "long": ["slow::"]}
 CLUSTER_FILTERS = {"quick": ["::quick::"], "long": ["e2e::", "--skip", "::quick::"]}
 # Prints a test executable's command, folder and environment as Cargo would run it.
 DESCRIBE = "import json, os, sys; print(json.dumps([sys.argv[1], os.getcwd(), dict(os.environ)]))"
+# What Rust's harness and unittest print.
+FAILED = re.compile(r"^test (\S+) (?:- should panic )?\.\.\. FAILED|^(?:FAIL|ERROR): (.+)", re.MULTILINE)
+PASSED = re.compile(r"^test result: \w+\. (\d+) passed|^Ran (\d+) tests? in .*\n\nOK", re.MULTILINE)
 
 printing = threading.Lock()
 
@@ -59,7 +62,8 @@ def executables(profile: str) -> list[Job]:
     for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines():
         path, cwd, env = json.loads(line)
         name = f"{Path(cwd).relative_to(ROOT)} {Path(path).name.rpartition('-')[0]}"
-        # The harness reports each test's time only with RUSTC_BOOTSTRAP. LibTorch's threads must not spin on shared cores.
+        # The harness reports each test's time only with RUSTC_BOOTSTRAP.
+        # LibTorch's threads must not spin on shared cores.
         jobs.append(Job(name, [path], Path(cwd), {**env, "RUSTC_BOOTSTRAP": "1", "OMP_WAIT_POLICY": "passive"}))
     return jobs
 
@@ -119,15 +123,14 @@ def run_pool(jobs: list[Job], beside: Job) -> list[Result]:
 
 
 def summary(results: list[Result]) -> str:
-    """Counts the tests of Rust's harness and of unittest. A job that fails without naming a test counts as one."""
+    """A job that fails without naming a test counts as one."""
     lines, passed, failed = [], 0, 0
     for result in results:
-        names = re.findall(r"^(?:test (\S+) (?:- should panic )?\.\.\. FAILED|(?:FAIL|ERROR): (.+))", result.output, re.M)
+        names = FAILED.findall(result.output)
         failures = [] if result.has_passed else ["".join(name) for name in names] or ["see its output above"]
         lines += [f"FAILED {result.name}: {failure}" for failure in failures]
         failed += len(failures)
-        passed += sum(map(int, re.findall(r"^test result: \w+\. (\d+) passed", result.output, re.M)))
-        passed += sum(map(int, re.findall(r"^Ran (\d+) tests? in .*\n\nOK", result.output, re.M)))
+        passed += sum(int("".join(count)) for count in PASSED.findall(result.output))
     return "\n".join([*lines, f"{passed} passed, {failed} failed"])
 
 
