@@ -7,8 +7,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::WAIT_MAX;
 use crate::stream::{Answer, End, Events};
+use crate::{WAIT_MAX, process};
 
 /// Streamed requests and their undisturbed answers.
 pub struct Asked {
@@ -63,10 +63,42 @@ impl Asked {
     /// # Panics
     /// When one is not, or hangs.
     pub async fn same(&self, what: &str, running: Vec<JoinHandle<Answer>>) {
-        for (n, (running, undisturbed)) in running.into_iter().zip(&self.answers).enumerate() {
+        self.checked(what, running).await;
+    }
+
+    /// Runs so many `streams`, which take the bodies in turn, and sends the signal to the process once each has `before` tokens.
+    /// Returns the answers. The bodies must ask for `millrace_timings`.
+    ///
+    /// # Errors
+    /// No answer moved to another attempt, so the signal missed its moment.
+    ///
+    /// # Panics
+    /// When an answer is not the undisturbed one, moved or not.
+    pub async fn interrupt(
+        &self,
+        what: &str,
+        (streams, before): (usize, usize),
+        (signal, pid): (&str, u32),
+    ) -> Result<Vec<Answer>, String> {
+        let start = |n: usize| self.start(n % self.bodies.len(), &format!("{what}, stream {n}"), before);
+        let (ready, running): (Vec<_>, Vec<_>) = (0..streams).map(start).unzip();
+        for ready in ready {
+            // One that ended early says why below.
+            drop(ready.await);
+        }
+        assert!(process::signal(signal, pid), "{what}: no process {pid}");
+        let answers = self.checked(what, running).await;
+        if answers.iter().any(Answer::moved) { Ok(answers) } else { Err("the node had no unfinished answer".into()) }
+    }
+
+    async fn checked(&self, what: &str, running: Vec<JoinHandle<Answer>>) -> Vec<Answer> {
+        let mut answers = Vec::new();
+        for (n, (running, undisturbed)) in running.into_iter().zip(self.answers.iter().cycle()).enumerate() {
             let answer = timeout(WAIT_MAX, running).await.unwrap_or_else(|_| panic!("{what}: stream {n} hangs"));
             let answer = answer.expect("a client does not stop");
-            answer.same(undisturbed).unwrap_or_else(|why| panic!("{what}: stream {n}: {why}"));
+            answer.same(undisturbed).unwrap_or_else(|why| panic!("{what}: stream {n}: {why}: {}", answer.timings));
+            answers.push(answer);
         }
+        answers
     }
 }

@@ -19,8 +19,6 @@ use crate::process::{self, Ended, binary};
 use crate::turns::{self, Turn};
 use crate::{WAIT_MAX, eventually};
 
-/// Time for a cluster to stop when it is asked to.
-const STOP_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Lines of the log that a failed test shows.
 const LOG_LINES: usize = 60;
 
@@ -301,6 +299,12 @@ impl Cluster {
         }
         out
     }
+
+    /// The number of a process that has ended may be another test's by now.
+    fn has_process(&self, pid: u32) -> bool {
+        let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        self.scratch().file_name().is_some_and(|folder| words.contains(&*folder.to_string_lossy()))
+    }
 }
 
 impl Drop for Cluster {
@@ -308,19 +312,13 @@ impl Drop for Cluster {
         if std::thread::panicking() {
             eprintln!("{}", self.log_tail());
         }
-        let pids: Vec<u32> = ClusterFile::load(&self.dir()).map(|file| file.pids().collect()).unwrap_or_default();
-        for pid in &pids {
-            // One that a test has stopped could not end.
-            let _ = process::signal("CONT", *pid);
-        }
-        let asked = self.child.id().is_some_and(|pid| process::signal("TERM", pid));
+        // `millctl` goes first, or it would start the others again.
+        let others: Vec<u32> = ClusterFile::load(&self.dir()).map(|file| file.pids().collect()).unwrap_or_default();
+        let others = others.into_iter().filter(|pid| self.has_process(*pid));
+        let pids: Vec<u32> = self.child.id().into_iter().chain(others).filter(|pid| process::signal("KILL", *pid)).collect();
         let started = Instant::now();
-        while asked && started.elapsed() < STOP_WAIT_MAX && matches!(self.child.try_wait(), Ok(None)) {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        let _ = self.child.start_kill();
-        for pid in pids.into_iter().filter(|pid| process::lives(*pid)) {
-            let _ = process::signal("KILL", pid);
+        while pids.iter().any(|pid| process::lives(*pid)) && started.elapsed() < WAIT_MAX {
+            std::thread::sleep(Duration::from_millis(2));
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::{WAIT_MAX, eventually, turns};
 
 /// [`turns::alone`] for a test that starts no `Cluster` or `Parts`.
 pub async fn turn() -> MutexGuard<'static, ()> {
-    turns::exclusive().await
+    turns::exclusive(None).await.0
 }
 
 /// [`turn`] for synchronous tests.

@@ -86,8 +86,26 @@ pub fn real_model() -> PathBuf {
     path
 }
 
-/// Whether the long form of the tests was asked for: `MILLRACE_E2E=full`.
+/// The number in `MILLRACE_SLICE`, which chooses among cases that are too many for one run; 0 if it is unset. `None` asks for every
+/// case: `MILLRACE_SLICE=all`, or its alias `MILLRACE_E2E=full`.
+///
+/// # Panics
+/// When the variable is neither a number nor `all`.
+#[must_use]
+pub fn slice() -> Option<usize> {
+    let slice = std::env::var("MILLRACE_SLICE").unwrap_or_else(|_| "0".into());
+    let is_all = slice == "all" || std::env::var("MILLRACE_E2E").is_ok_and(|form| form == "full");
+    (!is_all).then(|| slice.parse().expect("MILLRACE_SLICE is a number or `all`"))
+}
+
+/// Whether this run takes case number `case`, of cases that are dealt out to so many `slices`.
+#[must_use]
+pub fn in_slice(case: usize, slices: usize) -> bool {
+    slice().is_none_or(|slice| slice % slices == case % slices)
+}
+
+/// Whether every case was asked for; see [`slice()`].
 #[must_use]
 pub fn full() -> bool {
-    std::env::var("MILLRACE_E2E").is_ok_and(|form| form == "full")
+    slice().is_none()
 }

@@ -3,7 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -157,7 +157,8 @@ impl Parts {
     pub async fn start_with(plan: &Plan, launcher: fn(&str) -> Command) -> Result<Self, String> {
         let turn = turns::shared().await;
         let folder = tempfile::tempdir().map_err(|e| e.to_string())?;
-        let ports = free_ports(home()).map_err(|e| format!("free ports: {e}"))?;
+        let home = home();
+        let ports = std::iter::repeat_with(|| [process::address(home), process::address(home)]);
         let kinds = SHAPE.into_iter().flat_map(|(kind, count)| (1..=count).map(move |number| (kind, number)));
         let listens = |(kind, [links, lanes]): (Role, [SocketAddr; 2])| Listens {
             kind,
@@ -410,14 +411,6 @@ fn cluster_file(plan: &Plan, dir: &Path, parts: &[Part], relays: &Relays, http: 
         coordinators: replicas.iter().enumerate().map(replica).collect(),
         nodes: nodes.iter().map(node).collect(),
     }
-}
-
-/// Two UDP ports for each process. All are held until all are found, so that they differ.
-fn free_ports(home: Ipv4Addr) -> std::io::Result<Vec<[SocketAddr; 2]>> {
-    let count: usize = SHAPE.iter().map(|(_, count)| count).sum();
-    let held = std::iter::repeat_with(|| UdpSocket::bind((home, 0))).take(2 * count).collect::<Result<Vec<_>, _>>()?;
-    let ports = held.iter().map(UdpSocket::local_addr).collect::<Result<Vec<_>, _>>()?;
-    Ok(ports.chunks_exact(2).map(|pair| [pair[0], pair[1]]).collect())
 }
 
 /// Where the output of a process goes.

@@ -1,17 +1,22 @@
 //! Processes: where the binaries are, how one is run to its end, and signals.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 #[allow(deprecated)]
 pub use crate::compat::led;
 use crate::{WAIT_MAX, eventually};
 
+/// Below the ports that `millctl` draws (from 16,384) and those that the kernel hands out (from 32,768).
+const PORTS: Range<u32> = 10_000..16_000;
 /// Time for the last words of a program that was killed.
 const KILLED_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -47,7 +52,7 @@ pub fn binary(name: &str) -> PathBuf {
     let folder = program.parent().expect("a file is in a folder");
     let folder = if folder.ends_with("deps") { folder.parent().expect("`deps` is in a folder") } else { folder };
     let path = folder.join(name);
-    assert!(path.exists(), "{} is not there; build the workspace first: cargo build --release --workspace", path.display());
+    assert!(path.exists(), "{} is not there; build the workspace's programs with this profile first", path.display());
     path
 }
 
@@ -58,6 +63,15 @@ pub fn home() -> Ipv4Addr {
     static CLUSTERS: AtomicU32 = AtomicU32::new(0);
     let (process, cluster) = (std::process::id(), CLUSTERS.fetch_add(1, Ordering::Relaxed));
     Ipv4Addr::new(127, 128 | (process >> 8) as u8, process as u8, 1 + (cluster % 254) as u8)
+}
+
+/// A new UDP and TCP port at a [`home`], for a process that others must know of before it listens. A port that was probed by binding
+/// port 0 would not do: once released, the kernel may give it to any socket on the wildcard address.
+#[must_use]
+pub fn address(home: Ipv4Addr) -> SocketAddr {
+    static TAKEN: AtomicU32 = AtomicU32::new(0);
+    let port = PORTS.start + TAKEN.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start);
+    (home, port as u16).into()
 }
 
 /// Runs a binary of the workspace to its end. It is killed when that takes longer than `wait_max`.
@@ -90,14 +104,28 @@ pub async fn run_as(env: &[(String, String)], name: &str, args: &[&str], wait_ma
     Ended { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
 }
 
-/// Sends a signal (`KILL`, `STOP`, `CONT`, `TERM`); whether there was a process to take it. The shell's own `kill`: the program
-/// of that name is a package of its own, which a fresh machine need not have.
+/// Sends a signal (`KILL`, `STOP`, `CONT`, `TERM`, `INT`, `HUP`, `QUIT`, `USR1`, `USR2`, or `0` for none); whether there was a process
+/// to take it.
+///
+/// # Panics
+/// When it has another name.
 #[must_use]
 pub fn signal(name: &str, pid: u32) -> bool {
-    let mut kill = Command::new("sh");
-    let kill = kill.args(["-c", r#"kill -s "$0" "$1""#, name]).arg(pid.to_string());
-    let status = kill.stdout(Stdio::null()).stderr(Stdio::null()).status();
-    status.is_ok_and(|status| status.success())
+    let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return false };
+    let signal = match name {
+        "0" => return test_kill_process(pid).is_ok(),
+        "KILL" => Signal::KILL,
+        "STOP" => Signal::STOP,
+        "CONT" => Signal::CONT,
+        "TERM" => Signal::TERM,
+        "INT" => Signal::INT,
+        "HUP" => Signal::HUP,
+        "QUIT" => Signal::QUIT,
+        "USR1" => Signal::USR1,
+        "USR2" => Signal::USR2,
+        _ => panic!("unknown signal {name}"),
+    };
+    kill_process(pid, signal).is_ok()
 }
 
 /// Kills a process with SIGKILL and waits until it is dead.

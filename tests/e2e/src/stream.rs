@@ -189,6 +189,15 @@ impl Answer {
         Ok(())
     }
 
+    /// Whether it took more than one attempt.
+    ///
+    /// # Panics
+    /// When it has no timings.
+    #[must_use]
+    pub fn moved(&self) -> bool {
+        self.timings["attempts"].as_u64().expect("the request asks for millrace_timings") > 1
+    }
+
     fn chunk(&mut self, chunk: &Value) -> End {
         if chunk.get("error").is_some() {
             return http::error_shape(chunk).map_or_else(End::Broken, End::Error);

@@ -2,9 +2,14 @@
 //!
 //! Most clusters wait for elections, timeouts and leases, so several share the machine. A test that depends on timing runs [`alone`].
 //! A turn belongs to the test's thread: while the test holds one, the clusters that it starts use the same.
+//!
+//! Other test executables may run at the same time. Their runner holds a shared `flock` on the file that `MILLRACE_TEST_LOCK` names,
+//! and a test that runs alone holds an exclusive one.
 
 use std::cell::RefCell;
+use std::fs::File;
 use std::io::Write;
+use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Instant;
 
@@ -53,7 +58,7 @@ impl Drop for Held {
 #[derive(Debug)]
 enum Place {
     Shared { _slot: SemaphorePermit<'static>, _counted: watch::Receiver<()> },
-    Alone { _guard: MutexGuard<'static, ()> },
+    Alone { _guard: MutexGuard<'static, ()>, _lock: Option<File> },
 }
 
 /// Waits for a place beside other tests.
@@ -66,24 +71,41 @@ pub async fn busy() -> Turn {
     share(&BUSY).await
 }
 
-/// Waits until no other test runs servers.
+/// Waits until no other test runs servers, and no other process holds `MILLRACE_TEST_LOCK`.
 ///
 /// # Panics
 /// When this test already has a turn.
 pub async fn alone() -> Turn {
-    assert!(own().is_none(), "call `alone` before starting a cluster");
-    keep(Place::Alone { _guard: exclusive().await })
+    alone_under(std::env::var_os("MILLRACE_TEST_LOCK").filter(|path| !path.is_empty()).map(PathBuf::from)).await
 }
 
-/// Tests that share go first. Otherwise the machine would empty before each test that runs alone.
-pub(crate) async fn exclusive() -> MutexGuard<'static, ()> {
+async fn alone_under(lock: Option<PathBuf>) -> Turn {
+    assert!(own().is_none(), "call `alone` before starting a cluster");
+    let (_guard, _lock) = exclusive(lock).await;
+    keep(Place::Alone { _guard, _lock })
+}
+
+/// Tests that share go first, also while this one waits for the file. Otherwise the machine would empty before each test that runs alone.
+pub(crate) async fn exclusive(path: Option<PathBuf>) -> (MutexGuard<'static, ()>, Option<File>) {
     loop {
         SHARERS.closed().await;
+        let file = match path.clone() {
+            Some(path) => Some(lock(path).await),
+            None => None,
+        };
         let guard = EXCLUSIVE.lock().await;
         if SHARERS.is_closed() {
-            return guard;
+            return (guard, file);
         }
     }
+}
+
+async fn lock(path: PathBuf) -> File {
+    let wait = move || {
+        let locked = File::options().create(true).append(true).open(&path).and_then(|file| file.lock().map(|()| file));
+        locked.unwrap_or_else(|error| panic!("MILLRACE_TEST_LOCK={}: {error}", path.display()))
+    };
+    tokio::task::spawn_blocking(wait).await.expect("the file can be locked")
 }
 
 async fn share(slots: &'static Semaphore) -> Turn {
@@ -111,6 +133,23 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test]
+    async fn a_test_that_waits_for_the_file_holds_up_no_other_and_then_keeps_other_processes_out() {
+        let runner = tempfile::NamedTempFile::new().expect("a file");
+        runner.as_file().lock_shared().expect("it is free");
+        let waiting = tokio::spawn(exclusive(Some(runner.path().into())));
+        for _ in 0..20 {
+            tokio::task::yield_now().await;
+            drop(shared().await);
+        }
+        assert!(!waiting.is_finished());
+        runner.as_file().unlock().expect("it was locked");
+        let turn = waiting.await.expect("it gets its turn");
+        assert!(runner.as_file().try_lock_shared().is_err());
+        drop(turn);
+        assert!(runner.as_file().try_lock_shared().is_ok());
+    }
+
     #[test]
     fn limits_hold_and_a_test_reuses_its_turn() {
         // Tests that share, that are busy, and that run alone.
@@ -119,7 +158,8 @@ mod tests {
             let _turn = match kind {
                 0 => shared().await,
                 1 => busy().await,
-                _ => alone().await,
+                // The runner may hold the file for this very process.
+                _ => alone_under(None).await,
             };
             running[kind].fetch_add(1, SeqCst);
             drop(busy().await);

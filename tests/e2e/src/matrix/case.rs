@@ -99,7 +99,10 @@ impl Matrix {
         let mut lines = self.parts.follow();
         let begun = Instant::now();
         let mut client = self.ask(&asked.body).await?;
-        let parties = self.reach(case.state, &mut lines, &mut client).await?;
+        let parties = match self.reach(case.state, &mut lines, &mut client).await {
+            Ok(parties) => parties,
+            Err(reason) => return unharmed(&mut client, &asked).await.and(Err(reason)),
+        };
         self.hold(&[HANDOVER_WAYS[0], HANDOVER_WAYS[1], ASSIGN_WAY]);
         if let Some(line) = passed(case.state, &mut lines) {
             return Err(format!("{MISSED}: {line}"));
@@ -285,6 +288,12 @@ impl Matrix {
 
 /// The way of tickets.
 const ASSIGN_WAY: Way = Way { from: Role::Coordinator, to: Role::Prefill };
+
+/// A request that missed its state must still end as the undisturbed one did, or a hang would be tried again.
+async fn unharmed(client: &mut Client, asked: &Asked) -> Result<(), String> {
+    client.read(usize::MAX, WAIT_MAX).await?;
+    if judge(client, asked)? == Went::Same { Ok(()) } else { Err(format!("without a fault it ended with {:?}", client.end)) }
+}
 
 /// Stops a process and waits until all of it stands. A client may be faster.
 async fn stop(pid: u32) -> Result<(), String> {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::case::{MISSED, judge, next, party};
-use super::{Asked, Matrix};
+use super::{Asked, Matrix, Went};
 use crate::WAIT_MAX;
 use crate::golden::rows;
 use crate::parts::Plan;
@@ -78,8 +78,10 @@ impl Matrix {
         // Whatever came of it: the next loss needs the node.
         self.parts.spawn(decode)?;
         read?;
-        judge(&client, asked)?;
-        let end = client.end.as_ref().ok_or("no end")?;
+        let (went, end) = (judge(&client, asked)?, client.end.as_ref().ok_or("no end")?);
+        if went != Went::Same {
+            return Err(format!("the answer ended with {end}"));
+        }
         let number = |key: &str| end["millrace"][key].as_u64().unwrap_or_default();
         if number("attempts") < 2 {
             return Err(format!("{MISSED}: nothing was lost: {end}"));

@@ -3,7 +3,7 @@
 //! Nodes have four rows and a mock engine that sleeps, so they are full with few requests and their speed hardly depends on the host.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::http::{self, Header, Reply, bearer};
@@ -99,27 +99,20 @@ async fn backlogged_tenants_get_service_within_a_tenth_of_their_weights_through_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_at_most_doubles_a_light_tenants_ttft_and_cannot_fill_the_queue() {
+async fn a_light_tenant_overtakes_a_flood_which_cannot_fill_the_queue() {
     let cluster = start(1, 1500).await;
     let (light, heavy) = (Client::of(&cluster, "light").await, Client::of(&cluster, "heavy").await);
-    let median_ttft = async |round: &str| {
-        let mut times = Vec::new();
-        for number in 0..5 {
-            let sent = Instant::now();
-            let _ = light.ask(format!("{round} {number}"), (400, 1)).await.ok();
-            times.push(sent.elapsed());
-        }
-        times.sort();
-        times[2]
-    };
-    let alone = median_ttft("alone").await;
+    let _ = light.ask("alone".into(), (400, 1)).await.ok();
 
-    // In the order of arrival, the light tenant would wait for eight rounds of 2.7 s.
-    let flood = heavy.flood(32, (16, 450), |reply| _ = reply.ok());
+    // In the order of arrival, each of the light tenant's requests would wait until 24 others have ended. The simulator checks its TTFT.
+    let (sender, ended) = mpsc::unbounded_channel();
+    let flood = heavy.flood(32, (16, 450), move |reply| _ = sender.send(reply.ok()));
     until_metric(&cluster, "vllm:num_requests_waiting", "", |waiting| waiting >= 24.0).await;
-    let beside = median_ttft("beside").await;
-    println!("TTFT {alone:?} alone, {beside:?} beside the flood");
-    assert!(beside <= 2 * alone, "{alone:?} alone, {beside:?} beside the flood");
+    for number in 0..5 {
+        let before = ended.len();
+        let _ = light.ask(format!("beside {number}"), (400, 1)).await.ok();
+        assert!(ended.len() - before <= 8, "it waited for {} requests, over two rounds of the node's rows", ended.len() - before);
+    }
     assert_eq!(http::metric(cluster.http, "millrace_queue_light_total", "").await, Ok(5.0));
 
     cluster.ctl("config set request.running_max=64").await;

@@ -16,10 +16,8 @@ use millrace_e2e::{WAIT_MAX, eventually, http, in_tries, process, repository, tu
 use serde_json::{Value, json};
 
 use crate::e2e::fleet::Fleet;
+use crate::e2e::migration::{SIGNALS_MAX, victim};
 use crate::tiny;
-
-/// Blocks of a pool that keeps all prompts and answers of one model.
-const POOL_BLOCKS: u32 = 256;
 
 /// Models whose nodes run at the same time.
 const MODELS_AT_ONCE: usize = 4;
@@ -76,55 +74,129 @@ fn fixture(name: &str) -> PathBuf {
     repository().join("tests/data").join(name)
 }
 
-fn split(model: PathBuf, decode: u32) -> (Plan, Vec<Row>) {
-    let rows = read(&model.join("golden.jsonl"));
-    (Plan { coordinators: 1, prefill: 1, decode, kv_blocks: POOL_BLOCKS, route: "split", ..Plan::of(model) }, rows)
+/// One coordinator for all `models`, and no nodes yet.
+async fn serving(models: &[PathBuf]) -> Fleet {
+    let mut fleet = Fleet::new(1).await;
+    let served: Vec<String> = models.iter().map(|path| format!("--serve={}={}", name(path), path.display())).collect();
+    fleet.coordinator(1, &served.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    fleet
+}
+
+fn start(fleet: &mut Fleet, node: &str, model: &Path, flags: &[&str]) {
+    fleet.node(node, (name(model), model.to_str().unwrap()), flags);
+}
+
+/// The models that only some slices have, and those that all have.
+fn sliced_and_representative() -> (Vec<PathBuf>, Vec<PathBuf>) {
+    tiny::sample().into_iter().partition(|path| include_str!("../../../data/tiny.txt").lines().any(|line| line == name(path)))
+}
+
+async fn check_all(models: &[PathBuf]) {
+    let _turn = turns::busy().await;
+    let mut fleet = serving(models).await;
+    for group in models.chunks(MODELS_AT_ONCE) {
+        for path in group {
+            node_names(path).iter().for_each(|node| start(&mut fleet, node, path, &[]));
+        }
+        for path in group {
+            fleet.usable(1, name(path), 2).await;
+        }
+        join_all(group.iter().map(|path| check(&fleet, path))).await;
+        for node in group.iter().flat_map(|path| node_names(path)) {
+            fleet.stop(&node, "KILL").await;
+        }
+    }
+}
+
+/// Long answers to the prompts of middle length, which begin as the reference's do.
+async fn long_answers(at: SocketAddr, model: &Path) -> Asked {
+    let mut rows = read(&model.join("golden.jsonl"));
+    rows.retain(|row| (16..=100).contains(&row.prompt_ids.len()));
+    let body = |row: &Row| {
+        json!({"model": name(model), "prompt": row.prompt_ids, "temperature": 0, "max_tokens": 150, "ignore_eos": true,
+            "return_token_ids": true, "stream": true, "millrace_timings": true, "stream_options": {"include_usage": true}})
+    };
+    let asked = Asked::undisturbed(at, "/v1/completions", rows.iter().map(body).collect()).await;
+    rows.iter().zip(&asked.answers).for_each(|(row, answer)| row.check(&answer.ids[..row.output_ids.len()]).unwrap());
+    asked
+}
+
+fn three_nodes(model: &Path) -> [String; 3] {
+    ["decode-a", "decode-b", "prefill"].map(|node| format!("{node}-{}", name(model)))
+}
+
+/// Stops the model's [`three_nodes`] afterwards.
+async fn survives_a_kill(fleet: &mut Fleet, model: &Path) {
+    let (decoding, mut nodes) = (&three_nodes(model)[..2], three_nodes(model));
+    fleet.usable(1, name(model), 3).await;
+    let asked = long_answers(fleet.gateways[0], model).await;
+    in_tries(name(model), SIGNALS_MAX, async |number| {
+        let victim = &mut nodes[victim(&asked, decoding, number)];
+        let answers = asked.interrupt(victim, (asked.bodies.len(), 3), ("KILL", fleet.pid(victim))).await;
+        if answers.is_err() {
+            fleet.exit(victim).await;
+            fleet.usable(1, name(model), 2).await;
+            *victim = format!("decode-{number}-{}", name(model));
+            start(fleet, victim, model, &[]);
+            fleet.usable(1, name(model), 3).await;
+        }
+        answers
+    })
+    .await;
+    for node in nodes {
+        fleet.stop(&node, "KILL").await;
+    }
+}
+
+/// Runs a node for each model on that model's disk, asks for the longest prompt, and stops the nodes.
+async fn ask_with_disks(fleet: &mut Fleet, models: &[PathBuf], is_stored: bool) {
+    let nodes: Vec<String> = models.iter().map(|model| format!("decode-{}", name(model))).collect();
+    for (model, node) in models.iter().zip(&nodes) {
+        let disk = format!("--kv-disk={}", fleet.dir.path().join(node).display());
+        start(fleet, node, model, &[&disk, "--kv-disk-size=16MiB"]);
+    }
+    for (model, node) in models.iter().zip(&nodes) {
+        fleet.usable(1, name(model), 1).await;
+        let longest = read(&model.join("golden.jsonl")).into_iter().max_by_key(|row| row.prompt_ids.len()).unwrap();
+        let answer = ask(fleet.gateways[0], name(model), &longest).await;
+        let from_disk = answer["millrace"]["cache"]["disk_tokens"].as_u64().unwrap_or(0);
+        assert_eq!(2 * from_disk >= longest.prompt_ids.len() as u64, is_stored, "{node}: {answer}");
+    }
+    nodes.iter().for_each(|node| assert!(process::signal("TERM", fleet.pid(node))));
+    for node in &nodes {
+        fleet.exit(node).await;
+    }
+    for model in models {
+        fleet.usable(1, name(model), 0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_families_of_a_slice_give_the_reference_ids_through_a_kv_transfer() {
+    let (sliced, representative) = sliced_and_representative();
+    // Another folder of models, named by `MILLRACE_TINY_MODELS`, has no slices.
+    check_all(if sliced.is_empty() { &representative } else { &sliced }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
-    for model in tiny::sample() {
-        let (name, (plan, rows)) = (name(&model), split(model.clone(), 2));
-        let cluster = Cluster::start(plan).await;
-        let rows: Vec<_> = rows.iter().filter(|row| (16..=100).contains(&row.prompt_ids.len())).collect();
-        let body = |row: &&Row| {
-            json!({"model": cluster.model, "prompt": row.prompt_ids, "temperature": 0, "max_tokens": 150, "ignore_eos": true,
-                "return_token_ids": true, "stream": true, "stream_options": {"include_usage": true}})
-        };
-        let asked = Asked::undisturbed(cluster.http, "/v1/completions", rows.iter().map(body).collect()).await;
-        for (row, answer) in rows.iter().zip(&asked.answers) {
-            row.check(&answer.ids[..row.output_ids.len()]).unwrap();
+    let models = tiny::sample();
+    let mut fleet = serving(&models).await;
+    for group in models.chunks(MODELS_AT_ONCE) {
+        group.iter().for_each(|model| three_nodes(model).iter().for_each(|node| start(&mut fleet, node, model, &[])));
+        for model in group {
+            survives_a_kill(&mut fleet, model).await;
         }
-        in_tries(name, 20, async |number| {
-            cluster.rests().await;
-            // Each node twice in a row, because the router may prefer the one that has just restarted.
-            let (victim, salt) =
-                (cluster.pid(["decode-1", "decode-2"][number / 2 % 2], None).await, format!("{name}, try {number}"));
-            let (ready, running): (Vec<_>, Vec<_>) = (0..rows.len()).map(|n| asked.start(n, &salt, 3)).unzip();
-            drop(join_all(ready).await);
-            process::kill(victim).await;
-            asked.same(&salt, running).await;
-            match http::metric(cluster.http, "millrace_migrations", "").await? > 0.0 {
-                true => Ok(()),
-                false => Err("the node had no unfinished answer".into()),
-            }
-        })
-        .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_ids_from_disk_after_a_restart() {
-    for model in tiny::sample() {
-        let (name, (plan, rows)) = (name(&model), split(model.clone(), 1));
-        let mut cluster = Cluster::start_with(Plan { prefill: 0, route: "auto", ..plan }, &["--kv-disk-size", "16MiB"]).await;
-        let longest = rows.iter().max_by_key(|row| row.prompt_ids.len()).unwrap();
-        ask(cluster.http, &cluster.model, longest).await;
-        cluster.restart().await;
-        cluster.rests().await;
-        let again = ask(cluster.http, &cluster.model, longest).await;
-        let from_disk = again["millrace"]["cache"]["disk_tokens"].as_u64().unwrap();
-        assert!(2 * from_disk >= longest.prompt_ids.len() as u64, "{name}: {again}");
+    let models = tiny::sample();
+    let mut fleet = serving(&models).await;
+    for group in models.chunks(MODELS_AT_ONCE) {
+        ask_with_disks(&mut fleet, group, false).await;
+        ask_with_disks(&mut fleet, group, true).await;
     }
 }
 
@@ -132,8 +204,9 @@ async fn answers_keep_their_ids_from_disk_after_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_second_turn_of_a_hybrid_model_reuses_the_first() {
     for name in ["tiny-qwen3-5", "tiny-qwen3-5-moe-multimodal"] {
-        let (plan, rows) = split(fixture(name), 1);
-        let cluster = Cluster::start(plan).await;
+        let rows = read(&fixture(name).join("golden.jsonl"));
+        let cluster =
+            Cluster::start(Plan { coordinators: 1, prefill: 1, decode: 1, route: "split", ..Plan::of(fixture(name)) }).await;
         let first = rows.into_iter().find(|row| row.prompt_ids.len() == 100).unwrap();
         assert_eq!(cached(&ask(cluster.http, &cluster.model, &first).await), 0);
         cluster.rests().await;
@@ -150,24 +223,8 @@ async fn the_second_turn_of_a_hybrid_model_reuses_the_first() {
 mod quick {
     use super::*;
 
-    /// One coordinator serves all models.
     #[tokio::test(flavor = "multi_thread")]
     async fn families_give_the_reference_ids_through_a_kv_transfer() {
-        let _turn = turns::busy().await;
-        let (mut fleet, models) = (Fleet::new(1).await, tiny::sample());
-        let served: Vec<String> = models.iter().map(|path| format!("--serve={}={}", name(path), path.display())).collect();
-        fleet.coordinator(1, &served.iter().map(String::as_str).collect::<Vec<_>>()).await;
-        for group in models.chunks(MODELS_AT_ONCE) {
-            for path in group {
-                node_names(path).iter().for_each(|node| fleet.node(node, (name(path), path.to_str().unwrap()), &[]));
-            }
-            for path in group {
-                fleet.usable(1, name(path), 2).await;
-            }
-            join_all(group.iter().map(|path| check(&fleet, path))).await;
-            for node in group.iter().flat_map(|path| node_names(path)) {
-                fleet.stop(&node, "KILL").await;
-            }
-        }
+        check_all(&sliced_and_representative().1).await;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::process::Stdio;
 
 use coordinator::ctl::cluster_file::{ClusterFile, CoordinatorEntry, VERSION};
@@ -40,8 +40,7 @@ impl Fleet {
     /// The same with the coordinators at this address.
     pub async fn at(coordinators: usize, home: std::net::Ipv4Addr) -> Self {
         let (_turn, dir) = (turns::shared().await, tempfile::tempdir().unwrap());
-        let sockets: Vec<_> = (0..coordinators).map(|_| UdpSocket::bind((home, 0)).unwrap()).collect();
-        let gateways: Vec<_> = sockets.iter().map(|socket| socket.local_addr().unwrap()).collect();
+        let gateways: Vec<_> = (0..coordinators).map(|_| process::address(home)).collect();
         let (certs, admin_certs) = (dir.path().join("certs"), dir.path().join("certs/admin"));
         let authority = Authority::create(&certs, "local").unwrap();
         authority.issue(Role::Admin, "admin", &admin_certs).unwrap();

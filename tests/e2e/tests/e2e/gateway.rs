@@ -38,7 +38,7 @@ async fn disturbed(asked: &Asked, cluster: &Cluster, signal: &str) -> Member {
 async fn busiest(status: &Status) -> Result<Member, String> {
     let mut carried = Vec::new();
     for member in &status.members {
-        carried.push(http::metric(cluster::gateway(member).unwrap(), "millrace_requests_running", "").await? as u64);
+        carried.push(http::metric(cluster::gateway(member).unwrap(), "millrace_requests_running", "").await.unwrap() as u64);
     }
     println!("requests that gateways carry: {carried:?}");
     let (most, member) = carried.iter().zip(&status.members).max_by_key(|(running, _)| **running).unwrap();

@@ -2,7 +2,7 @@
 //! reference's, near ties aside, cold and warm, through one node of each kind and through two, a few at a time and all at once beside
 //! other requests, as ids, as text and as chats.
 //!
-//! With one node of each kind the prompts of over 1,000 tokens are left out; `MILLRACE_E2E=full` takes them in.
+//! Of the prompts of over 1,000 tokens, each test takes the one that the slice chooses.
 #![allow(clippy::unwrap_used)]
 
 use futures_util::StreamExt;
@@ -10,7 +10,7 @@ use futures_util::future::{join, join_all};
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, rows};
 use millrace_e2e::stream::{End, complete};
-use millrace_e2e::{full, http, real_model};
+use millrace_e2e::{http, in_slice, real_model};
 use serde_json::{Value, json};
 
 const BLOCK_TOKENS: usize = 16;
@@ -25,6 +25,13 @@ const OTHERS: usize = 20;
 const WORTH_TOKENS: u64 = 100;
 /// Blocks of a pool that keeps every prompt and answer of the reference: nothing is evicted between the cold pass and the warm.
 const POOL_BLOCKS: u32 = 1024;
+
+/// The short prompts and a slice of the long ones, which differs for each `test`.
+fn sliced(test: usize) -> Vec<Row> {
+    let (long, short): (Vec<Row>, Vec<Row>) = rows().into_iter().partition(|row| row.prompt_ids.len() >= LONG);
+    let slices = long.len();
+    short.into_iter().chain((test..).zip(long).filter(|(case, _)| in_slice(*case, slices)).map(|(_, row)| row)).collect()
+}
 
 fn body(cluster: &Cluster, row: &Row, key: &str, prompt: Value) -> Value {
     json!({"model": cluster.model, key: prompt, "temperature": 0, "max_tokens": row.output_ids.len(), "return_token_ids": true})
@@ -97,7 +104,7 @@ async fn warm(cluster: &Cluster, rows: &[Row]) -> Vec<(u64, u64)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_prefill_and_one_decode_node_give_the_reference_ids() {
-    let rows: Vec<Row> = rows().into_iter().filter(|row| full() || row.prompt_ids.len() < LONG).collect();
+    let rows = sliced(0);
     let cluster =
         Cluster::start(Plan { coordinators: 1, prefill: 1, decode: 1, kv_blocks: POOL_BLOCKS, ..Plan::of(real_model()) }).await;
     all(&rows, async |row| by_ids(&cluster, row).await).await;
@@ -141,7 +148,7 @@ async fn sampled(cluster: &Cluster, rows: &[Row], n: usize) -> Result<(), String
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_each_give_the_reference_ids_all_at_once_and_for_ids_texts_and_chats() {
-    let rows = rows();
+    let rows = sliced(1);
     let cluster = Cluster::start(Plan { kv_blocks: POOL_BLOCKS, ..Plan::of(real_model()) }).await;
     let reference = join_all(rows.iter().map(|row| streamed(&cluster, row)));
     let others = join_all((0..OTHERS).map(|n| sampled(&cluster, &rows, n)));

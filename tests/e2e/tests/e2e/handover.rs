@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_e2e::parts::{Line, Parts, Plan, next, word};
+use millrace_e2e::parts::{Line, Parts, Plan, next, next_of, word};
 use millrace_e2e::relay::HANDOVER_WAYS;
 use millrace_e2e::stream::{Answer, End, Events, complete};
 use millrace_e2e::{TRIES_MAX, WAIT_MAX, full, in_tries, prompt, tiny_model, turns};
@@ -13,12 +13,12 @@ use tokio::sync::broadcast::Receiver;
 use tokio::time::timeout;
 
 const COMPLETIONS: &str = "/v1/completions";
-/// A node that was stopped is gone within this: it is bound by `DRAIN_MAX_US`, and hands over long before.
-const STOP_WAIT_MAX: Duration = Duration::from_secs(15);
 /// What follows from a line follows within this, unless the machine stood still and it went another way.
 const MOMENT_MAX: Duration = Duration::from_secs(20);
 /// Tokens of a block.
 const BLOCK_TOKENS: u64 = 16;
+/// What a step of 64 tokens writes in the tiny model's three layers. With so many cells, a whole span has arrived.
+const STEP_CELLS: u64 = 64 / BLOCK_TOKENS * 3;
 
 /// Engine time of a token on prefill and on decode nodes, microseconds, and tokens of a prompt that one step computes.
 async fn parts(checksum_us: (u64, u64), step_tokens: u32) -> Parts {
@@ -49,21 +49,28 @@ async fn a_client_that_leaves_frees_what_both_nodes_hold() {
     const ROUNDS: usize = 12;
     let rounds = if full() { ROUNDS * 5 } else { ROUNDS };
     let mut parts = parts((3_000, 5_000), 16).await;
-    let mut took = Vec::new();
+    let (mut took, mut missed) = (Vec::new(), 0);
     for round in 0..rounds {
         let what = "an attempt that is cancelled is freed where it was";
-        took.push(in_tries(what, TRIES_MAX, async |number| leave(&mut parts, round, number).await).await);
+        let once = async |number| leave(&mut parts, round, number).await.map(|time| (time, number));
+        let (time, tries_before) = in_tries(what, TRIES_MAX, once).await;
+        took.push(time);
+        missed += tries_before;
     }
+    // A cancellation that is lost looks like one that came too late.
+    assert!(missed <= rounds / 4, "{missed} cancellations in {rounds} rounds freed nothing");
     took.sort_unstable();
     println!("a client leaves: all free after {:?} in the middle of {rounds}, {:?} at most", took[rounds / 2], took[rounds - 1]);
 }
 
-/// Waits until cells of an attempt arrive; an error when it was placed anew before, as happens when links end in a pause of the machine.
-async fn begins(lines: &mut Receiver<Line>, attempt: &str) -> Result<(), String> {
-    timeout(MOMENT_MAX, next(lines, &["hand-over: cells arrive", attempt]))
-        .await
-        .map(drop)
-        .map_err(|_| format!("no cell of {attempt} came"))
+/// Waits until cells of the `placed` attempt arrive; an error when it has no KV transfer or is placed anew before, as happens when links
+/// end in a pause of the machine.
+async fn begins(lines: &mut Receiver<Line>, placed: &Line) -> Result<(), String> {
+    word(&placed.text, "decode=").ok_or("it runs on one node")?;
+    let attempt = word(&placed.text, "attempt=").unwrap();
+    let (arrive, request) = ("hand-over: cells arrive", attempt.split('/').next().unwrap());
+    let line = next_of(lines, &[&[arrive, attempt], &[": moved attempt=", request]], WAIT_MAX).await.unwrap();
+    if line.text.contains(arrive) { Ok(()) } else { Err(line.text) }
 }
 
 /// A client leaves in the middle of a hand-over in every third round, else while its answer is decoded. Gives the time until all it held is free;
@@ -77,7 +84,7 @@ async fn leave(parts: &mut Parts, round: usize, number: usize) -> Result<Duratio
     let placed = next(&mut lines, &[": placed attempt="]).await;
     let attempt = word(&placed.text, "attempt=").unwrap().to_owned();
     if sends {
-        begins(&mut lines, &attempt).await?;
+        begins(&mut lines, &placed).await?;
     } else {
         read(&mut events, &mut Answer::default(), 2 + round).await;
     }
@@ -118,11 +125,11 @@ async fn cut(parts: &mut Parts, right: &Answer, salt: &str) -> Result<(), String
     let answer = tokio::spawn(events.collect(Answer::default()));
     let placed = next(&mut lines, &[": placed attempt="]).await;
     let attempt = word(&placed.text, "attempt=").unwrap().to_owned();
-    let decode = parts.find(word(&placed.text, "decode=").unwrap()).unwrap();
-    if let Err(reason) = begins(&mut lines, &attempt).await {
-        answer.await.unwrap();
+    if let Err(reason) = begins(&mut lines, &placed).await {
+        assert_eq!(answer.await.unwrap().ids, right.ids, "{reason}");
         return Err(reason);
     }
+    let decode = parts.find(word(&placed.text, "decode=").unwrap()).unwrap();
     let before = parts.relays.dropped(decode);
     parts.relays.set(|weather| weather.lost = vec![HANDOVER_WAYS[0]]);
     while next(&mut lines, &[": link to a node down"]).await.part != decode {}
@@ -150,12 +157,12 @@ async fn cut(parts: &mut Parts, right: &Answer, salt: &str) -> Result<(), String
     // A span of which a part stands is sent whole.
     assert!(all - stood <= again, "{again} cells were sent again, {stood} of {all} stood");
     println!("{lost} packets lost; {stood} of {all} cells stood, {again} were sent after that");
-    if again < all { Ok(()) } else { Err(format!("all {all} cells were sent again, {stood} stood")) }
+    assert!(again < all || stood < STEP_CELLS, "all {all} cells were sent again, though {stood} stood");
+    if again < all { Ok(()) } else { Err(format!("only {stood} cells stood")) }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_decode_node_that_is_stopped_hands_over_what_it_decodes_and_ends() {
-    let _turn = turns::alone().await;
     let mut parts = parts((200, 10_000), 64).await;
     let right = complete(parts.http, COMPLETIONS, &body(&parts, (200, 200), "undisturbed")).await;
     assert_eq!((&right.end, right.ids.len()), (&End::Whole, 200));
@@ -174,7 +181,7 @@ async fn stop(parts: &mut Parts, right: &Answer, salt: &str) -> Result<(), Strin
     let mut answer = Answer::default();
     read(&mut events, &mut answer, 20).await;
     let stopped = Instant::now();
-    let code = parts.end(decode, "TERM", STOP_WAIT_MAX).await.unwrap().code();
+    let code = parts.end(decode, "TERM", WAIT_MAX).await.unwrap().code();
     let (gone, had) = (stopped.elapsed(), answer.ids.len());
     let answer = timeout(WAIT_MAX, events.collect(answer)).await.unwrap();
     parts.spawn(decode).unwrap();

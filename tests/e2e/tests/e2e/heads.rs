@@ -2,12 +2,11 @@
 
 use std::path::PathBuf;
 
-use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::stream::{Answer, complete};
-use millrace_e2e::{WAIT_MAX, eventually, http, in_tries, process, repository};
+use millrace_e2e::{WAIT_MAX, eventually, repository};
 use serde_json::{Value, json};
 
 use crate::e2e::fleet::Fleet;
@@ -188,18 +187,6 @@ async fn a_head_drafts_after_a_migration() {
     let cluster = Cluster::start_with(plan, &[MTP]).await;
     let bodies = golden(DEEPSEEK).iter().take(4).map(|row| body(&cluster.model, row, 90)).collect();
     let asked = Asked::undisturbed(cluster.http, "/v1/completions", bodies).await;
-    in_tries("a migration", 20, async |number| {
-        cluster.rests().await;
-        let (victim, salt) = (cluster.pid(["decode-1", "decode-2"][number % 2], None).await, format!("try {number}"));
-        let (ready, running): (Vec<_>, Vec<_>) = (0..4).map(|n| asked.start(n, &salt, 4)).unzip();
-        drop(join_all(ready).await);
-        process::kill(victim).await;
-        let answers: Vec<Answer> = join_all(running).await.into_iter().map(Result::unwrap).collect();
-        answers.iter().zip(&asked.answers).for_each(|(got, want)| assert_eq!(got.ids, want.ids));
-        let totals = Totals::of(answers);
-        assert!(totals.accepts(), "{totals:?}");
-        let migrations = http::metric(cluster.http, "millrace_migrations", "").await?;
-        if migrations > 0.0 { Ok(()) } else { Err("no answer migrated".into()) }
-    })
-    .await;
+    let totals = Totals::of(crate::e2e::migration::kill_a_decode_node(&cluster, &asked, 4).await);
+    assert!(totals.accepts(), "{totals:?}");
 }

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan, gateway};
 use millrace_e2e::http::{self, Reply, bearer};
-use millrace_e2e::{WAIT_MAX, eventually, in_tries, process, repository, tiny_model};
+use millrace_e2e::{WAIT_MAX, eventually, process, repository, tiny_model};
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
@@ -85,7 +85,7 @@ async fn grammars_and_thinking_budgets_give_the_same_tokens_with_transfer_drafts
     let body = |(budget, regex): (usize, Option<&str>)| {
         json!({"model": plain.model, "messages": [{"role": "user", "content": "Hi"}], "temperature": 0.5, "top_k": 3, "seed": 4,
             "max_tokens": 300, "min_tokens": 300, "thinking_token_budget": budget, "guided_regex": regex, "logit_bias": {"4": -100},
-            "return_token_ids": true, "stream": true, "stream_options": {"include_usage": true}})
+            "return_token_ids": true, "stream": true, "millrace_timings": true, "stream_options": {"include_usage": true}})
     };
     let cases = [(0, Some("(ab|cd){200}")), (5, Some("[a-f]{400}")), (150, Some("[0-9]{400}")), (150, None)];
     let mut asked = Asked::undisturbed(plain.http, CHAT, cases.map(body).into()).await;
@@ -100,16 +100,7 @@ async fn grammars_and_thinking_budgets_give_the_same_tokens_with_transfer_drafts
 
     let cluster = Cluster::start_with(plan(1, "split"), &["--draft-model", model.path().to_str().unwrap()]).await;
     asked.at = cluster.http;
-    in_tries("a migration", 20, async |number| {
-        cluster.rests().await;
-        let (victim, salt) = (cluster.pid(["decode-1", "decode-2"][number % 2], None).await, format!("try {number}"));
-        let (ready, running): (Vec<_>, Vec<_>) = (0..cases.len()).map(|n| asked.start(n, &salt, 10)).unzip();
-        drop(join_all(ready).await);
-        process::kill(victim).await;
-        asked.same(&salt, running).await;
-        (http::metric(cluster.http, "millrace_migrations", "").await? > 0.0).then_some(()).ok_or("no answer migrated".into())
-    })
-    .await;
+    crate::e2e::migration::kill_a_decode_node(&cluster, &asked, 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

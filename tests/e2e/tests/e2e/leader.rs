@@ -11,7 +11,7 @@ const WAIT_MAX: Duration = Duration::from_secs(300);
 
 #[tokio::test]
 async fn nobody_notices_that_the_leader_is_lost() {
-    let _turn = turns::alone().await;
+    let _turn = turns::shared().await;
     let ended = process::run("millbench", &["--only", "faults", "--quick"], WAIT_MAX).await;
     println!("{}", ended.stdout);
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);

@@ -8,7 +8,7 @@ use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::http::{self, Header, Reply};
-use millrace_e2e::{WAIT_MAX, eventually, in_tries, process, repository, tiny_model};
+use millrace_e2e::{WAIT_MAX, eventually, repository, tiny_model};
 use serde_json::{Value, from_value, json};
 
 const BASE: &str = "tiny-llama-gqa-tied";
@@ -78,23 +78,13 @@ async fn adapters_keep_their_ids_in_one_batch_from_the_cache_and_when_the_decode
     let rows = MODELS.map(|model| golden(model).swap_remove(3));
     let stream = |(model, row): (&&str, &Row)| {
         json!({"model": model, "prompt": row.prompt_ids, "temperature": 0, "max_tokens": 150, "ignore_eos": true,
-            "return_token_ids": true, "stream": true, "stream_options": {"include_usage": true}})
+            "return_token_ids": true, "stream": true, "millrace_timings": true, "stream_options": {"include_usage": true}})
     };
-    let asked = Asked::undisturbed(cluster.http, "/v1/completions", MODELS.iter().zip(&rows).map(stream).collect()).await;
+    let mut asked = Asked::undisturbed(cluster.http, "/v1/completions", MODELS.iter().zip(&rows).map(stream).collect()).await;
     rows.iter().zip(&asked.answers).for_each(|(row, answer)| row.check(&answer.ids[..row.output_ids.len()]).unwrap());
-    in_tries("an adapter's answer moves", 20, async |number| {
-        cluster.rests().await;
-        let (victim, salt) = (cluster.pid(["decode-1", "decode-2"][number % 2], None).await, format!("try {number}"));
-        let (ready, running): (Vec<_>, Vec<_>) = (1..rows.len()).map(|n| asked.start(n, &salt, 3)).unzip();
-        drop(join_all(ready).await);
-        process::kill(victim).await;
-        for (running, want) in running.into_iter().zip(&asked.answers[1..]) {
-            running.await.unwrap().same(want).unwrap();
-        }
-        let moved = http::metric(cluster.http, "millrace_migrations", "").await? > 0.0;
-        if moved { Ok(()) } else { Err("the node had no unfinished answer".into()) }
-    })
-    .await;
+    // What moves must be an adapter's answer.
+    drop((asked.bodies.remove(0), asked.answers.remove(0)));
+    crate::e2e::migration::kill_a_decode_node(&cluster, &asked, 3).await;
     assert_eq!(http::metric(cluster.http, "vllm:lora_requests_info", "max_lora=\"8\"").await, Ok(1.0));
 }
 

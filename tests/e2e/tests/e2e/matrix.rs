@@ -1,10 +1,10 @@
-//! A share of the failure matrix and of the migrations; `make matrix` runs all. `MILLRACE_MATRIX_SEED` chooses the share, and
-//! `make test-long` takes it from the commit.
+//! A share of the failure matrix and of the migrations; `make matrix` runs all. The slice chooses the share, unless
+//! `MILLRACE_MATRIX_SEED` does.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 
-use millrace_e2e::{full, process, turns};
+use millrace_e2e::{full, process, slice, turns};
 
 /// Longest time for a share; the whole takes longer.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -13,7 +13,6 @@ const SHARE: usize = 6;
 
 /// Runs `millmatrix`, which fails when a case does not hold; it must have `said` that there were some.
 async fn run(args: &str, wait_max: Duration, said: &str) {
-    let _turn = turns::alone().await;
     let ended = process::run("millmatrix", &args.split(' ').collect::<Vec<_>>(), wait_max).await;
     println!("{}", ended.stdout);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
@@ -22,7 +21,8 @@ async fn run(args: &str, wait_max: Duration, said: &str) {
 
 #[tokio::test]
 async fn whoever_is_lost_in_whichever_state_the_answer_is_the_same_and_nothing_stays_behind() {
-    let seed: usize = std::env::var("MILLRACE_MATRIX_SEED").map_or(0, |seed| seed.parse().unwrap());
+    let _turn = turns::alone().await;
+    let seed = std::env::var("MILLRACE_MATRIX_SEED").map_or(slice().unwrap_or(0), |seed| seed.parse().unwrap());
     let (share, wait_max) = if full() { (usize::MAX, WAIT_MAX * 6) } else { (SHARE, WAIT_MAX) };
     println!("MILLRACE_MATRIX_SEED={seed}");
     run(&format!("--seed {seed} --share {share} --migrate-each 32"), wait_max, "cases held").await;
@@ -30,5 +30,6 @@ async fn whoever_is_lost_in_whichever_state_the_answer_is_the_same_and_nothing_s
 
 #[tokio::test]
 async fn a_model_in_f32_goes_on_with_the_same_tokens_when_its_decode_node_is_killed() {
+    let _turn = turns::busy().await;
     run("--share 0 --migrate-each 0 --model-migrate-each 22", WAIT_MAX, "answers equal").await;
 }

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use millrace_core::message::Role;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
@@ -11,12 +10,14 @@ use millrace_e2e::parts::{self, Parts, next, next_of, word};
 use millrace_e2e::process;
 use millrace_e2e::relay::Way;
 use millrace_e2e::stream::Answer;
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, full, in_tries, prompt, repository, tiny_model};
+use millrace_e2e::{TRIES_MAX, WAIT_MAX, in_slice, in_tries, prompt, repository, tiny_model};
 use serde_json::{Value, json};
 
 const COMPLETIONS: &str = "/v1/completions";
 /// Tiny models are fast. So many streams keep a node decoding while it drains, in the first tries and in all later ones.
 const STREAMS: [usize; 3] = [12, 24, 48];
+/// A tiny model may finish its answers before a signal arrives, and the router may have put none on the node.
+pub const SIGNALS_MAX: usize = 20;
 /// The smallest vocabulary among the models here.
 const VOCAB_MIN: u32 = 128;
 const TOKENS: (usize, usize) = (100, 150);
@@ -44,26 +45,42 @@ fn moved_live(answer: &Answer) -> bool {
     (number("/attempts"), number("/recomputed_tokens")) == (Some(2), Some(1)) && number("/handover/blocks_had") > Some(0)
 }
 
-/// Sends one of two decode nodes SIGTERM under the cluster's streams, until one of them has moved live. All must keep their tokens.
+/// Which of `nodes` try `number` signals. The one that decoded the undisturbed answers is first. Each is taken twice in a row, because
+/// the router may prefer the one that has just started.
+pub fn victim(asked: &Asked, nodes: &[String], number: usize) -> usize {
+    let first = nodes.iter().position(|node| asked.answers[0].timings["decode_node"] == *node).unwrap_or(0);
+    (first + number / 2) % nodes.len()
+}
+
+/// Sends a decode node the signal under so many `streams` of each try, until an answer moves. All must keep their tokens.
+async fn until_moved(cluster: &Cluster, asked: &Asked, signal: &str, streams: impl Fn(usize) -> (usize, usize)) -> Vec<Answer> {
+    let what = format!("SIG{signal} under {}", asked.bodies[0]["model"]);
+    in_tries(&what, SIGNALS_MAX, async |number| {
+        let mut nodes = cluster.rests().await.nodes;
+        nodes.retain(|node| node.name.starts_with("decode"));
+        let victim = &nodes[victim(asked, &Vec::from_iter(nodes.iter().map(|node| node.name.clone())), number)];
+        let answers = asked.interrupt(&format!("{what}, try {number}"), streams(number), (signal, victim.pid)).await;
+        if answers.is_err() {
+            cluster.pid(&victim.name, Some(victim.pid)).await;
+        }
+        answers
+    })
+    .await
+}
+
+/// Kills a decode node once every answer has `before` tokens. Returns the answers, of which at least one has moved.
+pub async fn kill_a_decode_node(cluster: &Cluster, asked: &Asked, before: usize) -> Vec<Answer> {
+    until_moved(cluster, asked, "KILL", |_| (asked.bodies.len(), before)).await
+}
+
+/// Drains one of two decode nodes under the cluster's streams. Most of those that move must move live; a copy may fail.
 pub async fn assert_moves_live(cluster: &Cluster, path: &'static str, bodies: Vec<Value>) {
     let asked = Asked::undisturbed(cluster.http, path, bodies).await;
-    let (count, what) = (asked.bodies.len(), format!("a live migration of {}", asked.bodies[0]["model"]));
-    in_tries(&what, 20, async |number| {
-        cluster.rests().await;
-        let source = cluster.pid(["decode-1", "decode-2"][number % 2], None).await;
-        let streams = STREAMS[number.min(STREAMS.len() - 1)];
-        let start = |stream: usize| asked.start(stream % count, &format!("{number} {stream}"), 3);
-        let (ready, running): (Vec<_>, Vec<_>) = (0..streams).map(start).unzip();
-        drop(join_all(ready.into_iter().take(streams / 2)).await);
-        assert!(process::signal("TERM", source));
-        let answers: Vec<Answer> = join_all(running).await.into_iter().map(Result::unwrap).collect();
-        for (answer, undisturbed) in answers.iter().zip(asked.answers.iter().cycle()) {
-            answer.same(undisturbed).unwrap_or_else(|why| panic!("{what}: {why}: {}", answer.timings));
-        }
-        let moved = answers.iter().map(|answer| &answer.timings).find(|timings| timings["attempts"] != 1);
-        if answers.iter().any(moved_live) { Ok(()) } else { Err(format!("none moved live: {moved:?}")) }
-    })
-    .await;
+    let answers = until_moved(cluster, &asked, "TERM", |number| (STREAMS[number.min(STREAMS.len() - 1)], 3)).await;
+    let (live, stopped): (Vec<_>, Vec<_>) = answers.iter().filter(|answer| answer.moved()).partition(|answer| moved_live(answer));
+    let (live, stopped) = (live.len(), Vec::from_iter(stopped.iter().map(|answer| answer.timings.to_string())));
+    println!("{}: of {} streams {live} moved live, and {} stopped first", cluster.model, answers.len(), stopped.len());
+    assert!(live > stopped.len(), "{}: {live} moved live, and these did not: {stopped:#?}", cluster.model);
 }
 
 /// Two decode nodes that compute their own prompts.
@@ -129,8 +146,9 @@ async fn the_tokens_are_the_same_with_each_party_killed_at_each_stage() {
     parts.relays.set(|weather| weather.delay = ways.map(|(from, to)| (Way { from, to }, Duration::from_millis(20))).into());
     let answer = in_tries("no party dies", TRIES_MAX, async |number| kill(&mut parts, &asked, None, number).await).await;
     assert!(moved_live(&answer), "{}", answer.timings);
-    for stage in STAGES.into_iter().skip(usize::from(!full())).step_by(if full() { 1 } else { 2 }) {
-        for party in 0..3 {
+    // A slice kills one party at each stage.
+    for (index, stage) in STAGES.into_iter().enumerate() {
+        for party in (0..3).filter(|party| in_slice(index + party, 3)) {
             let what = format!("the {} dies after {stage:?}", ["source", "target", "gateway"][party]);
             in_tries(&what, TRIES_MAX, async |number| kill(&mut parts, &asked, Some((stage, party)), number).await).await;
         }

@@ -5,6 +5,7 @@
 mod serve;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Stdio;
 
 use coordinator::ctl::cluster_file::ClusterFile;
@@ -16,8 +17,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-/// Engine time of a token: a stream of [`TOKENS`] takes six seconds, enough to begin a drain under it.
-const TOKEN_US: u64 = 15_000;
+/// Engine time of a token: a stream of [`TOKENS`] takes two seconds, enough to block the engines under it.
+const TOKEN_US: u64 = 5_000;
 const TOKENS: usize = 400;
 const NODES: [&str; 4] = ["decode-1", "decode-2", "prefill-1", "prefill-2"];
 
@@ -177,7 +178,8 @@ async fn cordons(cluster: &Cluster) {
 
 /// A drain waits for what runs while nobody else can decode, says what it waits for, and gives up in time. As soon as another can, the stream
 /// goes on there with the same tokens.
-async fn drains(cluster: &Cluster) {
+async fn drains(cluster: &Cluster, block_dir: &Path) {
+    let block_files: Vec<_> = cluster.rests().await.nodes.iter().map(|node| block_dir.join(node.pid.to_string())).collect();
     let body = json!({
         "model": cluster.model, "prompt": prompt(0, 64), "max_tokens": TOKENS, "temperature": 0, "ignore_eos": true, "stream": true,
         "return_token_ids": true,
@@ -186,6 +188,8 @@ async fn drains(cluster: &Cluster) {
     while answer.ids.len() < 4 {
         answer.add(events.next().await.unwrap().expect("the stream goes on"));
     }
+    // The stream stands still, however long the commands take.
+    block_files.iter().for_each(|file| std::fs::write(file, "").unwrap());
     let reading = tokio::spawn(events.collect(answer));
     let busy = eventually("somebody decodes", WAIT_MAX, async || {
         let nodes = json(cluster, &["nodes", "list"]).await;
@@ -204,6 +208,7 @@ async fn drains(cluster: &Cluster) {
     let shown = until(cluster, &["nodes", "show", &busy], 0, |node| node["requests"] == 1 && node["state"] == "draining").await;
     assert!(shown["usable"] == false, "{shown}");
     assert_eq!(code(cluster, &["nodes", "uncordon", other]).await, 0);
+    block_files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
     let done = json(cluster, &["nodes", "drain", &busy, "--wait"]).await;
     assert_eq!((&done["drained"], &done["remaining"], &done["state"]), (&json!(true), &json!(0), &json!("draining")));
     let answer = reading.await.unwrap();
@@ -331,13 +336,15 @@ async fn down(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_on_a_real_cluster_until_its_last_replica() {
-    let cluster = Cluster::start(Plan { restart: false, ..Plan::checksum(TOKEN_US) }).await;
+    let blocked = tempfile::tempdir().unwrap();
+    let env = vec![("MILLRACE_CHECKSUM_BLOCK_DIR".into(), blocked.path().display().to_string())];
+    let cluster = Cluster::start(Plan { restart: false, env, ..Plan::checksum(TOKEN_US) }).await;
     cluster.rests().await;
     questions(&cluster).await;
     forms(&cluster).await;
     codes(&cluster).await;
     cordons(&cluster).await;
-    drains(&cluster).await;
+    drains(&cluster, blocked.path()).await;
     traffic(&cluster).await;
     contexts(&cluster).await;
     certificates(&cluster).await;

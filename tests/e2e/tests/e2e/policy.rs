@@ -250,8 +250,8 @@ async fn a_deleted_tenant_is_gone(cluster: &Cluster, key: &str) {
         events.begin().await.unwrap();
         events
     };
-    let running = join_all((0..STREAMS).map(open)).await;
     assert_eq!(code(cluster, "tenants delete acme").await, Some(2), "not without --yes");
+    let running = join_all((0..STREAMS).map(open)).await;
     cluster.ctl("tenants delete acme --yes").await;
     let mut ended = 0;
     for events in running {

@@ -1,10 +1,11 @@
 //! Speculative decoding in a cluster: the answers are those of a cluster without it, also when the decode node is killed.
 
-use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
-use millrace_e2e::{http, in_tries, process, tiny_model};
+use millrace_e2e::{http, tiny_model};
 use serde_json::json;
+
+use crate::e2e::migration::kill_a_decode_node;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_are_those_of_plain_decoding_across_a_migration() {
@@ -13,7 +14,7 @@ async fn answers_are_those_of_plain_decoding_across_a_migration() {
     let body = |(temperature, penalty): (f32, f32)| {
         json!({"model": plain.model, "prompt": [5, 9, 14, 5, 9], "temperature": temperature, "top_k": 3, "seed": 4, "max_tokens": 200,
             "frequency_penalty": penalty, "ignore_eos": true, "return_token_ids": true, "stream": true,
-            "stream_options": {"include_usage": true}})
+            "millrace_timings": true, "stream_options": {"include_usage": true}})
     };
     let mut asked = Asked::undisturbed(plain.http, "/v1/completions", [(0.0, 0.0), (0.5, 0.0), (0.5, 0.01)].map(body).into()).await;
     let speculated = |cluster: &Cluster| {
@@ -25,19 +26,7 @@ async fn answers_are_those_of_plain_decoding_across_a_migration() {
 
     let cluster = Cluster::start_with(plan(), &["--draft-model", tiny_model().to_str().unwrap()]).await;
     asked.at = cluster.http;
-    in_tries("a migration", 20, async |number| {
-        cluster.rests().await;
-        let (victim, salt) = (cluster.pid(["decode-1", "decode-2"][number % 2], None).await, format!("try {number}"));
-        let (ready, running): (Vec<_>, Vec<_>) = (0..3).map(|n| asked.start(n, &salt, 10)).unzip();
-        drop(join_all(ready).await);
-        process::kill(victim).await;
-        asked.same(&salt, running).await;
-        match http::metric(cluster.http, "millrace_migrations", "").await? > 0.0 {
-            true => Ok(()),
-            false => Err("no answer migrated".into()),
-        }
-    })
-    .await;
+    kill_a_decode_node(&cluster, &asked, 10).await;
     assert!(speculated(&cluster), "no draft was verified");
 }
 
@@ -61,16 +50,7 @@ async fn timings_and_metrics_count_drafts_across_a_transfer_and_a_migration() {
     ] {
         assert_eq!(http::metric(cluster.http, &format!("vllm:spec_decode_num_{name}"), label).await, Ok(count), "{name}");
     }
-    in_tries("a migration", 20, async |number| {
-        cluster.rests().await;
-        let victim = cluster.pid(["decode-1", "decode-2"][number % 2], None).await;
-        let (ready, running) = asked.start(0, &format!("try {number}"), 30);
-        ready.await.unwrap();
-        process::kill(victim).await;
-        let answer = running.await.unwrap();
-        let [drafted, accepted] = counts(&answer.timings);
-        assert!(answer.ids == asked.answers[0].ids && drafted == accepted && (128..=132).contains(&drafted), "{}", answer.timings);
-        if answer.timings["attempts"] == 1 { Err("the answer did not migrate".into()) } else { Ok(()) }
-    })
-    .await;
+    let timings = &kill_a_decode_node(&cluster, &asked, 30).await[0].timings;
+    let [drafted, accepted] = counts(timings);
+    assert!(drafted == accepted && (128..=132).contains(&drafted), "{timings}");
 }

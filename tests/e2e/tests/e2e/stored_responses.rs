@@ -50,21 +50,23 @@ fn is_stored(directory: &Path, response: &Value) -> bool {
 async fn lose_gateway(cluster: &Cluster, previous: &Value) -> Result<Value, String> {
     let members = cluster.rests().await.members;
     let body = request(json!({"previous_response_id": previous["id"], "input": "On", "stream": true, "max_output_tokens": 200}));
-    let mut stream = http::open(cluster.http, "POST", "/v1/responses", body, None).await?;
+    let mut stream = http::open(cluster.http, "POST", "/v1/responses", body, None).await.unwrap();
     let (mut text, mut killed) = (String::new(), None);
     for member in &members {
-        if http::metric(cluster::gateway(member).unwrap(), "millrace_requests_running", "").await? > 0.0 {
+        if http::metric(cluster::gateway(member).unwrap(), "millrace_requests_running", "").await.unwrap() > 0.0 {
             assert!(process::signal("KILL", member.pid.unwrap()));
             killed = Some(member);
         }
     }
-    while let Some(piece) = stream.piece().await? {
+    while let Some(piece) = stream.piece().await.unwrap() {
         text.push_str(str::from_utf8(&piece).unwrap());
     }
+    let response = last_response(&text);
+    assert_eq!(response["output"][0]["content"][0]["text"].as_str().map(str::len), Some(200), "{text}");
     let killed = killed.ok_or("the answer was faster")?;
     cluster.pid(&killed.name, killed.pid).await;
     cluster.rests().await;
-    Ok(last_response(&text))
+    Ok(response)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,7 +94,6 @@ async fn any_gateway_continues_a_chain_with_its_cached_prefix_also_after_one_has
     assert_eq!(items["has_more"], true);
 
     let fourth = in_tries("a gateway dies under a stream", TRIES_MAX, async |_| lose_gateway(&cluster, &third).await).await;
-    assert_eq!(fourth["output"][0]["content"][0]["text"].as_str().unwrap().len(), 200, "{fourth}");
     cluster.restart().await;
     assert_eq!(send(cluster.http, "GET", &path(&fourth)).await.ok(), fourth);
     let next = json!({"previous_response_id": fourth["id"], "input": "And?"});

@@ -89,6 +89,17 @@ async fn indexed(cluster: &Cluster, tokens: &[u32], node: &str, blocks: usize) {
     .await;
 }
 
+/// Waits until the index has every block that the nodes hold, so that the next request is routed by it.
+async fn index_is_current(cluster: &Cluster) {
+    cluster.rests().await;
+    eventually("the index has caught up", WAIT_MAX, async || {
+        let verified = cluster.ctl("cache verify").await;
+        let is_current = verified["nodes"].as_array().unwrap().iter().all(|node| node["names"] == "equal");
+        if is_current { Ok(()) } else { Err(verified.to_string()) }
+    })
+    .await;
+}
+
 /// Conversations that take turns.
 #[derive(Default)]
 struct Sessions {
@@ -398,8 +409,10 @@ mod quick {
         // Four pools of 36 blocks hold about a third of the 12 x 33 blocks.
         let mut cluster = Cluster::start_with(Plan { prefill: 2, decode: 2, ..plan(36, "auto") }, &DISK).await;
         let mut sessions = Sessions::begin(&cluster).await;
+        index_is_current(&cluster).await;
         let before = sessions.round(&cluster).await;
         cluster.restart().await;
+        index_is_current(&cluster).await;
         let after = sessions.round(&cluster).await;
         assert!(before.min(after) >= 0.95, "reused {before:.3}, and {after:.3} after the restart");
         assert!(http::metric(cluster.http, "millrace_cache_hit_tokens_total", "tier=\"disk\"").await.unwrap() > 0.0);

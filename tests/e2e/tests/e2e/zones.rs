@@ -8,7 +8,7 @@ use millrace_e2e::matrix::client::Client;
 use millrace_e2e::matrix::{Asked, Matrix};
 use millrace_e2e::parts::{Parts, Plan, next};
 use millrace_e2e::relay::{HANDOVER_WAYS, Way, Weather};
-use millrace_e2e::{WAIT_MAX, eventually, process, tiny_model, turns};
+use millrace_e2e::{WAIT_MAX, eventually, process, tiny_model};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -42,7 +42,6 @@ async fn survives(parts: &Parts, asked: &Asked, salt: &str, cut: impl FnOnce(&mu
 
 #[tokio::test]
 async fn a_distant_site_keeps_its_leases_and_cutting_its_link_fails_no_stream() {
-    let _turn = turns::alone().await;
     let plan = Plan { model: tiny_model(), checksum_us: Some((6000, 1000)), kv_blocks: 256, step_tokens: 64 };
     let mut matrix = Matrix::over(Parts::start_with(&plan, in_its_zone).await.unwrap());
     let lives = cluster::lives(&matrix.parts.status().await.unwrap());

@@ -58,11 +58,12 @@ async fn serving(cluster: &Cluster, victim: Victim) -> Result<(String, u32), Str
     Err("no gateway has the request".into())
 }
 
-async fn disturbed(cluster: &Cluster, path: &str, body: &Value, victim: Victim) -> Result<String, String> {
+/// Returns the stream, and whether the victim was killed under it.
+async fn disturbed(cluster: &Cluster, path: &str, body: &Value, victim: Victim) -> (String, bool) {
     let mut response =
-        http::open(cluster.http, "POST", path, with(body, json!({"model": cluster.model})).to_string(), None).await?;
+        http::open(cluster.http, "POST", path, with(body, json!({"model": cluster.model})).to_string(), None).await.unwrap();
     let (mut text, mut killed) = (String::new(), None);
-    while let Some(piece) = response.piece().await? {
+    while let Some(piece) = response.piece().await.unwrap() {
         text.push_str(str::from_utf8(&piece).unwrap());
         if killed.is_none()
             && text.ends_with("\n\n")
@@ -73,10 +74,10 @@ async fn disturbed(cluster: &Cluster, path: &str, body: &Value, victim: Victim) 
             killed = Some((name, pid));
         }
     }
-    let (name, pid) = killed.ok_or("the answer was faster")?;
+    let Some((name, pid)) = killed else { return (text, false) };
     cluster.pid(&name, Some(pid)).await;
     cluster.rests().await;
-    Ok(text)
+    (text, true)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,8 +92,12 @@ async fn a_tool_call_survives_the_loss_of_its_decode_node_and_of_its_gateway_in_
         assert_eq!(call["levels"].as_array().unwrap().len(), LEVELS);
         for victim in [Victim::DecodeNode, Victim::Gateway] {
             let what = format!("{path}, {victim:?}");
-            let once = async |number| disturbed(&cluster, path, &salted(format!("{victim:?} {number}")), victim).await;
-            assert_eq!(normalized(&in_tries(&what, TRIES_MAX, once).await), normalized(&calm), "{what}");
+            in_tries(&what, TRIES_MAX, async |number| {
+                let (text, was_killed) = disturbed(&cluster, path, &salted(format!("{victim:?} {number}")), victim).await;
+                assert_eq!(normalized(&text), normalized(&calm), "{what}");
+                if was_killed { Ok(()) } else { Err("the answer was faster".into()) }
+            })
+            .await;
         }
     }
 }

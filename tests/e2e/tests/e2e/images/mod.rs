@@ -10,7 +10,7 @@ use data_encoding::BASE64;
 use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
-use millrace_e2e::{http, in_tries, process, repository, turns};
+use millrace_e2e::{http, in_slice, process, repository, turns};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -140,19 +140,7 @@ async fn answers_keep_their_ids_when_the_decode_node_is_killed() {
         };
         let asked = Asked::undisturbed(cluster.http, CHAT, rows.iter().map(body).collect()).await;
         rows.iter().zip(&asked.answers).for_each(|(row, answer)| assert_eq!(answer.ids[..16], row.output_ids, "{family}"));
-        in_tries(family, 20, async |number| {
-            cluster.rests().await;
-            let (victim, salt) = (cluster.pid("decode-1", None).await, format!("{family}, try {number}"));
-            let (ready, running): (Vec<_>, Vec<_>) = (0..rows.len()).map(|n| asked.start(n, &salt, 3)).unzip();
-            drop(join_all(ready).await);
-            process::kill(victim).await;
-            asked.same(&salt, running).await;
-            match http::metric(cluster.http, "millrace_migrations", "").await? > 0.0 {
-                true => Ok(()),
-                false => Err("the node had no unfinished answer".into()),
-            }
-        })
-        .await;
+        crate::e2e::migration::kill_a_decode_node(&cluster, &asked, 3).await;
     }
 }
 
@@ -203,8 +191,8 @@ async fn smolvlm_answers_as_in_transformers() {
     assert!(model.exists(), "{} is not there; `make setup-test` fetches it", model.display());
     let cluster = Cluster::start(Plan { coordinators: 1, prefill: 1, decode: 1, route: "split", ..Plan::of(model) }).await;
     let folder = repository().join("tests/data/smolvlm");
-    // The row of 17 tiles takes as long as all others.
-    for row in goldens(&folder).iter().filter(|row| millrace_e2e::full() || row.prompt_ids.len() < 1000) {
+    // The row of 17 tiles takes as long as all others, so one slice in four has it.
+    for row in goldens(&folder).iter().filter(|row| row.prompt_ids.len() < 1000 || in_slice(3, 4)) {
         row.check(cluster.http, row.body(&cluster.model, &folder), 0.02).await;
         let cached = row.check(cluster.http, row.body(&cluster.model, &folder), 0.02).await;
         assert_eq!(cached as usize, (row.prompt_ids.len() - 1) / 16 * 16);

@@ -120,7 +120,7 @@ async fn scored(fleet: &Fleet, row: &Row) -> Vec<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn drafts_and_prompt_logprobs_work_on_stages_of_several_ranks() {
     let (mut fleet, draft) = (fleet(&[MODEL], &[]).await, format!("--draft-model={}", path(MODEL).display()));
-    let (rows, health) = (golden(MODEL), std::net::TcpListener::bind((process::home(), 0)).unwrap().local_addr().unwrap());
+    let (rows, health) = (golden(MODEL), hosts::free_address());
     let mut scores = Vec::new();
     let probes = format!("--health={health}");
     for flags in [vec![], vec![TP2, PP2, draft.as_str(), probes.as_str()]] {

@@ -3,7 +3,7 @@
 use millrace_checkpoint::Checkpoint;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
-use millrace_e2e::{in_tries, prompt, turns};
+use millrace_e2e::{full, in_tries, prompt, slice, turns};
 
 use super::hosts::{follow, free_address, host, in_namespaces, ip, words};
 use super::*;
@@ -31,11 +31,13 @@ async fn end(fleet: &mut Fleet, node: &str, model: &str) {
     fleet.usable(1, model, 0).await;
 }
 
-/// Models take turns on the two backends.
+/// Models take turns on the two backends. The slice says which comes first, apart from which models it chooses; `all` takes both.
 async fn check_groups(models: &[&str]) {
     let _turn = turns::busy().await;
     let mut fleet = fleet(models, &[IN_TURN]).await;
-    for (model, backend) in models.iter().zip([&[][..], &[DEVICE_POOL][..]].into_iter().cycle()) {
+    let cases =
+        models.iter().enumerate().flat_map(|(index, model)| [(index, model, &[][..]), (index + 1, model, &[DEVICE_POOL][..])]);
+    for (_, model, backend) in cases.filter(|(turn, ..)| slice().is_none_or(|slice| slice / 8 % 2 == turn % 2)) {
         start(&mut fleet, "decode-1", model, &[&[DP2, EP][..], backend].concat());
         fleet.usable(1, model, 2).await;
         let ranks: Vec<String> = alone_and_uneven(&fleet, model).await.iter().map(rank_of).collect();
@@ -45,16 +47,13 @@ async fn check_groups(models: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_family_with_experts_gives_the_reference_ids_on_two_ranks() {
-    let all = crate::tiny::all();
+async fn families_with_experts_give_the_reference_ids_on_two_ranks() {
+    let sample = crate::tiny::sample();
     let has_experts = |path: &&PathBuf| Checkpoint::open(path).unwrap().spec().has_experts();
-    let mut models: Vec<&str> = all.iter().filter(has_experts).map(|path| families::name(path)).collect();
+    let mut models: Vec<&str> = sample.iter().filter(has_experts).map(|path| families::name(path)).collect();
     // These differ from another model only in their RoPE.
     models.retain(|model| !model.starts_with("tiny-deepseek-v3-"));
-    assert!(models.len() >= 18, "{models:?}");
-    // Each model meets the other backend in the next slice.
-    models
-        .rotate_left(std::env::var("MILLRACE_SLICE").ok().and_then(|slice| slice.parse().ok()).map_or(0, |slice: usize| slice % 2));
+    assert!(models.len() >= if full() { 18 } else { 4 }, "{models:?}");
     check_groups(&models).await;
 }
 
@@ -104,7 +103,7 @@ async fn a_group_fails_and_drains_as_a_unit_and_its_streams_keep_their_tokens() 
     fleet.usable(1, DEEPSEEK, 1).await;
     let body = |number| {
         json!({"model": DEEPSEEK, "prompt": prompt(number, 40), "temperature": 0, "max_tokens": 120, "ignore_eos": true,
-            "return_token_ids": true, "stream": true, "stream_options": {"include_usage": true}})
+            "return_token_ids": true, "stream": true, "millrace_timings": true, "stream_options": {"include_usage": true}})
     };
     let asked = Asked::undisturbed(fleet.gateways[0], "/v1/completions", (0..3).map(body).collect()).await;
     for (signal, code, cause) in [("KILL", 1, "SIGKILL"), ("STOP", 1, "silent"), ("TERM", 0, "")] {
@@ -113,19 +112,14 @@ async fn a_group_fails_and_drains_as_a_unit_and_its_streams_keep_their_tokens() 
             start(&mut fleet, "decode-1", DEEPSEEK, &[DP2, EP, "--rank-timeout=2"]);
             fleet.usable(1, DEEPSEEK, 3).await;
             let (others, salt) = (children(fleet.pid("decode-1")), format!("{signal} {number}"));
-            let before = http::metric(fleet.gateways[0], "millrace_migrations", "").await?;
-            let (ready, running): (Vec<_>, Vec<_>) = (0..3).map(|stream| asked.start(stream, &salt, 3)).unzip();
-            drop(join_all(ready).await);
-            assert!(process::signal(signal, others[0]));
-            asked.same(&salt, running).await;
+            let answers = asked.interrupt(&salt, (3, 3), (signal, others[0])).await;
             let ended = fleet.exit("decode-1").await;
             assert_eq!(ended.code, Some(code), "{}", ended.stderr);
             if code != 0 {
                 ended.assert_refused(&["data-parallel rank 1", cause]);
             }
             all_end(&others).await;
-            let migrated = http::metric(fleet.gateways[0], "millrace_migrations", "").await? > before;
-            if migrated { Ok(()) } else { Err("the group had no unfinished answer".into()) }
+            answers
         })
         .await;
     }

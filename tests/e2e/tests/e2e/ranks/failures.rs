@@ -25,21 +25,16 @@ async fn streams_keep_their_tokens_when_a_follower_is_killed_or_stopped() {
     fleet.usable(1, MODEL, 1).await;
     let body = |number| {
         json!({"model": MODEL, "prompt": prompt(number, 40), "temperature": 0, "max_tokens": 200, "ignore_eos": true,
-            "return_token_ids": true, "stream": true, "stream_options": {"include_usage": true}})
+            "return_token_ids": true, "stream": true, "millrace_timings": true, "stream_options": {"include_usage": true}})
     };
     let asked = Asked::undisturbed(fleet.gateways[0], "/v1/completions", (0..4).map(body).collect()).await;
     for (signal, split, words) in [("KILL", TP2, "SIGKILL"), ("STOP", TP2, "silent"), ("KILL", PP2, "SIGKILL")] {
         in_tries(signal, 10, async |number| {
             let (pids, salt) = (ranks(&mut fleet, &[split, QUICK], 2).await, format!("{signal} {split} {number}"));
-            let before = http::metric(fleet.gateways[0], "millrace_migrations", "").await?;
-            let (ready, running): (Vec<_>, Vec<_>) = (0..4).map(|stream| asked.start(stream, &salt, 3)).unzip();
-            drop(join_all(ready).await);
-            assert!(process::signal(signal, pids[1]));
-            asked.same(&salt, running).await;
+            let answers = asked.interrupt(&salt, (4, 3), (signal, pids[1])).await;
             fleet.exit("decode-ranks").await.assert_refused(&["rank 1", words]);
             all_end(&pids).await;
-            let migrated = http::metric(fleet.gateways[0], "millrace_migrations", "").await? > before;
-            if migrated { Ok(()) } else { Err("the node had no unfinished answer".into()) }
+            answers
         })
         .await;
     }

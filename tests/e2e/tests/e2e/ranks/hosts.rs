@@ -1,6 +1,6 @@
 //! A node whose ranks are on several hosts, each with its own KV memory.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::process::Command;
 
 use super::*;
@@ -13,7 +13,7 @@ pub(super) fn host(leader: SocketAddr, index: usize, more: &[&str]) -> Vec<Strin
 }
 
 pub(super) fn free_address() -> SocketAddr {
-    TcpListener::bind((process::home(), 0)).unwrap().local_addr().unwrap()
+    process::address(process::home())
 }
 
 pub(super) fn words(flags: &[String]) -> Vec<&str> {

@@ -1,7 +1,7 @@
 //! Real replicas of the coordinator and nothing else: the test plays nodes and operators, over links of its own.
 
 use std::io::{BufRead, BufReader};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use millrace_checkpoint::Checkpoint;
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::layout::KvDtype;
 use millrace_core::message::{BlockOp, Delta, Hello, Join, Load, Message, ModelIdentity, Role};
-use millrace_e2e::process::{binary, home};
+use millrace_e2e::process::{address, binary, home};
 use millrace_e2e::{WAIT_MAX, eventually, tiny_model, turns};
 use millrace_node::endpoint::{Endpoint, EndpointConfig, Target};
 use millrace_node::link::{Link, LinkReceiver};
@@ -52,9 +52,7 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create(&dir.path().join("ca"), CLUSTER).unwrap();
         let home = home();
-        let sockets: Vec<UdpSocket> = (0..FOUNDERS).map(|_| UdpSocket::bind((home, 0)).unwrap()).collect();
-        let addresses: Vec<SocketAddr> = sockets.iter().map(|s| s.local_addr().unwrap()).collect();
-        drop(sockets);
+        let addresses = (0..FOUNDERS).map(|_| address(home)).collect();
         let mut cluster = Self { dir, authority, addresses, replicas: Vec::new(), _turn };
         for i in 0..FOUNDERS {
             cluster.issue(i);
@@ -71,7 +69,7 @@ impl Cluster {
 
     /// An address for a replica that will join; gives its index.
     pub fn plan_replica(&mut self) -> usize {
-        self.addresses.push(UdpSocket::bind((self.addresses[0].ip(), 0)).unwrap().local_addr().unwrap());
+        self.addresses.push(address(home()));
         self.replicas.push(None);
         self.issue(self.addresses.len() - 1);
         self.addresses.len() - 1

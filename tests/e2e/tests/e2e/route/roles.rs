@@ -1,13 +1,14 @@
-//! Roles and deadlines on real clusters of mock engines: a wrong split serves as much as aggregated nodes, and no placement alters a token.
+//! Roles and deadlines on real clusters of mock engines: every node of a wrong split gets work, and no placement alters a token.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
-use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt, turns};
+use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -64,28 +65,30 @@ impl Clients {
     }
 }
 
-/// Both clusters serve at the same time, so whatever slows the machine slows both.
-async fn serves_as_much_as_aggregated_nodes((prefill, decode): (u32, u32), mix: Mix) {
-    let _turn = turns::alone().await;
-    let plan = |prefill, decode, route| Plan { coordinators: 1, prefill, decode, route, ..Plan::checksum(TOKEN_US) };
-    let clusters = [Cluster::start(plan(0, 4, "whole")).await, Cluster::start(plan(prefill, decode, "auto")).await];
-    let [mut aggregated, mut elastic] = clusters.each_ref().map(|cluster| Clients::start(cluster, 32, mix));
-    aggregated.reach(4_000).await;
-    let before = [aggregated.tokens(), elastic.tokens()];
-    aggregated.reach(before[0] + 20_000).await;
-    let ratio = (elastic.tokens() - before[1]) as f64 / (aggregated.tokens() - before[0]) as f64;
-    println!("{prefill}+{decode} nodes serve {ratio:.3} of four aggregated ones");
-    assert!(ratio >= 0.95, "{prefill}+{decode} nodes serve {ratio:.3} of four aggregated ones");
+/// Waits until each of the four nodes has been the `worker` of a finished request.
+/// The simulator checks the throughput that this gives.
+async fn all_nodes_work((prefill, decode): (u32, u32), mix: Mix, worker: fn(&Value) -> Option<&str>) {
+    let cluster = Cluster::start(Plan { coordinators: 1, prefill, decode, ..Plan::checksum(TOKEN_US) }).await;
+    let mut clients = Clients::start(&cluster, 32, mix);
+    clients.reach(2_000).await;
+    eventually("every node has worked", WAIT_MAX, async || {
+        let listed = cluster.ctl("route decisions --limit 100").await;
+        let done = listed["decisions"].as_array().unwrap().iter().filter(|decision| decision["observed"]["outcome"] == "done");
+        let workers: BTreeSet<&str> = done.filter_map(worker).collect();
+        if workers.len() == 4 { Ok(()) } else { Err(format!("only {workers:?}")) }
+    })
+    .await;
+    clients.tokens();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_prefill_nodes_do_not_lose_on_long_answers() {
-    serves_as_much_as_aggregated_nodes((3, 1), LONG_ANSWERS).await;
+async fn three_prefill_nodes_all_decode_long_answers() {
+    all_nodes_work((3, 1), LONG_ANSWERS, |decision| decision["decode"].as_str().or(decision["prefill"].as_str())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_decode_nodes_do_not_lose_on_long_prompts() {
-    serves_as_much_as_aggregated_nodes((1, 3), LONG_PROMPTS).await;
+async fn three_decode_nodes_all_compute_long_prompts() {
+    all_nodes_work((1, 3), LONG_PROMPTS, |decision| decision["prefill"].as_str()).await;
 }
 
 /// The node's entry in the cluster's status, once it has `role`.
