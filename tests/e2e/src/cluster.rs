@@ -1,26 +1,19 @@
 //! A local cluster, started as an operator starts it, and looked at as an operator looks at it.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 pub use coordinator::ctl::cluster::{Member, Status};
 use coordinator::ctl::cluster_file::ClusterFile;
 pub use coordinator::ctl::nodes::Node;
 use serde_json::Value;
-use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
 
-use crate::process::{self, Ended, binary};
-use crate::turns::{self, Turn};
-use crate::{WAIT_MAX, eventually};
-
-/// Lines of the log that a failed test shows.
-const LOG_LINES: usize = 60;
+use crate::launch::{Launch, Process, tail};
+use crate::process::{self, Ended};
+use crate::testbed::Testbed;
+use crate::{WAIT_MAX, eventually, turns};
 
 /// What to start.
 #[derive(Clone, Debug)]
@@ -71,26 +64,21 @@ impl Plan {
         Self { checksum_us: Some(token_us), ..Self::of(crate::tiny_model()) }
     }
 
-    fn args(&self, dir: &Path) -> Vec<String> {
-        let mut args: Vec<String> = ["local", "up", "--http", "127.0.0.1:0", "--dtype", "f32"].map(String::from).into();
-        let mut add = |name: &str, value: String| args.extend([name.to_owned(), value]);
-        add("--model", self.model.display().to_string());
-        add("--coordinators", self.coordinators.to_string());
-        add("--prefill", self.prefill.to_string());
-        add("--decode", self.decode.to_string());
-        if self.kv_blocks > 0 {
-            add("--kv-blocks", self.kv_blocks.to_string());
-        }
-        add("--route", self.route.to_owned());
-        add("--dir", dir.display().to_string());
-        if let Some(word) = self.kv_dtype {
-            add("--kv-dtype", word.to_owned());
-        }
-        if let Some(us) = self.checksum_us {
-            add("--checksum-engine", us.to_string());
-        }
-        args.extend((!self.restart).then(|| "--no-restart".to_owned()));
-        args
+    fn launch(&self, more: &[String]) -> Launch {
+        let Self { coordinators, prefill, decode, route, .. } = self;
+        // Other tests' clusters run on these cores too, so the nodes do not each take all of them.
+        let (nodes, cores) = ((prefill + decode) as usize, std::thread::available_parallelism().map_or(1, usize::from));
+        let sets_threads = more.iter().any(|word| ["--threads", "-parallel", "-tp", "-pp"].iter().any(|flag| word.contains(flag)));
+        Launch::new("millctl")
+            .words("local up --http 127.0.0.1:0 --dtype f32")
+            .words(&format!("--coordinators {coordinators} --prefill {prefill} --decode {decode} --route {route}"))
+            .flag("--model", &self.model)
+            .args((self.kv_blocks > 0).then(|| format!("--kv-blocks={}", self.kv_blocks)))
+            .args(self.kv_dtype.map(|word| format!("--kv-dtype={word}")))
+            .args(self.checksum_us.map(|us| format!("--checksum-engine={us}")))
+            .args((!self.restart).then_some("--no-restart"))
+            .args((nodes > 1 && !sets_threads).then(|| format!("--threads={}", (cores / nodes).max(1))))
+            .args(more)
     }
 }
 
@@ -134,9 +122,8 @@ pub struct Cluster {
     pub model: String,
     plan: Plan,
     more: Vec<String>,
-    child: Child,
-    folder: TempDir,
-    _turn: Turn,
+    up: Process,
+    bed: Testbed,
 }
 
 impl Cluster {
@@ -151,11 +138,10 @@ impl Cluster {
     /// [`Self::start`] with more flags for `millctl local up`.
     pub async fn start_with(plan: Plan, more: &[&str]) -> Self {
         let is_tiny = plan.model.starts_with(crate::repository().join("tests/data"));
-        let turn = if is_tiny { turns::shared().await } else { turns::busy().await };
-        let folder = tempfile::tempdir().expect("a scratch directory");
-        let more: Vec<String> = more.iter().map(ToString::to_string).collect();
-        let (child, http) = (Self::spawn(&plan, &more, &folder), SocketAddr::from(([127, 0, 0, 1], 0)));
-        let mut cluster = Self { http, model: String::new(), plan, more, child, folder, _turn: turn };
+        let _turn = if is_tiny { turns::shared().await } else { turns::busy().await };
+        let (bed, more) = (Testbed::new().await, Vec::from_iter(more.iter().map(ToString::to_string)));
+        let (up, http) = (Self::spawn(&plan, &more, &bed), SocketAddr::from(([127, 0, 0, 1], 0)));
+        let mut cluster = Self { http, model: String::new(), plan, more, up, bed };
         cluster.serves().await;
         cluster
     }
@@ -165,35 +151,20 @@ impl Cluster {
     /// # Panics
     /// When it does not stop or serve in time.
     pub async fn restart(&mut self) {
-        assert!(self.child.id().is_some_and(|pid| process::signal("TERM", pid)), "millctl is running");
-        tokio::time::timeout(WAIT_MAX, self.child.wait()).await.expect("it stops in time").expect("an exit status");
-        self.child = Self::spawn(&self.plan, &self.more, &self.folder);
+        self.up.stop("TERM").await;
+        self.up = Self::spawn(&self.plan, &self.more, &self.bed);
         self.serves().await;
     }
 
-    fn spawn(plan: &Plan, more: &[String], folder: &TempDir) -> Child {
-        let log = File::create(folder.path().join("millctl.log")).expect("a log file");
-        let mut command = Command::new(binary("millctl"));
-        command.args(plan.args(&folder.path().join("cluster"))).args(more).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-        // Other tests' clusters run on these cores too, so the nodes do not each take all of them.
-        let nodes = (plan.prefill + plan.decode) as usize;
-        if nodes > 1 && !more.iter().any(|word| ["--threads", "-parallel", "-tp", "-pp"].iter().any(|flag| word.contains(flag))) {
-            let cores = std::thread::available_parallelism().map_or(1, usize::from);
-            command.arg(format!("--threads={}", (cores / nodes).max(1)));
-        }
+    fn spawn(plan: &Plan, more: &[String], bed: &Testbed) -> Process {
         // A cluster notes that it runs: keep that away from the user's own.
-        command.env("XDG_STATE_HOME", folder.path().join("state"));
-        command.envs(plan.env.iter().map(|(name, value)| (name, value)));
-        command.spawn().expect("millctl runs")
+        let launch = plan.launch(more).flag("--dir", bed.path("cluster")).env([("XDG_STATE_HOME", bed.path("state"))]);
+        bed.start("millctl", launch.env(plan.env.clone())).expect("millctl runs")
     }
 
     async fn serves(&mut self) {
-        let stdout = self.child.stdout.take().expect("it is piped");
-        let mut lines = BufReader::new(stdout).lines();
-        let line = tokio::time::timeout(WAIT_MAX, lines.next_line()).await.expect("a line in time").expect("a line of text");
-        let Some(line) = line else { panic!("millctl ended before it served: {:?}", self.child.wait().await) };
-        let address = line.strip_prefix("ready http://").unwrap_or_else(|| panic!("{line:?} is not the line that was promised"));
-        self.http = address.trim_end_matches('/').parse().unwrap_or_else(|e| panic!("{line:?}: {e}"));
+        let url = self.up.ready().await;
+        self.http = url.trim_start_matches("http://").trim_end_matches('/').parse().unwrap_or_else(|e| panic!("{url:?}: {e}"));
         let models = crate::http::send(self.http, "GET", "/v1/models", "").await.expect("it serves").ok();
         self.model = models["data"][0]["id"].as_str().expect("a model has a name").to_owned();
     }
@@ -201,13 +172,13 @@ impl Cluster {
     /// The cluster's folder.
     #[must_use]
     pub fn dir(&self) -> PathBuf {
-        self.folder.path().join("cluster")
+        self.bed.path("cluster")
     }
 
     /// A folder that goes away with the cluster.
     #[must_use]
     pub fn scratch(&self) -> &Path {
-        self.folder.path()
+        self.bed.dir()
     }
 
     /// What the cluster wrote down about itself.
@@ -221,8 +192,7 @@ impl Cluster {
 
     /// Runs `millctl` on this cluster; `--dir` is added.
     pub async fn millctl(&self, args: &[&str]) -> Ended {
-        let dir = self.dir().display().to_string();
-        process::run("millctl", &[args, &["--dir", &dir]].concat(), WAIT_MAX).await
+        Launch::new("millctl").args(args).flag("--dir", self.dir()).run().await
     }
 
     /// Runs the words of `line` as [`Cluster::millctl`] does, and reads the JSON.
@@ -230,9 +200,21 @@ impl Cluster {
     /// # Panics
     /// When it fails.
     pub async fn ctl(&self, line: &str) -> Value {
-        let ended = self.millctl(&line.split_whitespace().chain(["-o", "json"]).collect::<Vec<_>>()).await;
-        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
-        serde_json::from_str(&ended.stdout).unwrap_or_else(|e| panic!("{line}: {e}: {ended:?}"))
+        self.millctl(&line.split_whitespace().chain(["-o", "json"]).collect::<Vec<_>>()).await.json()
+    }
+
+    /// Runs [`Cluster::ctl`] until its JSON is as wanted, and returns that.
+    pub async fn until(&self, line: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        eventually(line, WAIT_MAX, async || {
+            let found = self.ctl(line).await;
+            if holds(&found) { Ok(found) } else { Err(found.to_string()) }
+        })
+        .await
+    }
+
+    /// Creates a tenant, and returns its API key.
+    pub async fn tenant(&self, name_and_flags: &str) -> String {
+        self.ctl(&format!("tenants create {name_and_flags}")).await["key"].as_str().expect("a tenant has a key").into()
     }
 
     /// Environment variables that keep what `millctl` writes for a user below [`Cluster::scratch`].
@@ -285,19 +267,8 @@ impl Cluster {
     /// The end of what the cluster's processes wrote to their logs.
     #[must_use]
     pub fn log_tail(&self) -> String {
-        let mut out = String::new();
-        let mut logs = vec![self.folder.path().join("millctl.log")];
-        for folder in [self.dir(), self.dir().join("logs"), self.dir().join("log")] {
-            let entries = std::fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok).map(|entry| entry.path());
-            logs.extend(entries.filter(|path| path.extension().is_some_and(|e| e == "log")));
-        }
-        for log in logs {
-            let text = std::fs::read_to_string(&log).unwrap_or_default();
-            let lines: Vec<&str> = text.lines().collect();
-            let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-            out.push_str(&format!("--- {}\n{tail}\n", log.display()));
-        }
-        out
+        let logs = std::fs::read_dir(self.dir().join("logs")).into_iter().flatten().flatten().map(|entry| entry.path());
+        [self.bed.path("millctl.log")].into_iter().chain(logs).map(|log| tail(&log)).collect()
     }
 
     /// The number of a process that has ended may be another test's by now.
@@ -315,7 +286,7 @@ impl Drop for Cluster {
         // `millctl` goes first, or it would start the others again.
         let others: Vec<u32> = ClusterFile::load(&self.dir()).map(|file| file.pids().collect()).unwrap_or_default();
         let others = others.into_iter().filter(|pid| self.has_process(*pid));
-        let pids: Vec<u32> = self.child.id().into_iter().chain(others).filter(|pid| process::signal("KILL", *pid)).collect();
+        let pids: Vec<u32> = [self.up.pid()].into_iter().chain(others).filter(|pid| process::signal("KILL", *pid)).collect();
         let started = Instant::now();
         while pids.iter().any(|pid| process::lives(*pid)) && started.elapsed() < WAIT_MAX {
             std::thread::sleep(Duration::from_millis(2));

@@ -1,6 +1,8 @@
 //! The harness of the end-to-end tests: starts a whole cluster as real processes, talks to it as clients and operators do, and
 //! breaks it on purpose. The tests are in `tests/`.
 //!
+//! Every process is started by [`launch`], most of them on a [`testbed`]. [`cluster`] and [`parts`] are whole clusters over those.
+//!
 //! The binaries are those that lie beside the test executable, so build the workspace first: `make test` does. Tests share the
 //! machine through [`turns`]. They wait for conditions ([`eventually`]) and repeat only a fault that missed its moment ([`in_tries`]).
 
@@ -10,11 +12,13 @@ pub mod cluster;
 mod compat;
 pub mod golden;
 pub mod http;
+pub mod launch;
 pub mod matrix;
 pub mod parts;
 pub mod process;
 pub mod relay;
 pub mod stream;
+pub mod testbed;
 pub mod turns;
 
 use std::path::{Path, PathBuf};

@@ -1,30 +1,25 @@
 //! A cluster whose processes are started one by one, each behind a relay, so that a test can follow what each says, do to each what
 //! it wants and start it again. `millctl local up` keeps its processes alive by itself; here nobody comes back unasked.
 
-use std::fs::{File, OpenOptions};
-use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use coordinator::ctl::ask::Asker;
-use coordinator::ctl::cluster_file::{ClusterFile, CoordinatorEntry, NodeEntry, VERSION};
-use coordinator::ctl::front::{self, Gateway};
+use coordinator::ctl::cluster_file::{ClusterFile, NodeEntry};
+use coordinator::ctl::front::Gateway;
 use millrace_core::message::Role;
-use millrace_node::pki::Authority;
 use serde_json::json;
-use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, ChildStderr, Command};
+use tokio::process::Command;
 use tokio::sync::{broadcast, watch};
-use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use crate::cluster::{self, Status};
-use crate::process::{self, binary, home};
+use crate::launch::{Launch, Process};
+use crate::process::{self, address, binary, home};
 use crate::relay::{Listens, Relays};
-use crate::turns::{self, Turn};
+use crate::testbed::{Testbed, peers, program};
 use crate::{WAIT_MAX, http};
 
 /// Lines that one reader may be behind.
@@ -110,9 +105,8 @@ pub struct Part {
     pub name: String,
     /// What it is.
     pub kind: Role,
-    http: Option<SocketAddr>,
-    args: Vec<String>,
-    child: Option<Child>,
+    listens: Listens,
+    process: Option<Process>,
 }
 
 /// The cluster. Its processes are killed when it is dropped.
@@ -130,15 +124,8 @@ pub struct Parts {
     lines: broadcast::Sender<Line>,
     gateways: watch::Sender<Vec<Gateway>>,
     asker: Asker,
-    front: AbortHandle,
-    folder: TempDir,
-    _turn: Turn,
-}
-
-impl Drop for Parts {
-    fn drop(&mut self) {
-        self.front.abort();
-    }
+    plan: Plan,
+    bed: Testbed,
 }
 
 impl Parts {
@@ -155,31 +142,22 @@ impl Parts {
     /// # Errors
     /// A process does not start.
     pub async fn start_with(plan: &Plan, launcher: fn(&str) -> Command) -> Result<Self, String> {
-        let turn = turns::shared().await;
-        let folder = tempfile::tempdir().map_err(|e| e.to_string())?;
-        let home = home();
-        let ports = std::iter::repeat_with(|| [process::address(home), process::address(home)]);
-        let kinds = SHAPE.into_iter().flat_map(|(kind, count)| (1..=count).map(move |number| (kind, number)));
-        let listens = |(kind, [links, lanes]): (Role, [SocketAddr; 2])| Listens {
-            kind,
-            links,
-            lanes: (kind != Role::Coordinator).then_some(lanes),
+        let (mut bed, home) = (Testbed::new().await, home());
+        let part = |kind: Role, number| {
+            let listens = Listens { kind, links: address(home), lanes: (kind != Role::Coordinator).then(|| address(home)) };
+            Part { name: format!("{}-{number}", kind.as_str()), kind, listens, process: None }
         };
-        let (kinds, numbers): (Vec<_>, Vec<_>) = kinds.unzip();
-        let processes: Vec<Listens> = kinds.into_iter().zip(ports).map(listens).collect();
-        let relays = Relays::start(&processes).await.map_err(|e| format!("relays: {e}"))?;
-        let known = processes.iter().zip(numbers).enumerate();
-        let parts: Vec<_> = known.map(|(i, (process, number))| part(plan, folder.path(), &relays, (i, number), process)).collect();
-        certificates(folder.path(), &parts).map_err(|e| format!("certificates: {e}"))?;
-        let (listener, http) = front_listener().await.map_err(|e| format!("the front: {e}"))?;
-        let file = cluster_file(plan, folder.path(), &parts, &relays, http);
-        file.save(folder.path()).map_err(|e| e.to_string())?;
-        let asker = Asker::new(folder.path(), &file).map_err(|e| e.to_string())?;
+        let parts: Vec<Part> =
+            SHAPE.into_iter().flat_map(|(kind, count)| (1..=count).map(move |number| part(kind, number))).collect();
+        let relays =
+            Relays::start(&Vec::from_iter(parts.iter().map(|part| part.listens))).await.map_err(|e| format!("relays: {e}"))?;
         let (gateways, listed) = watch::channel(Vec::new());
-        let front = tokio::spawn(front::serve(listener, listed, std::future::pending())).abort_handle();
-        let (lines, _) = broadcast::channel(LINES_MAX);
-        let mut all =
-            Self { parts, relays, http, model: String::new(), launcher, lines, gateways, asker, front, folder, _turn: turn };
+        let http = bed.proxy(listed).await;
+        let file = ClusterFile { model: plan.model.clone(), http: Some(http), ..cluster_file(&bed, &parts, &relays) };
+        file.save(bed.dir()).map_err(|e| e.to_string())?;
+        let asker = Asker::new(bed.dir(), &file).map_err(|e| e.to_string())?;
+        let (lines, plan) = (broadcast::Sender::new(LINES_MAX), plan.clone());
+        let mut all = Self { parts, relays, http, model: String::new(), launcher, lines, gateways, asker, plan, bed };
         for part in 0..all.parts.len() {
             all.spawn(part)?;
         }
@@ -194,22 +172,14 @@ impl Parts {
     /// # Errors
     /// It cannot be started.
     pub fn spawn(&mut self, part: usize) -> Result<(), String> {
-        let log = self.log(part);
-        let spawned = &mut self.parts[part];
-        let out = OpenOptions::new().create(true).append(true).open(&log).map_err(|e| e.to_string())?;
-        let program = match spawned.kind {
-            Role::Coordinator => "coordinator".to_owned(),
-            kind => format!("{}-node", kind.as_str()),
-        };
-        let mut command = (self.launcher)(&program);
-        // A relay knows a sender by its port, and several data connections would each take another.
-        command.env("MILLRACE_DATA_CONNECTIONS", "1");
-        command.args(&spawned.args).env("MILLRACE_LOG", LOG).kill_on_drop(true);
-        command.stdin(Stdio::piped()).stdout(Stdio::from(out)).stderr(Stdio::piped());
-        let mut child = command.spawn().map_err(|e| format!("{}: {e}", spawned.name))?;
-        let stderr = child.stderr.take().ok_or("stderr is a pipe")?;
-        tokio::spawn(follow(part, stderr, log, self.lines.clone()));
-        spawned.child = Some(child);
+        let followers = self.lines.clone();
+        let launch = self.launch(part).on_line(move |text| {
+            if FOLLOWED.iter().any(|words| text.contains(words)) {
+                // Nobody may be following.
+                let _ = followers.send(Line { part, text: text.into() });
+            }
+        });
+        self.parts[part].process = Some(self.bed.start(&self.parts[part].name, launch)?);
         self.tell_gateways();
         Ok(())
     }
@@ -231,8 +201,7 @@ impl Parts {
     /// # Errors
     /// It does not run.
     pub fn pid(&self, part: usize) -> Result<u32, String> {
-        let child = self.parts[part].child.as_ref();
-        child.and_then(Child::id).ok_or_else(|| format!("{} does not run", self.parts[part].name))
+        self.parts[part].process.as_ref().map(Process::pid).ok_or_else(|| format!("{} does not run", self.parts[part].name))
     }
 
     /// Kills a process with SIGKILL.
@@ -252,19 +221,17 @@ impl Parts {
         if !process::signal(signal, pid) {
             return Err(format!("no process {pid}"));
         }
-        let child = self.parts[part].child.as_mut().ok_or("it runs")?;
-        let status = timeout(wait_max, child.wait()).await.map_err(|_| "it lives on")?.map_err(|e| e.to_string())?;
-        self.parts[part].child = None;
+        let status = self.parts[part].process.as_mut().ok_or("it runs")?.wait(wait_max).await.ok_or("it lives on")?;
+        self.parts[part].process = None;
         self.tell_gateways();
         Ok(status)
     }
 
     /// Those that should run and do not, with how they ended.
     pub fn ended(&mut self) -> Vec<String> {
-        let folder = self.folder.path();
-        let ended = |part: &mut Part| match part.child.as_mut()?.try_wait() {
-            Ok(None) => None,
-            other => Some(format!("{}: {other:?}: {}", part.name, last_words(&log(folder, &part.name)))),
+        let ended = |part: &mut Part| {
+            let process = part.process.as_mut()?;
+            Some(format!("{}: {}: {}", part.name, process.status()?, process.log().lines().last().unwrap_or_default()))
         };
         self.parts.iter_mut().filter_map(ended).collect()
     }
@@ -325,124 +292,46 @@ impl Parts {
     /// Folder with everything the processes wrote.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        self.folder.path()
+        self.bed.dir()
     }
 
-    fn log(&self, part: usize) -> PathBuf {
-        log(self.folder.path(), &self.parts[part].name)
+    fn launch(&self, index: usize) -> Launch {
+        let Part { name, kind, listens, .. } = &self.parts[index];
+        // A relay knows a sender by its port, and several data connections would each take another.
+        let env = [("MILLRACE_DATA_CONNECTIONS", "1"), ("MILLRACE_LOG", LOG)];
+        let launch = Launch::from((self.launcher)(&program(*kind))).env(env).flag("--model", &self.plan.model).words("--dtype f32");
+        let (peers, door) = (peers(doors(&self.relays)), self.relays.door(index));
+        let Some((lanes, lanes_door)) = listens.lanes.zip(self.relays.lanes_door(index)) else {
+            return self.bed.coordinator(launch, index + 1, listens.links).words(&format!("--peers {peers} --route split"));
+        };
+        let Plan { kv_blocks, step_tokens, checksum_us, .. } = self.plan;
+        let token_us = checksum_us.map(|(prefill_us, decode_us)| if *kind == Role::Prefill { prefill_us } else { decode_us });
+        self.bed
+            .member(launch, *kind, name)
+            .words(&format!("--coordinators {peers} --listen {} --advertise {door}", listens.links))
+            .words(&format!("--lanes-port {} --advertise-lanes-port {}", lanes.port(), lanes_door.port()))
+            // Steps of that size, however fast: what is lost at which of them is what is tested.
+            .words(&format!("--threads 1 --kv-blocks {kv_blocks} --step-tokens {step_tokens} --prompt-step-ms 0"))
+            .args(token_us.map(|us| format!("--checksum-engine={us}")))
     }
 
     /// The front hears of the gateways whose process lives, as an orchestrator would tell it.
     fn tell_gateways(&self) {
-        let alive = self.parts.iter().filter(|part| part.child.is_some());
-        let gateway =
-            |part: &Part| part.http.map(|address| Gateway { name: part.name.clone(), address, ready: true, leader: false });
-        self.gateways.send_replace(alive.filter_map(gateway).collect());
+        let alive = self.parts.iter().filter(|part| part.kind == Role::Coordinator && part.process.is_some());
+        let gateway = |part: &Part| Gateway { name: part.name.clone(), address: part.listens.links, ready: true, leader: false };
+        self.gateways.send_replace(alive.map(gateway).collect());
     }
 }
 
-/// The process at place `index`, the `number`th of its kind.
-fn part(plan: &Plan, dir: &Path, relays: &Relays, (index, number): (usize, usize), listens: &Listens) -> Part {
-    let kind = listens.kind;
-    let peers: Vec<String> = (0..SHAPE[0].1).map(|i| format!("{}={}", i + 1, relays.door(i))).collect();
-    let name = format!("{}-{number}", kind.as_str());
-    let text = |path: PathBuf| path.display().to_string();
-    let mut args = vec!["--exit-with-parent".to_owned()];
-    let mut add = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
-    add("--name", name.clone());
-    add("--cluster", "local".into());
-    add("--certs", text(dir.join("certs").join(&name)));
-    add("--model", text(plan.model.clone()));
-    add("--dtype", "f32".into());
-    add("--listen", listens.links.to_string());
-    let mut http = None;
-    if kind == Role::Coordinator {
-        // Nobody else has this cluster's address, and TCP's ports are not UDP's.
-        let address = listens.links;
-        add("--id", number.to_string());
-        add("--peers", peers.join(","));
-        add("--http", address.to_string());
-        add("--dir", text(dir.join(&name)));
-        add("--route", "split".into());
-        http = Some(address);
-    } else {
-        add("--coordinators", peers.join(","));
-        add("--advertise", relays.door(index).to_string());
-        if let (Some(lanes), Some(door)) = (listens.lanes, relays.lanes_door(index)) {
-            add("--lanes-port", lanes.port().to_string());
-            add("--advertise-lanes-port", door.port().to_string());
-        }
-        add("--threads", "1".into());
-        add("--kv-blocks", plan.kv_blocks.to_string());
-        add("--step-tokens", plan.step_tokens.to_string());
-        // Steps of that size, however fast: what is lost at which of them is what is tested.
-        add("--prompt-step-ms", "0".into());
-        if let Some((prefill_us, decode_us)) = plan.checksum_us {
-            let us = if kind == Role::Prefill { prefill_us } else { decode_us };
-            add("--checksum-engine", us.to_string());
-        }
-    }
-    Part { name, kind, http, args, child: None }
-}
-
-fn certificates(dir: &Path, parts: &[Part]) -> Result<(), millrace_node::pki::PkiError> {
-    let certs = dir.join("certs");
-    let authority = Authority::create(&certs, "local")?;
-    authority.issue(Role::Admin, "admin", &certs.join("admin"))?;
-    parts.iter().try_for_each(|part| authority.issue(part.kind, &part.name, &certs.join(&part.name)))
+/// Where the replicas are reached.
+fn doors(relays: &Relays) -> Vec<SocketAddr> {
+    (0..SHAPE[0].1).map(|part| relays.door(part)).collect()
 }
 
 /// What `millctl --dir` needs to find the cluster: replicas are reached over their relays too.
-fn cluster_file(plan: &Plan, dir: &Path, parts: &[Part], relays: &Relays, http: SocketAddr) -> ClusterFile {
-    let (replicas, nodes) = parts.split_at(SHAPE[0].1);
-    let replica = |(i, part): (usize, &Part)| {
-        let entry = CoordinatorEntry::new(i as u64 + 1, part.name.clone(), relays.door(i));
-        CoordinatorEntry { http: part.http, ..entry }
-    };
+fn cluster_file(bed: &Testbed, parts: &[Part], relays: &Relays) -> ClusterFile {
+    let mut file = bed.cluster_file(&doors(relays));
+    file.coordinators.iter_mut().zip(parts).for_each(|(entry, part)| entry.http = Some(part.listens.links));
     let node = |part: &Part| NodeEntry { name: part.name.clone(), kind: part.kind.as_str().into(), pid: None };
-    ClusterFile {
-        version: VERSION,
-        cluster: "local".into(),
-        model: plan.model.clone(),
-        http: Some(http),
-        certs: dir.join("certs"),
-        admin_certs: dir.join("certs").join("admin"),
-        pid: None,
-        coordinators: replicas.iter().enumerate().map(replica).collect(),
-        nodes: nodes.iter().map(node).collect(),
-    }
-}
-
-/// Where the output of a process goes.
-fn log(folder: &Path, name: &str) -> PathBuf {
-    folder.join(format!("{name}.log"))
-}
-
-/// The last lines of a log.
-fn last_words(log: &Path) -> String {
-    let text = std::fs::read_to_string(log).unwrap_or_else(|error| error.to_string());
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(3)..].join(" | ")
-}
-
-async fn front_listener() -> std::io::Result<(tokio::net::TcpListener, SocketAddr)> {
-    let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    let address = listener.local_addr()?;
-    Ok((listener, address))
-}
-
-/// Passes on what tests wait for, at once, and writes all that a process logs to a file.
-async fn follow(part: usize, stderr: ChildStderr, log: PathBuf, followers: broadcast::Sender<Line>) {
-    let mut file: Option<File> = OpenOptions::new().create(true).append(true).open(log).ok();
-    let mut lines = BufReader::new(stderr).lines();
-    while let Ok(Some(text)) = lines.next_line().await {
-        if FOLLOWED.iter().any(|words| text.contains(words)) {
-            // Nobody may be following.
-            let _ = followers.send(Line { part, text: text.clone() });
-        }
-        if let Some(file) = &mut file {
-            // A full disk costs the log, not the test.
-            let _ = writeln!(file, "{text}");
-        }
-    }
+    ClusterFile { nodes: parts[SHAPE[0].1..].iter().map(node).collect(), ..file }
 }

@@ -4,8 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::pin::pin;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -13,12 +12,11 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 #[allow(deprecated)]
 pub use crate::compat::led;
+use crate::launch::Launch;
 use crate::{WAIT_MAX, eventually};
 
 /// Below the ports that `millctl` draws (from 16,384) and those that the kernel hands out (from 32,768).
 const PORTS: Range<u32> = 10_000..16_000;
-/// Time for the last words of a program that was killed.
-const KILLED_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// How a program that ran to its end went.
 #[derive(Clone, Debug)]
@@ -32,6 +30,20 @@ pub struct Ended {
 }
 
 impl Ended {
+    /// What it printed. Panics unless it succeeded.
+    #[track_caller]
+    pub fn ok(self) -> String {
+        assert_eq!(self.code, Some(0), "{self:?}");
+        self.stdout
+    }
+
+    /// The JSON that it printed. Panics unless it succeeded.
+    #[track_caller]
+    pub fn json(self) -> serde_json::Value {
+        let text = self.ok();
+        serde_json::from_str(&text).unwrap_or_else(|e| panic!("{e}: {text}"))
+    }
+
     /// Panics unless it failed and named all of `words` in its complaint.
     pub fn assert_refused(&self, words: &[&str]) {
         assert!(self.code.is_some_and(|code| code != 0), "it should refuse to start: {self:?}");
@@ -87,21 +99,7 @@ pub async fn run(name: &str, args: &[&str], wait_max: Duration) -> Ended {
 /// # Panics
 /// When it does not end.
 pub async fn run_as(env: &[(String, String)], name: &str, args: &[&str], wait_max: Duration) -> Ended {
-    let mut command = tokio::process::Command::new(binary(name));
-    command.envs(env.iter().map(|(name, value)| (name, value)));
-    let child = command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn();
-    let child = child.unwrap_or_else(|e| panic!("{name}: {e}"));
-    let pid = child.id().expect("it was not waited for");
-    let mut output = pin!(child.wait_with_output());
-    let Ok(output) = tokio::time::timeout(wait_max, &mut output).await else {
-        let _ = signal("KILL", pid);
-        // What it started may live on and hold its pipes.
-        let said = tokio::time::timeout(KILLED_WAIT_MAX, &mut output).await;
-        panic!("{name} {args:?} did not end within {} s: {said:?}", wait_max.as_secs());
-    };
-    let output = output.unwrap_or_else(|e| panic!("{name}: {e}"));
-    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-    Ended { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
+    Launch::new(name).args(args).env(env.iter().cloned()).run_with("", wait_max).await
 }
 
 /// Sends a signal (`KILL`, `STOP`, `CONT`, `TERM`, `INT`, `HUP`, `QUIT`, `USR1`, `USR2`, or `0` for none); whether there was a process

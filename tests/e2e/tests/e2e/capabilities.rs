@@ -1,24 +1,19 @@
 //! Nodes of one model that differ in vision, adapter rank or context length, and adapters that cannot be computed with.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use data_encoding::BASE64;
 use futures_util::future::join_all;
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::http::{self, Reply};
-use millrace_e2e::{repository, tiny_model};
+use millrace_e2e::tiny_model;
 use serde_json::{Value, from_value, json};
 
 use crate::e2e::fleet::Fleet;
-
-fn data(path: &str) -> PathBuf {
-    repository().join("tests/data").join(path)
-}
+use crate::fixtures::data;
 
 async fn fleet(model: &Path) -> Fleet {
-    let mut fleet = Fleet::new(1).await;
-    fleet.coordinator(1, &[&format!("--serve=m={}", model.display()), "--route=round-robin"]).await;
-    fleet
+    Fleet::serving([("m", model.into())], &["--route=round-robin"]).await
 }
 
 /// Starts `decode-NUMBER`, the nodes being numbered from 1.
@@ -113,7 +108,7 @@ async fn adapters_go_to_nodes_that_can_load_them_and_a_bad_one_fails_only_its_re
         "{refused:?}"
     );
 
-    let huge = copy_adapter("plain", &fleet.dir.path().join("huge"), 1e21);
+    let huge = copy_adapter("plain", &fleet.bed.path("huge"), 1e21);
     fleet.json(&add("huge", &huge)).await;
     for more in [json!({}), json!({"echo": true, "logprobs": 1}), json!({"temperature": 1})].iter().cycle().take(45) {
         let reply = complete(&fleet, "huge", &rows[3], more.clone()).await;
@@ -123,7 +118,7 @@ async fn adapters_go_to_nodes_that_can_load_them_and_a_bad_one_fails_only_its_re
     let base = read(&model.join("golden.jsonl"));
     drop(join_all(base.iter().map(|row| answer(&fleet, "m", row))).await);
 
-    let gone = copy_adapter("plain", &fleet.dir.path().join("gone"), 1.0);
+    let gone = copy_adapter("plain", &fleet.bed.path("gone"), 1.0);
     fleet.json(&add("gone", &gone)).await;
     std::fs::remove_dir_all(&gone).unwrap();
     let reply = complete(&fleet, "gone", &rows[0], json!({})).await;

@@ -28,7 +28,7 @@ struct Client {
 
 impl Client {
     async fn of(cluster: &Cluster, name_and_limits: &str) -> Self {
-        let key = bearer(cluster.ctl(&format!("tenants create {name_and_limits}")).await["key"].as_str().unwrap());
+        let key = bearer(&cluster.tenant(name_and_limits).await);
         Self { at: cluster.http, model: cluster.model.clone(), key }
     }
 

@@ -12,11 +12,12 @@ use millrace_core::layout::KvDtype;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan, Status};
 use millrace_e2e::golden::{Row, read};
-use millrace_e2e::{WAIT_MAX, eventually, http, in_tries, process, repository, turns};
+use millrace_e2e::{WAIT_MAX, eventually, http, in_tries, process, turns};
 use serde_json::{Value, json};
 
 use crate::e2e::fleet::Fleet;
 use crate::e2e::migration::{SIGNALS_MAX, victim};
+use crate::fixtures::data;
 use crate::tiny;
 
 /// Models whose nodes run at the same time.
@@ -36,7 +37,7 @@ async fn ask(at: SocketAddr, model: &str, row: &Row) -> Value {
     answer
 }
 
-fn cached(answer: &Value) -> u64 {
+pub fn cached(answer: &Value) -> u64 {
     answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
 }
 
@@ -70,16 +71,9 @@ async fn check(fleet: &Fleet, path: &Path) {
     holds_no_block(fleet, path).await;
 }
 
-fn fixture(name: &str) -> PathBuf {
-    repository().join("tests/data").join(name)
-}
-
 /// One coordinator for all `models`, and no nodes yet.
 async fn serving(models: &[PathBuf]) -> Fleet {
-    let mut fleet = Fleet::new(1).await;
-    let served: Vec<String> = models.iter().map(|path| format!("--serve={}={}", name(path), path.display())).collect();
-    fleet.coordinator(1, &served.iter().map(String::as_str).collect::<Vec<_>>()).await;
-    fleet
+    Fleet::serving(models.iter().map(|path| (name(path), path.clone())), &[]).await
 }
 
 fn start(fleet: &mut Fleet, node: &str, model: &Path, flags: &[&str]) {
@@ -152,7 +146,7 @@ async fn survives_a_kill(fleet: &mut Fleet, model: &Path) {
 async fn ask_with_disks(fleet: &mut Fleet, models: &[PathBuf], is_stored: bool) {
     let nodes: Vec<String> = models.iter().map(|model| format!("decode-{}", name(model))).collect();
     for (model, node) in models.iter().zip(&nodes) {
-        let disk = format!("--kv-disk={}", fleet.dir.path().join(node).display());
+        let disk = format!("--kv-disk={}", fleet.bed.path(node).display());
         start(fleet, node, model, &[&disk, "--kv-disk-size=16MiB"]);
     }
     for (model, node) in models.iter().zip(&nodes) {
@@ -204,9 +198,8 @@ async fn answers_keep_their_ids_from_disk_after_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_second_turn_of_a_hybrid_model_reuses_the_first() {
     for name in ["tiny-qwen3-5", "tiny-qwen3-5-moe-multimodal"] {
-        let rows = read(&fixture(name).join("golden.jsonl"));
-        let cluster =
-            Cluster::start(Plan { coordinators: 1, prefill: 1, decode: 1, route: "split", ..Plan::of(fixture(name)) }).await;
+        let rows = read(&data(name).join("golden.jsonl"));
+        let cluster = Cluster::start(Plan { coordinators: 1, prefill: 1, decode: 1, route: "split", ..Plan::of(data(name)) }).await;
         let first = rows.into_iter().find(|row| row.prompt_ids.len() == 100).unwrap();
         assert_eq!(cached(&ask(cluster.http, &cluster.model, &first).await), 0);
         cluster.rests().await;

@@ -1,22 +1,18 @@
 //! Coordinators and nodes that each get their own model flags, behind the failover proxy.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::process::Stdio;
+use std::path::PathBuf;
 
-use coordinator::ctl::cluster_file::{ClusterFile, CoordinatorEntry, VERSION};
-use coordinator::ctl::front::{self, Gateway};
+use coordinator::ctl::front::Gateway;
 use millrace_core::message::Role;
-use millrace_e2e::process::{self, Ended, binary, home};
-use millrace_e2e::{WAIT_MAX, eventually, http, turns};
-use millrace_node::pki::Authority;
+use millrace_e2e::launch::{Launch, Process};
+use millrace_e2e::process::{Ended, address, binary, home};
+use millrace_e2e::testbed::{CLUSTER, Testbed, peers, program};
+use millrace_e2e::{WAIT_MAX, eventually, http};
 use serde_json::Value;
-use tempfile::TempDir;
-use tokio::net::TcpListener;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 pub struct Fleet {
     /// Each coordinator's QUIC and HTTP address.
@@ -24,11 +20,9 @@ pub struct Fleet {
     pub proxy: SocketAddr,
     /// The command that nodes are started through, if any.
     pub launcher: Vec<String>,
-    processes: BTreeMap<String, Child>,
-    authority: Authority,
-    pub dir: TempDir,
+    processes: BTreeMap<String, Process>,
+    pub bed: Testbed,
     _listed: watch::Sender<Vec<Gateway>>,
-    _turn: turns::Turn,
 }
 
 impl Fleet {
@@ -39,111 +33,77 @@ impl Fleet {
 
     /// The same with the coordinators at this address.
     pub async fn at(coordinators: usize, home: std::net::Ipv4Addr) -> Self {
-        let (_turn, dir) = (turns::shared().await, tempfile::tempdir().unwrap());
-        let gateways: Vec<_> = (0..coordinators).map(|_| process::address(home)).collect();
-        let (certs, admin_certs) = (dir.path().join("certs"), dir.path().join("certs/admin"));
-        let authority = Authority::create(&certs, "local").unwrap();
-        authority.issue(Role::Admin, "admin", &admin_certs).unwrap();
-        let named = || (1..).zip(&gateways).map(|(id, address)| (id, format!("coordinator-{id}"), *address));
-        let coordinators = named().map(|(id, name, address)| CoordinatorEntry::new(id, name, address)).collect();
-        let (cluster, model) = ("local".into(), "unused".into());
-        let file = ClusterFile {
-            version: VERSION,
-            cluster,
-            model,
-            http: None,
-            certs,
-            admin_certs,
-            pid: None,
-            coordinators,
-            nodes: vec![],
-        };
-        file.save(dir.path()).unwrap();
+        let mut bed = Testbed::new().await;
+        let gateways: Vec<_> = (0..coordinators).map(|_| address(home)).collect();
+        let file = bed.cluster_file(&gateways);
+        file.save(bed.dir()).unwrap();
         // The proxy tries leaders last and in order, so a test knows which gateway it asks first.
-        let (_listed, list) =
-            watch::channel(named().map(|(_, name, address)| Gateway { name, address, ready: true, leader: true }).collect());
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let proxy = listener.local_addr().unwrap();
-        tokio::spawn(front::serve(listener, list, std::future::pending()));
-        Self { gateways, proxy, launcher: Vec::new(), processes: BTreeMap::new(), authority, dir, _listed, _turn }
+        let listed =
+            file.coordinators.into_iter().map(|one| Gateway { name: one.name, address: one.quic, ready: true, leader: true });
+        let (_listed, list) = watch::channel(listed.collect());
+        Self { gateways, proxy: bed.proxy(list).await, launcher: Vec::new(), processes: BTreeMap::new(), bed, _listed }
+    }
+
+    /// Starts the proxy and one coordinator, which serves the models with these names and paths.
+    pub async fn serving<'a>(models: impl IntoIterator<Item = (&'a str, PathBuf)>, flags: &[&str]) -> Self {
+        let mut fleet = Self::new(1).await;
+        let served: Vec<String> = models.into_iter().map(|(name, path)| format!("--serve={name}={}", path.display())).collect();
+        fleet.coordinator(1, &served.iter().map(String::as_str).chain(flags.iter().copied()).collect::<Vec<_>>()).await;
+        fleet
     }
 
     /// Starts a coordinator, after stopping the one that runs under its number.
     pub async fn coordinator(&mut self, id: usize, flags: &[&str]) {
-        let (name, address) = (format!("coordinator-{id}"), self.gateways[id - 1].to_string());
+        let name = format!("coordinator-{id}");
         if self.processes.contains_key(&name) {
             self.stop(&name, "TERM").await;
         }
-        let mut command = Command::new(binary("coordinator"));
-        command.args(["--id", &id.to_string(), "--peers", &self.peers(), "--listen", &address, "--http", &address]);
-        command.args((!flags.iter().any(|flag| flag.starts_with("--route"))).then_some("--route=split"));
-        command.args(["--drain-seconds", "60", "--dir"]).arg(self.dir.path().join(&name)).args(flags);
-        self.spawn(Role::Coordinator, &name, command);
+        let route = (!flags.iter().any(|flag| flag.starts_with("--route"))).then_some("--route=split");
+        let launch = self.bed.coordinator(Launch::new("coordinator"), id, self.gateways[id - 1]);
+        self.spawn(&name, launch.flag("--peers", peers(&self.gateways)).words("--drain-seconds 60").args(route).args(flags));
     }
 
-    /// Starts a node whose name begins with its role.
+    /// Starts a node whose name begins with its role. `--name=` among the flags gives it another in the cluster.
     pub fn node(&mut self, name: &str, (model, path): (&str, &str), flags: &[&str]) {
-        let role = name.split('-').next().unwrap();
-        let program = binary(&format!("{role}-node")).display().to_string();
-        let mut words = self.launcher.iter().chain([&program]);
-        let mut command = Command::new(words.next().unwrap());
-        command.args(words).args(["--coordinators", &self.peers(), "--threads", "1", "--kv-blocks", "128"]);
-        command.args(["--model-name", model, "--model", path]).args(flags);
-        self.spawn(Role::parse(role).unwrap(), name, command);
+        let role = Role::parse(name.split('-').next().unwrap()).unwrap();
+        let words = [&self.launcher[..], &[binary(&program(role)).display().to_string()]].concat();
+        let launch = Launch::from(Command::new(&words[0]))
+            .args(&words[1..])
+            .args((!flags.iter().any(|flag| flag.starts_with("--name="))).then(|| format!("--name={name}")))
+            .flag("--certs", self.bed.certs(role, name))
+            .words(&format!("--cluster {CLUSTER} --coordinators {} --threads 1 --kv-blocks 128", peers(&self.gateways)));
+        self.spawn(name, launch.args(["--model-name", model, "--model", path]).args(flags));
     }
 
     /// Has the process `name` use the certificate of `node`, which must have been started.
     pub fn share_certificate(&self, node: &str, name: &str) {
-        let link = self.dir.path().join("certs").join(name);
+        let link = self.bed.path("certs").join(name);
         if !link.exists() {
             std::os::unix::fs::symlink(node, link).unwrap();
         }
     }
 
     pub fn pid(&self, name: &str) -> u32 {
-        self.processes[name].id().unwrap()
+        self.processes[name].pid()
     }
 
-    fn spawn(&mut self, role: Role, name: &str, mut command: Command) {
-        let certs = self.dir.path().join("certs").join(name);
-        if !certs.exists() {
-            self.authority.issue(role, name, &certs).unwrap();
-        }
-        let log = File::options().create(true).append(true).open(self.dir.path().join(format!("{name}.log"))).unwrap();
-        if !command.as_std().get_args().any(|flag| flag.to_string_lossy().starts_with("--name=")) {
-            command.args(["--name", name]);
-        }
-        command.args(["--cluster", "local", "--dtype", "f32", "--exit-with-parent", "--certs"]).arg(certs);
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).kill_on_drop(true);
-        self.processes.insert(name.into(), command.spawn().unwrap());
-    }
-
-    fn peers(&self) -> String {
-        (1..).zip(&self.gateways).map(|(id, address)| format!("{id}={address}")).collect::<Vec<_>>().join(",")
-    }
-
-    fn log(&self, name: &str) -> String {
-        fs::read_to_string(self.dir.path().join(format!("{name}.log"))).unwrap()
+    fn spawn(&mut self, name: &str, launch: Launch) {
+        self.processes.insert(name.into(), self.bed.start(name, launch.words("--dtype f32")).unwrap());
     }
 
     pub async fn stop(&mut self, name: &str, signal: &str) {
-        assert!(process::signal(signal, self.processes[name].id().unwrap()));
-        self.exit(name).await;
+        self.processes.remove(name).unwrap().stop(signal).await;
     }
 
     /// Waits until a process has exited.
     pub async fn exit(&mut self, name: &str) -> Ended {
-        let mut child = self.processes.remove(name).unwrap();
-        // `wait` would close it, which stops the process.
-        let _stdin = child.stdin.take();
-        let code = timeout(WAIT_MAX, child.wait()).await.unwrap().unwrap().code();
-        Ended { code, stdout: String::new(), stderr: self.log(name) }
+        self.processes.remove(name).unwrap().exit().await
     }
 
     /// Waits until the lines of a coordinator's metric that contain `label` add up to `value`. No process may exit meanwhile.
     pub async fn metric(&mut self, id: usize, (metric, label): (&str, &str), value: u8) {
         eventually(&format!("{metric} {label} is {value} at coordinator-{id}"), WAIT_MAX, async || {
-            self.processes.iter_mut().for_each(|(name, child)| assert_eq!(child.try_wait().unwrap(), None, "{name} exited"));
+            self.processes.iter_mut().for_each(|(name, process)| assert_eq!(process.status(), None, "{name} exited"));
             let found = http::metric(self.gateways[id - 1], metric, label).await?;
             if found == f64::from(value) { Ok(()) } else { Err(found.to_string()) }
         })
@@ -160,25 +120,10 @@ impl Fleet {
     }
 
     pub async fn millctl(&self, line: &str) -> Ended {
-        let args: Vec<&str> = line.split(' ').chain(["--dir", self.dir.path().to_str().unwrap()]).collect();
-        process::run("millctl", &args, WAIT_MAX).await
+        self.bed.millctl(line).run().await
     }
 
     pub async fn json(&self, line: &str) -> Value {
-        let ended = self.millctl(&format!("{line} -o json")).await;
-        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
-        serde_json::from_str(&ended.stdout).unwrap()
-    }
-}
-
-impl Drop for Fleet {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for name in self.processes.keys() {
-                let log = self.log(name);
-                let lines: Vec<&str> = log.lines().collect();
-                eprintln!("--- {name}\n{}", lines[lines.len().saturating_sub(15)..].join("\n"));
-            }
-        }
+        self.millctl(&format!("{line} -o json")).await.json()
     }
 }

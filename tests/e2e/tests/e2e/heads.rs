@@ -6,17 +6,18 @@ use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::stream::{Answer, complete};
-use millrace_e2e::{WAIT_MAX, eventually, repository};
+use millrace_e2e::{WAIT_MAX, eventually};
 use serde_json::{Value, json};
 
 use crate::e2e::fleet::Fleet;
+use crate::fixtures::{data, records};
 
 const DEEPSEEK: &str = "tiny-deepseek-v3-mtp";
 const MTP: &str = r#"--speculative-config={"method":"mtp","num_speculative_tokens":1}"#;
 const NO_HEAD: &str = "--speculative-tokens=0";
 
 fn path(name: &str) -> PathBuf {
-    repository().join("tests/data/drafts").join(name)
+    data("drafts").join(name)
 }
 
 fn golden(name: &str) -> Vec<Row> {
@@ -57,9 +58,7 @@ struct Pair {
 
 impl Pair {
     async fn new(model: &'static str) -> Self {
-        let mut fleet = Fleet::new(1).await;
-        fleet.coordinator(1, &[&format!("--serve={model}={}", path(model).display())]).await;
-        Self { fleet, model, running: Vec::new() }
+        Self { fleet: Fleet::serving([(model, path(model))], &[]).await, model, running: Vec::new() }
     }
 
     /// Starts these nodes anew, with empty pools.
@@ -96,16 +95,9 @@ impl Pair {
     }
 }
 
-fn records(folder: &std::path::Path) -> usize {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries
-        .map(|path| if path.is_dir() { records(&path) } else { usize::from(path.extension().is_some_and(|end| end == "kv")) })
-        .sum()
-}
-
 async fn stored(folder: &std::path::Path, count: u64) {
     let enough =
-        async || Some(records(folder)).filter(|found| (*found as u64) < count).map_or(Ok(()), |found| Err(found.to_string()));
+        async || Some(records(folder).len()).filter(|found| (*found as u64) < count).map_or(Ok(()), |found| Err(found.to_string()));
     eventually("the blocks are stored", WAIT_MAX, enough).await;
 }
 
@@ -118,7 +110,7 @@ async fn a_heads_kv_is_transferred_cached_and_stored() {
 async fn assert_kv_survives(model: &'static str) {
     let block_tokens = 16;
     let (mut pair, rows) = (Pair::new(model).await, golden(model));
-    let folder = pair.fleet.dir.path().join("disk");
+    let folder = pair.fleet.bed.path("disk");
     let disk = [MTP, "--kv-disk-size=64MiB", &format!("--kv-disk={}", folder.display())];
     let cacheable = rows.iter().map(|row| row.cacheable(block_tokens) as u64).sum::<u64>();
     pair.start(&[("prefill-1", &disk), ("decode-1", &[MTP])]).await;
@@ -138,7 +130,7 @@ async fn assert_kv_survives(model: &'static str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_with_and_without_a_head_share_transfers_and_records() {
     let (mut pair, rows) = (Pair::new(DEEPSEEK).await, golden(DEEPSEEK));
-    let folder = pair.fleet.dir.path().join("shared");
+    let folder = pair.fleet.bed.path("shared");
     let shared = format!("--kv-shared={}", folder.display());
     let [with, without] = [MTP, NO_HEAD].map(|head| [head, "--kv-shared-size=64MiB", &shared]);
     let (first, second) = (&rows[3..4], &rows[5..]);

@@ -7,29 +7,15 @@ use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan, gateway};
 use millrace_e2e::http::{self, Reply, bearer};
-use millrace_e2e::{WAIT_MAX, eventually, process, repository, tiny_model};
+use millrace_e2e::{WAIT_MAX, eventually, process};
 use serde_json::{Map, Value, json};
-use tempfile::TempDir;
+
+use crate::fixtures::tiny_chat_model;
 
 const COMPLETIONS: &str = "/v1/completions";
 const CHAT: &str = "/v1/chat/completions";
 /// `</think>` in the byte tokenizer.
 const THINK_END: u32 = 4;
-
-/// The tiny Llama with a tokenizer of bytes, and a template that opens reasoning.
-fn tiny_chat_model() -> TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    for source in [tiny_model(), repository().join("tests/data/byte-tokenizer")] {
-        for file in std::fs::read_dir(source).unwrap().map(Result::unwrap) {
-            std::fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
-        }
-    }
-    dir
-}
-
-async fn tenant(cluster: &Cluster, name_and_limits: &str) -> String {
-    cluster.ctl(&format!("tenants create {name_and_limits}")).await["key"].as_str().unwrap().to_owned()
-}
 
 async fn complete(cluster: &Cluster, key: &str, more: Value) -> Reply {
     let mut body = json!({"model": cluster.model, "prompt": "hello", "max_tokens": 5, "seed": 1});
@@ -41,7 +27,7 @@ async fn complete(cluster: &Cluster, key: &str, more: Value) -> Reply {
 async fn limits_come_before_work_and_an_expensive_grammar_fails_alone() {
     let model = tiny_chat_model();
     let cluster = Cluster::start(Plan { coordinators: 1, prefill: 0, decode: 1, ..Plan::of(model.path().into()) }).await;
-    let (a, b) = (tenant(&cluster, "a").await, tenant(&cluster, "b").await);
+    let (a, b) = (cluster.tenant("a").await, cluster.tenant("b").await);
 
     assert_eq!(complete(&cluster, &b, json!({"ignore_eos": true})).await.status, 200);
     let labels = r#"gen_ai_operation_name="text_completion",gen_ai_provider_name="millrace",gen_ai_request_model=""#;
@@ -50,9 +36,9 @@ async fn limits_come_before_work_and_an_expensive_grammar_fails_alone() {
     }
 
     // What would get 400 gets 429, so it was never compiled, or never parsed.
-    let (broken, slow) = (json!({"guided_regex": "("}), tenant(&cluster, "slow --prompt-tokens-per-minute 4").await);
+    let (broken, slow) = (json!({"guided_regex": "("}), cluster.tenant("slow --prompt-tokens-per-minute 4").await);
     assert_eq!([complete(&cluster, &a, broken.clone()).await.status, complete(&cluster, &slow, broken).await.status], [400, 429]);
-    let spent = tenant(&cluster, "spent --prompt-tokens-per-minute 1").await;
+    let spent = cluster.tenant("spent --prompt-tokens-per-minute 1").await;
     assert_eq!(complete(&cluster, &spent, json!({"prompt": [7]})).await.status, 200);
     assert_eq!(http::post_with(cluster.http, COMPLETIONS, "{", Some(bearer(&spent))).await.unwrap().status, 429);
 
@@ -106,7 +92,7 @@ async fn grammars_and_thinking_budgets_give_the_same_tokens_with_transfer_drafts
 #[tokio::test(flavor = "multi_thread")]
 async fn a_coordinator_that_has_missed_a_deletion_never_accepts_the_key() {
     let cluster = Cluster::start(Plan { prefill: 0, decode: 1, ..Plan::checksum(0) }).await;
-    let key = tenant(&cluster, "gone").await;
+    let key = cluster.tenant("gone").await;
     let member = cluster.rests().await.members.pop().unwrap();
     let (at, pid) = (gateway(&member).unwrap(), member.pid.unwrap());
     let body = json!({"model": cluster.model, "prompt": [7], "max_tokens": 1}).to_string();

@@ -1,22 +1,19 @@
 //! LoRA adapters and embeddings through real clusters, in f32.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 
 use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::http::{self, Header, Reply};
-use millrace_e2e::{WAIT_MAX, eventually, repository, tiny_model};
+use millrace_e2e::tiny_model;
 use serde_json::{Value, from_value, json};
+
+use crate::fixtures::data;
 
 const BASE: &str = "tiny-llama-gqa-tied";
 const MODELS: [&str; 3] = [BASE, "plain", "patterns"];
-
-fn data(path: &str) -> PathBuf {
-    repository().join("tests/data").join(path)
-}
 
 fn folder(adapter: &str) -> String {
     data("lora").join(adapter).display().to_string()
@@ -96,20 +93,14 @@ async fn adapters_take_turns_in_a_cache_of_one_on_ranks_and_stages() {
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_add_adapters_for_one_tenant_and_requests_go_where_they_are_loaded() {
     let mut cluster = Cluster::start(Plan { coordinators: 1, prefill: 0, decode: 2, ..Plan::of(tiny_model()) }).await;
-    let key = Some(http::bearer(cluster.ctl("tenants create acme").await["key"].as_str().unwrap()));
+    let key = Some(http::bearer(&cluster.tenant("acme").await));
     let (plain, patterns) = (golden("plain"), golden("patterns"));
     cluster.ctl(&format!("lora add own {} --tenant acme", folder("plain"))).await;
     assert_eq!([listed(cluster.http, None).await, listed(cluster.http, key.clone()).await], [vec![BASE], vec![BASE, "own"]]);
     assert_eq!(send(cluster.http, "own", &plain[0], None).await.status, 404);
 
     let node = ask(cluster.http, "own", &plain[0], key.clone()).await["millrace"]["decode_node"].take();
-    let loaded_on = async || cluster.ctl("lora list").await["adapters"][0]["loaded_on"].take();
-    eventually(
-        "the node reports it",
-        WAIT_MAX,
-        async || if loaded_on().await == json!([node]) { Ok(()) } else { Err("not yet".into()) },
-    )
-    .await;
+    cluster.until("lora list", |list| list["adapters"][0]["loaded_on"] == json!([node])).await;
     for row in &plain {
         assert_eq!(ask(cluster.http, "own", row, key.clone()).await["millrace"]["decode_node"], node);
     }
@@ -178,11 +169,8 @@ async fn embeddings_are_those_of_sentence_transformers_and_come_from_prefill_nod
     }
     let generated = post("/v1/completions", json!({"prompt": "a"})).await;
     assert!(generated.status == 400 && generated.text.contains("no LM head"), "{}", generated.text);
-    eventually("only the prefill node has the blocks", WAIT_MAX, async || {
-        let found = cluster.ctl(&format!("cache lookup --tokens {}", ["7"; 64].join(","))).await;
-        let holders: Vec<&Value> =
-            found["nodes"].as_array().unwrap().iter().filter(|node| node["cached_blocks"] != 0).map(|node| &node["name"]).collect();
-        if holders == ["prefill-1"] { Ok(()) } else { Err(found.to_string()) }
-    })
-    .await;
+    let has_blocks = |node: &&Value| node["cached_blocks"] != 0;
+    let only_prefill = |nodes: &Vec<Value>| nodes.iter().filter(has_blocks).map(|node| &node["name"]).eq(["prefill-1"]);
+    let lookup = format!("cache lookup --tokens {}", ["7"; 64].join(","));
+    cluster.until(&lookup, |found| found["nodes"].as_array().is_some_and(only_prefill)).await;
 }

@@ -6,6 +6,7 @@
 #![allow(deprecated, reason = "tests may use the wrappers in compat.rs")]
 
 mod compat;
+mod fixtures;
 mod layout;
 #[path = "../../../data/tiny.rs"]
 mod tiny;

@@ -1,6 +1,5 @@
 //! Live migration with real processes: every kind of KV and state, and each party killed at each stage.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use millrace_core::message::Role;
@@ -10,8 +9,10 @@ use millrace_e2e::parts::{self, Parts, next, next_of, word};
 use millrace_e2e::process;
 use millrace_e2e::relay::Way;
 use millrace_e2e::stream::Answer;
-use millrace_e2e::{TRIES_MAX, WAIT_MAX, in_slice, in_tries, prompt, repository, tiny_model};
+use millrace_e2e::{TRIES_MAX, WAIT_MAX, in_slice, in_tries, prompt, tiny_model};
 use serde_json::{Value, json};
+
+use crate::fixtures::data;
 
 const COMPLETIONS: &str = "/v1/completions";
 /// Tiny models are fast. So many streams keep a node decoding while it drains, in the first tries and in all later ones.
@@ -98,10 +99,6 @@ async fn check(plan: Plan, flags: &[&str], tokens: (usize, usize), fields: Value
         body
     };
     assert_moves_live(&cluster, COMPLETIONS, (0..2).map(one).collect()).await;
-}
-
-fn data(path: &str) -> PathBuf {
-    repository().join("tests/data").join(path)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -169,11 +169,7 @@ async fn cordons(cluster: &Cluster) {
     })
     .await;
     assert_eq!(code(cluster, &["nodes", "uncordon", "decode-2"]).await, 0);
-    eventually("it is whole again", WAIT_MAX, async || {
-        let ended = cluster.millctl(&["cluster", "status", "--check"]).await;
-        if ended.code == Some(0) { Ok(()) } else { Err(format!("{ended:?}")) }
-    })
-    .await;
+    until(cluster, &["cluster", "status", "--check"], 0, |_| true).await;
 }
 
 /// A drain waits for what runs while nobody else can decode, says what it waits for, and gives up in time. As soon as another can, the stream

@@ -46,7 +46,7 @@ fn assert_error(reply: &Reply, status: u16, code: &str, words: &str) {
 
 /// A directory with some files of a model.
 fn copy(fleet: &Fleet, from: &str, name: &str, files: &[&str]) -> String {
-    let to = fleet.dir.path().join(name);
+    let to = fleet.bed.path(name);
     fs::create_dir(&to).unwrap();
     files.iter().for_each(|file| _ = fs::copy(format!("{from}/{file}"), to.join(file)).unwrap());
     to.display().to_string()

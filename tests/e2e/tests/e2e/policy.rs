@@ -170,13 +170,8 @@ async fn pins_outlive_pressure(cluster: &Cluster) {
     until_held(cluster, &kept, "default", BLOCKS).await;
     let pinned = cluster.ctl(&format!("cache pin --label agent --tokens {}", list(&kept))).await;
     assert_eq!(pinned["blocks"], BLOCKS);
-    eventually("a node keeps it", WAIT_MAX, async || {
-        let status = cluster.ctl("nodes list").await;
-        let nodes = status["nodes"].as_array().unwrap();
-        let pinned: u64 = nodes.iter().filter_map(|node| node["blocks"]["pinned"].as_u64()).sum();
-        if pinned >= BLOCKS { Ok(()) } else { Err(format!("{status}")) }
-    })
-    .await;
+    let pinned = |node: &Value| node["blocks"]["pinned"].as_u64();
+    cluster.until("nodes list", |list| list["nodes"].as_array().unwrap().iter().filter_map(pinned).sum::<u64>() >= BLOCKS).await;
     // The router need not use every node, so each is the only usable one in turn.
     let names = ["prefill-1", "prefill-2", "decode-1", "decode-2"];
     for (first, only) in (10..).step_by(10).zip(names) {
@@ -204,12 +199,8 @@ async fn eviction_empties_and_verification_finds_nothing(cluster: &Cluster) {
     let count =
         |found: &Value, what: &str| -> u64 { found["nodes"].as_array().unwrap().iter().map(|n| n[what].as_u64().unwrap()).sum() };
     assert!(count(&first, "recorded") > 0, "{first}");
-    eventually("all blocks are sound and known by their names", WAIT_MAX, async || {
-        let again = cluster.ctl("cache verify").await;
-        let known = again["nodes"].as_array().unwrap().iter().all(|node| node["names"] == "equal");
-        if known && count(&again, "sound") == count(&again, "blocks") { Ok(()) } else { Err(again.to_string()) }
-    })
-    .await;
+    let is_known = |found: &Value| found["nodes"].as_array().unwrap().iter().all(|node| node["names"] == "equal");
+    cluster.until("cache verify", |found| is_known(found) && count(found, "sound") == count(found, "blocks")).await;
     let planned = cluster.ctl("cache evict --all --dry-run").await;
     let dropped = cluster.ctl("cache evict --all").await;
     assert_eq!((planned["dropped"].as_u64() > Some(0), &planned["dropped"]), (true, &dropped["dropped"]));
@@ -231,11 +222,7 @@ async fn what_is_asked_most_is_known(cluster: &Cluster) {
     for _ in 0..12 {
         assert_eq!(ask(cluster, cluster.http, &often, None).await.status, 200);
     }
-    let top = eventually("all gateways answer", WAIT_MAX, async || {
-        let top = cluster.ctl("cache top-prefixes").await;
-        if top["gateways"] == 3 { Ok(top) } else { Err(top.to_string()) }
-    })
-    .await;
+    let top = cluster.until("cache top-prefixes", |top| top["gateways"] == 3).await;
     let first = &top["prefixes"][0];
     assert_eq!((&first["blocks"], &first["tenant"]), (&json!(BLOCKS), &json!("default")), "{top}");
     // Counts may have been halved once meanwhile.

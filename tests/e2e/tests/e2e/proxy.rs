@@ -1,14 +1,10 @@
 //! `millproxy` as its own process in front of a cluster.
 #![allow(clippy::unwrap_used)]
 
-use std::process::Stdio;
-
+use millrace_e2e::launch::Launch;
 use millrace_e2e::parts::{Parts, Plan};
-use millrace_e2e::process::{self, binary};
-use millrace_e2e::{WAIT_MAX, tiny_model};
+use millrace_e2e::{WAIT_MAX, process, tiny_model};
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::Command;
 
 mod quick {
     use super::*;
@@ -19,20 +15,18 @@ mod quick {
         let mut parts = Parts::start(&plan).await.unwrap();
         let gateways: Vec<String> =
             parts.whole(WAIT_MAX).await.unwrap().members.into_iter().filter_map(|member| member.http).collect();
-        let mut command = Command::new(binary("millproxy"));
-        command.args(["--listen", "127.0.0.1:0", "--gateways", &gateways.join(",")]);
-        let mut proxy = command.stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
-        let line = BufReader::new(proxy.stdout.take().unwrap()).lines().next_line().await.unwrap().unwrap();
-        let ready: Value = serde_json::from_str(line.strip_prefix("ready ").unwrap()).unwrap();
+        let launch = Launch::new("millproxy").words("--listen 127.0.0.1:0").flag("--gateways", gateways.join(","));
+        let mut proxy = launch.spawn(parts.dir().join("proxy.log")).unwrap();
+        let ready: Value = serde_json::from_str(&proxy.ready().await).unwrap();
         let asked = crate::e2e::upgrade::streams(&parts, ready["http"].as_str().unwrap().parse().unwrap()).await;
 
         // Round robin puts two of the six streams on each gateway.
         let (started, running): (Vec<_>, Vec<_>) = (0..asked.bodies.len()).map(|n| asked.start(n, "killed", 2)).unzip();
         futures_util::future::try_join_all(started).await.unwrap();
         parts.kill(parts.find("coordinator-1").unwrap()).await.unwrap();
-        assert!(process::signal("TERM", proxy.id().unwrap()));
+        proxy.signal("TERM");
         asked.same("a killed gateway", running).await;
-        assert!(proxy.wait().await.unwrap().success());
+        proxy.exit().await.ok();
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan, gateway};
 use millrace_e2e::http::{self, Reply};
-use millrace_e2e::{WAIT_MAX, eventually, process, prompt};
+use millrace_e2e::{process, prompt};
 use serde_json::{Value, json};
 
 const COMPLETIONS: &str = "/v1/completions";
@@ -73,19 +73,15 @@ async fn nodes_that_give_notice_blame_nobody() {
     let files: Vec<_> = cluster.rests().await.nodes.iter().map(|node| blocked.path().join(node.pid.to_string())).collect();
     files.iter().for_each(|file| std::fs::write(file, "").unwrap());
     let (running, mut killed) = (asked.start(0, "rollout", 0).1, Vec::new());
-    let node_with = async |what: &str, holds: &dyn Fn(&Value) -> bool| {
-        eventually(what, WAIT_MAX, async || {
-            let status = cluster.ctl("cluster status").await;
-            let found = status["nodes"].as_array().unwrap().iter().find(|node| holds(node));
-            found.map(|node| node["pid"].as_u64().unwrap() as u32).ok_or(status.to_string())
-        })
-        .await
+    let node_with = async |holds: &dyn Fn(&Value) -> bool| {
+        let pid = |status: &Value| status["nodes"].as_array().unwrap().iter().find(|node| holds(node))?["pid"].as_u64();
+        pid(&cluster.until("cluster status", |status| pid(status).is_some()).await).unwrap() as u32
     };
     for _ in 0..3 {
         let is_new = |node: &Value| !killed.iter().any(|pid| node["pid"] == *pid);
-        let pid = node_with("a node has the request", &|node| node["requests"] == 1 && is_new(node)).await;
+        let pid = node_with(&|node| node["requests"] == 1 && is_new(node)).await;
         assert!(process::signal("TERM", pid));
-        node_with("it drains", &|node| node["pid"] == pid && node["state"] == "draining").await;
+        node_with(&|node| node["pid"] == pid && node["state"] == "draining").await;
         process::kill(pid).await;
         killed.push(pid);
     }

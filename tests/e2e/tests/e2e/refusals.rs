@@ -8,59 +8,42 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use millrace_core::message::Role;
 use millrace_e2e::cluster::{Cluster, Plan, lives};
+use millrace_e2e::launch::Launch;
 use millrace_e2e::process::{self, Ended};
-use millrace_e2e::{WAIT_MAX, real_model, tiny_model, turns};
-use tempfile::TempDir;
+use millrace_e2e::testbed::{CLUSTER, Testbed, peers, program};
+use millrace_e2e::{WAIT_MAX, real_model, tiny_model};
 
 /// Certificates of a cluster that does not run, and room for spoiled models.
-struct Scratch(TempDir);
+struct Scratch(Testbed);
 
 impl Scratch {
     async fn new() -> Self {
-        let scratch = Self(tempfile::tempdir().unwrap());
-        let certs = scratch.text("certs");
-        let mut commands = vec![vec!["certs", "init", "--dir", &certs, "--cluster", "test"]];
-        for (role, name) in [("prefill", "prefill-0"), ("decode", "decode-0"), ("coordinator", "coordinator-1")] {
-            commands.push(vec!["certs", "issue", "--dir", &certs, "--role", role, "--name", name]);
-        }
-        for command in commands {
-            let ended = process::run("millctl", &command, WAIT_MAX).await;
-            assert_eq!(ended.code, Some(0), "{ended:?}");
-        }
-        scratch
+        Self(Testbed::new().await)
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
-    }
-
-    fn text(&self, name: &str) -> String {
-        self.path(name).display().to_string()
+        self.0.path(name)
     }
 
     /// Starts a node of this cluster's certificates.
     async fn node(&self, kind: &str, model: &Path, more: &[&str]) -> Ended {
-        let (name, certs) = (format!("{kind}-0"), self.text(&format!("certs/{kind}-0")));
-        let model = model.display().to_string();
-        let fixed = ["--name", &name, "--cluster", "test", "--certs", &certs, "--model", &model];
-        process::run(&format!("{kind}-node"), &[&fixed[..], &["--coordinators", "1=127.0.0.1:1"], more].concat(), WAIT_MAX).await
+        let role = Role::parse(kind).unwrap();
+        let launch = self.0.member(Launch::new(&program(role)), role, &format!("{kind}-0"));
+        launch.words("--coordinators 1=127.0.0.1:1").flag("--model", model).args(more).run().await
     }
 
     async fn coordinator(&self, model: &Path, more: &[&str]) -> Ended {
-        let (certs, dir, model) = (self.text("certs/coordinator-1"), self.text("log"), model.display().to_string());
-        let fixed = ["--id", "1", "--name", "coordinator-1", "--peers", "1=127.0.0.1:1", "--cluster", "test"];
-        let paths = ["--certs", &certs, "--dir", &dir, "--model", &model];
-        let listen: &[&str] = if more.contains(&"--listen") { &[] } else { &["--listen", "127.0.0.1:0"] };
-        process::run("coordinator", &[&fixed[..], &paths, listen, more].concat(), WAIT_MAX).await
+        let launch = self.0.member(Launch::new("coordinator"), Role::Coordinator, "coordinator-1").flag("--dir", self.path("log"));
+        let listen = (!more.contains(&"--listen")).then_some("--listen=127.0.0.1:0");
+        launch.words("--id 1 --peers 1=127.0.0.1:1").flag("--model", model).args(listen).args(more).run().await
     }
 
     /// Starts a whole cluster of three processes.
     async fn up(&self, model: &Path, http: &str) -> Ended {
-        let (dir, model) = (self.text("up"), model.display().to_string());
-        let one_of_each = ["--coordinators", "1", "--prefill", "1", "--decode", "1"];
-        let rest = ["--model", &model, "--http", http, "--dir", &dir];
-        process::run("millctl", &[&["local", "up"][..], &one_of_each, &rest].concat(), WAIT_MAX).await
+        let launch = Launch::new("millctl").words("local up --coordinators 1 --prefill 1 --decode 1").flag("--http", http);
+        launch.flag("--model", model).flag("--dir", self.path("up")).run().await
     }
 
     /// A copy of the tiny model, to be spoiled.
@@ -89,7 +72,6 @@ fn truncate(file: &Path, keep: impl Fn(u64) -> u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_model_that_cannot_be_served_is_refused_by_name() {
-    let _turn = turns::shared().await;
     let scratch = Scratch::new().await;
     let bloom = scratch.tiny("bloom");
     let config = r#"{"architectures": ["BloomForCausalLM"], "model_type": "bloom", "n_embed": 64, "n_head": 4, "n_layer": 3, "vocab_size": 300}"#;
@@ -126,7 +108,6 @@ async fn a_model_that_cannot_be_served_is_refused_by_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_port_in_use_is_refused_by_its_number() {
-    let _turn = turns::shared().await;
     let scratch = Scratch::new().await;
     let (udp, tcp) = (UdpSocket::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let (quic, http) = (udp.local_addr().unwrap().to_string(), tcp.local_addr().unwrap().to_string());
@@ -143,7 +124,6 @@ async fn a_port_in_use_is_refused_by_its_number() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn arguments_and_certificates_that_do_not_fit_are_refused() {
-    let _turn = turns::shared().await;
     let scratch = Scratch::new().await;
     let tiny = tiny_model();
     let node = async |more: &[&str]| scratch.node("prefill", &tiny, &[&["--checksum-engine", "0"], more].concat()).await;
@@ -152,13 +132,12 @@ async fn arguments_and_certificates_that_do_not_fit_are_refused() {
     assert_eq!(node(&["--block-tokens", "17"]).await.code, Some(2));
     assert_eq!(node(&["--kv-blocks", "0"]).await.code, Some(2));
     assert_eq!(node(&["--listen", "nowhere"]).await.code, Some(2));
-    let certs = scratch.text("certs/decode-0");
-    let rest = ["--coordinators", "1=127.0.0.1:1", "--model", "/no/model"];
-    let as_another = ["--name", "prefill-0", "--cluster", "test", "--certs", &certs];
-    let ended = process::run("prefill-node", &[&as_another[..], &rest].concat(), WAIT_MAX).await;
-    ended.assert_refused(&["certificate", "decode-0", "prefill-0"]);
-    let absent = ["--name", "prefill-0", "--cluster", "test", "--certs", "/nowhere"];
-    process::run("prefill-node", &[&absent[..], &rest].concat(), WAIT_MAX).await.assert_refused(&["/nowhere"]);
+    let with_certs = |certs: PathBuf| {
+        let line = format!("--name prefill-0 --cluster {CLUSTER} --coordinators 1=127.0.0.1:1 --model /no/model");
+        Launch::new("prefill-node").words(&line).flag("--certs", certs).run()
+    };
+    with_certs(scratch.0.certs(Role::Decode, "decode-0")).await.assert_refused(&["certificate", "decode-0", "prefill-0"]);
+    with_certs("/nowhere".into()).await.assert_refused(&["/nowhere"]);
 }
 
 #[test]
@@ -175,21 +154,21 @@ fn words_that_cannot_be_written_do_not_change_how_a_process_ends() {
 /// Joins a running cluster as `name`, with the certificate that it gave that name.
 async fn join(cluster: &Cluster, name: &str, model: &Path, more: &[&str]) -> Ended {
     let file = cluster.file();
-    let coordinators: Vec<String> = file.coordinators.iter().map(|c| format!("{}={}", c.id, c.quic)).collect();
-    let (certs, model) = (file.certs.join(name).display().to_string(), model.display().to_string());
-    let coordinators = coordinators.join(",");
-    let who = ["--name", name, "--cluster", &file.cluster, "--certs", &certs];
-    let what = ["--coordinators", &coordinators, "--model", &model, "--checksum-engine", "0"];
-    process::run("prefill-node", &[&who[..], &what, more].concat(), WAIT_MAX).await
+    let launch =
+        Launch::new("prefill-node").args(["--name", name, "--cluster", &file.cluster]).flag("--certs", file.certs.join(name));
+    let launch = launch.flag("--coordinators", peers(file.coordinators.iter().map(|replica| replica.quic))).flag("--model", model);
+    launch.words("--checksum-engine 0").args(more).run().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_node_of_one_name_or_with_another_model_is_refused_and_the_cluster_goes_on() {
     let cluster = Cluster::start(Plan::checksum(100)).await;
-    let certs = cluster.file().certs.display().to_string();
-    let issued =
-        process::run("millctl", &["certs", "issue", "--dir", &certs, "--role", "prefill", "--name", "prefill-9"], WAIT_MAX).await;
-    assert_eq!(issued.code, Some(0), "{issued:?}");
+    Launch::new("millctl")
+        .words("certs issue --role prefill --name prefill-9")
+        .flag("--dir", cluster.file().certs)
+        .run()
+        .await
+        .ok();
     let other = cluster.scratch().join("other");
     fs::create_dir(&other).unwrap();
     fs::copy(tiny_model().join("config.json"), other.join("config.json")).unwrap();

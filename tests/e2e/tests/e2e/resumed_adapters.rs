@@ -3,8 +3,10 @@
 use futures_util::future::join_all;
 use millrace_e2e::cluster::{Cluster, Plan, gateway};
 use millrace_e2e::http::{self, Header, Response};
-use millrace_e2e::{WAIT_MAX, eventually, process, repository, tiny_model};
+use millrace_e2e::{process, repository};
 use serde_json::{Value, json};
+
+use crate::fixtures::tiny_chat_model;
 
 const APIS: [&str; 4] = ["/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages"];
 const ADAPTER_HEADER: &str = "x-millrace-adapter";
@@ -20,12 +22,7 @@ const CASES: [(&str, Option<&str>); 5] = [
 
 /// The tiny model with a tokenizer and a long context.
 fn model() -> tempfile::TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    for from in [tiny_model(), repository().join("tests/data/byte-tokenizer")] {
-        for file in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
-            std::fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
-        }
-    }
+    let dir = tiny_chat_model();
     let path = dir.path().join("config.json");
     let mut config: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
     config["max_position_embeddings"] = json!(1 << 16);
@@ -93,17 +90,9 @@ async fn a_resumed_stream_keeps_its_adapter_or_fails_by_name_in_every_api() {
             assert!(event.contains("error") && event.contains(&format!("`{name}` was {change}")), "{path}: {event}");
         }
     }
-    eventually("the others have resumed", WAIT_MAX, async || {
-        let listed = cluster.ctl("requests list --limit 2048").await;
-        let count = listed["requests"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|request| request["resumed"] == true && request["outcome"] == "running")
-            .count();
-        if count == running.len() { Ok(()) } else { Err(count.to_string()) }
-    })
-    .await;
+    let has_resumed = |request: &&Value| request["resumed"] == true && request["outcome"] == "running";
+    let resumed = |listed: &Value| listed["requests"].as_array().unwrap().iter().filter(has_resumed).count();
+    cluster.until("requests list --limit 2048", |listed| resumed(listed) == running.len()).await;
     running.iter().for_each(|stream| stream.abort());
 
     let at = gateway(&cluster.rests().await.members[0]).unwrap();

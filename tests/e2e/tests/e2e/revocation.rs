@@ -2,17 +2,9 @@
 
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt};
-use serde_json::{Value, json};
+use serde_json::json;
 
 const REFUSAL: &str = "the certificate of decode-2 is revoked";
-
-async fn until_node(cluster: &Cluster, what: &str, holds: impl Fn(&Value) -> bool) {
-    eventually(what, WAIT_MAX, async || {
-        let node = cluster.ctl("nodes show decode-2").await;
-        if holds(&node) { Ok(()) } else { Err(node.to_string()) }
-    })
-    .await;
-}
 
 /// Waits until every coordinator has refused the node, and checks that the others serve.
 async fn stays_out(cluster: &Cluster) {
@@ -22,7 +14,7 @@ async fn stays_out(cluster: &Cluster) {
         if refuses && status.quorum { Ok(()) } else { Err(format!("{status:?}")) }
     })
     .await;
-    until_node(cluster, "it is listed", |node| node["revoked"] == true && node["state"] == "left").await;
+    cluster.until("nodes show decode-2", |node| node["revoked"] == true && node["state"] == "left").await;
     let body = json!({"model": cluster.model, "prompt": prompt(1, 40), "max_tokens": 4, "millrace_timings": true});
     let answer = http::send(cluster.http, "POST", "/v1/completions", body.to_string()).await.unwrap().ok();
     assert_eq!(answer["millrace"]["decode_node"], "decode-1");

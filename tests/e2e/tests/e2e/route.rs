@@ -6,7 +6,7 @@ mod roles;
 
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::{WAIT_MAX, eventually, http, prompt};
-use serde_json::json;
+use serde_json::{Value, json};
 
 const COMPLETIONS: &str = "/v1/completions";
 const TTFT: &str = "x-millrace-ttft-ms";
@@ -36,12 +36,8 @@ async fn decisions_are_kept(cluster: &Cluster) {
 /// The same prompt again: a decode node has it now and does the little that is left by itself.
 async fn what_is_cached_stays_where_it_is_decoded(cluster: &Cluster) {
     let list = prompt(1, 200).iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    let explained = eventually("the index shows the blocks", WAIT_MAX, async || {
-        let explained = cluster.ctl(&format!("route explain --tokens {list}")).await;
-        let cached = explained["prefill_cached_blocks"].as_u64() >= Some(12);
-        if cached && explained["decode"].is_null() { Ok(explained) } else { Err(explained.to_string()) }
-    });
-    let explained = explained.await;
+    let stays = |explained: &Value| explained["prefill_cached_blocks"].as_u64() >= Some(12) && explained["decode"].is_null();
+    let explained = cluster.until(&format!("route explain --tokens {list}"), stays).await;
     assert!(explained["prefill"].as_str().unwrap().starts_with("decode-"), "{explained}");
     assert!(explained["reason"].as_str().unwrap().contains("computed where it is decoded"), "{explained}");
     let again = http::send(cluster.http, "POST", COMPLETIONS, body(cluster, &prompt(1, 200), 4)).await.unwrap().ok();

@@ -8,7 +8,7 @@ use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::http::{self, bearer};
 use millrace_e2e::stream::{Answer, Events};
-use millrace_e2e::{WAIT_MAX, eventually, process, prompt};
+use millrace_e2e::{WAIT_MAX, process, prompt};
 use serde_json::{Value, json};
 use tokio::time::{Duration, sleep, timeout};
 
@@ -83,18 +83,6 @@ async fn steps_in_flight_change_no_token_with_kv_transfer_and_preemption() {
     cluster.rests().await;
 }
 
-async fn key(cluster: &Cluster, tenant: &str) -> String {
-    cluster.ctl(&format!("tenants create {tenant}")).await["key"].as_str().unwrap().to_owned()
-}
-
-async fn until_node(cluster: &Cluster, what: &str, holds: impl Fn(&Value) -> bool) {
-    eventually(what, WAIT_MAX, async || match cluster.ctl("cluster status").await {
-        status if holds(&status["nodes"][0]) => Ok(()),
-        status => Err(status.to_string()),
-    })
-    .await;
-}
-
 /// One tenant's request runs when another's with priority -1000 comes, and each needs more than half of the pool. Gives the node's
 /// preemptions after both have ended.
 async fn contend(cluster: &Cluster, block_dir: &Path, n: usize, [running, urgent]: [&str; 2]) -> Value {
@@ -106,9 +94,9 @@ async fn contend(cluster: &Cluster, block_dir: &Path, n: usize, [running, urgent
     let block_file = block_dir.join(cluster.pid("decode-1", None).await.to_string());
     std::fs::write(&block_file, "").unwrap();
     let first = ask(running, n, 0);
-    until_node(cluster, "the first is admitted", |node| node["blocks"]["in_use"].as_u64() > Some(0)).await;
+    cluster.until("cluster status", |status| status["nodes"][0]["blocks"]["in_use"].as_u64() > Some(0)).await;
     let second = ask(urgent, n + 1, -1000);
-    until_node(cluster, "the second waits", |node| node["waiting"] == 1).await;
+    cluster.until("cluster status", |status| status["nodes"][0]["waiting"] == 1).await;
     std::fs::remove_file(block_file).unwrap();
     let answers = timeout(WAIT_MAX, join_all([first, second].map(|events| events.collect(Answer::default())))).await.unwrap();
     assert!(answers.iter().all(|answer| answer.ids.len() == 20), "{answers:?}");
@@ -126,7 +114,7 @@ async fn priority_preempts_another_tenant_only_with_a_grant_which_outlives_a_res
     let (dir, env) = (blocked.path(), [("MILLRACE_CHECKSUM_BLOCK_DIR", blocked.path().to_str().unwrap())]);
     let mut cluster = Cluster::start(Plan { kv_blocks: 32, ..plan(0, (0, 1), &env) }).await;
     assert_eq!(contend(&cluster, dir, 0, ["no key"; 2]).await, 1, "an open cluster");
-    let (a, b) = (key(&cluster, "a").await, key(&cluster, "b").await);
+    let (a, b) = (cluster.tenant("a").await, cluster.tenant("b").await);
     assert_eq!(cluster.ctl("tenants set a --priority-grant 0").await["priority_grant"], 0);
     assert_eq!(contend(&cluster, dir, 2, [&b, &a]).await, 1, "no grant");
     assert_eq!(contend(&cluster, dir, 4, [&a, &a]).await, 2, "its own request");

@@ -14,7 +14,7 @@ const HELD: (&str, &str) = ("millrace_model_held_requests", "model=\"m\"");
 async fn a_model_without_nodes_is_listed_reports_its_demand_and_holds_requests() {
     let (mut fleet, path) = (Fleet::new(1).await, tiny_model().display().to_string());
     // Without the weights, the coordinator cannot even bind a request to a fingerprint.
-    let bare = fleet.dir.path().join("bare");
+    let bare = fleet.bed.path("bare");
     std::fs::create_dir(&bare).unwrap();
     std::fs::copy(tiny_model().join("config.json"), bare.join("config.json")).unwrap();
     let flags = ["--route=auto", "--scale-from-zero-timeout=600", "--scale-to-zero-after=1"];

@@ -8,7 +8,7 @@ use millrace_e2e::{WAIT_MAX, eventually, prompt, repository, tiny_model};
 use serde_json::{Value, json};
 
 async fn create(cluster: &Cluster, flags: &str) -> Option<Header> {
-    Some(bearer(cluster.ctl(&format!("tenants create acme {flags}")).await["key"].as_str().unwrap()))
+    Some(bearer(&cluster.tenant(&format!("acme {flags}")).await))
 }
 
 async fn post(cluster: &Cluster, path: &str, mut body: Value, key: &Option<Header>) -> Reply {

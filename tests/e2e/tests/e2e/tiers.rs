@@ -7,12 +7,14 @@
 mod trouble;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::stream::{Answer, End, Events, complete};
 use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt};
 use serde_json::{Value, json};
+
+use crate::fixtures::records;
 
 const SESSIONS: usize = 12;
 const FIRST_TOKENS: usize = 400;
@@ -42,11 +44,11 @@ async fn ask(cluster: &Cluster, tokens: &[u32]) -> Answer {
     ask_with(cluster, tokens, json!({})).await
 }
 
-fn cached(answer: &Answer) -> u64 {
+pub fn cached(answer: &Answer) -> u64 {
     answer.usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
 }
 
-fn hits(answer: &Answer, tier: &str) -> u64 {
+pub fn hits(answer: &Answer, tier: &str) -> u64 {
     answer.timings["cache"][format!("{tier}_tokens")].as_u64().unwrap()
 }
 
@@ -55,12 +57,6 @@ async fn flood(cluster: &Cluster) {
     for number in 100..108 {
         ask(cluster, &prompt(number, FIRST_TOKENS)).await;
     }
-}
-
-fn records(path: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-    let files = entries.flat_map(|path| if path.is_dir() { records(&path) } else { vec![path] });
-    files.filter(|path| path.extension().is_some_and(|extension| extension == "kv")).collect()
 }
 
 /// Waits until there are this many records.
@@ -80,24 +76,15 @@ async fn ask_as(cluster: &Cluster, key: &Value, tokens: &[u32]) -> Answer {
 
 /// Waits until the index shows this many blocks of a prompt on a node.
 async fn indexed(cluster: &Cluster, tokens: &[u32], node: &str, blocks: usize) {
-    let tokens = listed(tokens);
-    eventually("the index shows the prompt", WAIT_MAX, async || {
-        let found = cluster.ctl(&format!("cache lookup --tokens {tokens}")).await;
-        let holds = |n: &Value| n["name"] == node && n["cached_blocks"].as_u64() >= Some(blocks as u64);
-        if found["nodes"].as_array().unwrap().iter().any(holds) { Ok(()) } else { Err(found.to_string()) }
-    })
-    .await;
+    let holds = |n: &Value| n["name"] == node && n["cached_blocks"].as_u64() >= Some(blocks as u64);
+    let lookup = format!("cache lookup --tokens {}", listed(tokens));
+    cluster.until(&lookup, |found| found["nodes"].as_array().unwrap().iter().any(holds)).await;
 }
 
 /// Waits until the index has every block that the nodes hold, so that the next request is routed by it.
 async fn index_is_current(cluster: &Cluster) {
     cluster.rests().await;
-    eventually("the index has caught up", WAIT_MAX, async || {
-        let verified = cluster.ctl("cache verify").await;
-        let is_current = verified["nodes"].as_array().unwrap().iter().all(|node| node["names"] == "equal");
-        if is_current { Ok(()) } else { Err(verified.to_string()) }
-    })
-    .await;
+    cluster.until("cache verify", |found| found["nodes"].as_array().unwrap().iter().all(|node| node["names"] == "equal")).await;
 }
 
 /// Conversations that take turns.
@@ -176,17 +163,11 @@ async fn a_failing_disk_takes_only_its_tier_down() {
     let cluster = Cluster::start_with(Plan { prefill: 0, ..plan(48, "auto") }, &DISK).await;
     let (tokens, disk, node) = (prompt(1, FIRST_TOKENS), cluster.dir().join("kv/decode-1"), cluster.rests().await.nodes.remove(0));
     let first = ask(&cluster, &tokens).await;
-    let is_up = async |up: bool| {
-        eventually("the disk's state changes", WAIT_MAX, async || {
-            let disk = cluster.ctl("cache stat").await["nodes"][0]["disk"].clone();
-            if disk["up"] == up { Ok(disk) } else { Err(disk.to_string()) }
-        })
-        .await
-    };
+    let is_up = async |up: bool| cluster.until("cache stat", |stat| stat["nodes"][0]["disk"]["up"] == up).await;
     fs::rename(&disk, cluster.scratch().join("disk")).unwrap();
     fs::write(&disk, "not a directory").unwrap();
     flood(&cluster).await;
-    assert!(is_up(false).await["error"].as_str().unwrap().contains("kv/decode-1"));
+    assert!(is_up(false).await["nodes"][0]["disk"]["error"].as_str().unwrap().contains("kv/decode-1"));
     let doctor = cluster.millctl(&["doctor"]).await;
     assert!(doctor.code == Some(3) && doctor.stdout.contains("the disk tier of decode-1 is down: "), "{doctor:?}");
     let again = ask(&cluster, &tokens).await;
@@ -245,13 +226,11 @@ async fn a_holder_reads_from_its_disk_only_the_blocks_that_are_fetched() {
     cluster.rests().await;
     let next = ask(&cluster, &history).await;
     assert_eq!((hits(&next, "disk"), hits(&next, "peer")), (400, 48));
-    eventually("the decode node has read three records", WAIT_MAX, async || {
-        let stat = cluster.ctl("cache stat").await;
-        let disk = &stat["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "decode-1").unwrap()["disk"];
-        let [read_bytes, bytes, blocks] = ["read_bytes", "bytes", "blocks"].map(|name| disk[name].as_u64().unwrap());
-        if read_bytes * blocks == 3 * bytes { Ok(()) } else { Err(disk.to_string()) }
-    })
-    .await;
+    let has_read_three = |node: &Value| {
+        let [read_bytes, bytes, blocks] = ["read_bytes", "bytes", "blocks"].map(|name| node["disk"][name].as_u64().unwrap());
+        node["name"] == "decode-1" && read_bytes * blocks == 3 * bytes
+    };
+    cluster.until("cache stat", |stat| stat["nodes"].as_array().unwrap().iter().any(has_read_three)).await;
     assert_eq!(next.ids, ask_with(&cluster, &history, json!({"cache_salt": "uncached"})).await.ids);
     // The blocks that it did not read were not cached.
     assert_eq!(next.ids, ask(&cluster, &history).await.ids);
@@ -266,18 +245,11 @@ async fn shared_storage_is_read_by_both_paths_and_stays_within_its_size() {
     cluster.restart().await;
     cluster.rests().await;
     let tokens = listed(&sessions.histories[0]);
-    eventually("the router plans both paths", WAIT_MAX, async || {
-        let reads = cluster.ctl(&format!("route explain --tokens {tokens}")).await["reads"].clone();
-        if reads["shared_path"] == "both" { Ok(()) } else { Err(reads.to_string()) }
-    })
-    .await;
+    cluster.until(&format!("route explain --tokens {tokens}"), |explained| explained["reads"]["shared_path"] == "both").await;
     assert!(sessions.round(&cluster).await >= 0.95);
-    eventually("both nodes have read", WAIT_MAX, async || {
-        let stat = cluster.ctl("cache stat").await;
-        let read = stat["nodes"].as_array().unwrap().iter().all(|node| node["shared"]["read_bytes"].as_u64() > Some(1 << 20));
-        if read && stat["hits"]["forwarded"].as_u64() > Some(0) { Ok(()) } else { Err(stat.to_string()) }
-    })
-    .await;
+    let have_read =
+        |stat: &Value| stat["nodes"].as_array().unwrap().iter().all(|node| node["shared"]["read_bytes"].as_u64() > Some(1 << 20));
+    cluster.until("cache stat", |stat| have_read(stat) && stat["hits"]["forwarded"].as_u64() > Some(0)).await;
     sessions.equal_uncached_answers(&cluster).await;
     cluster.restart().await;
     let bytes: u64 = records(shared.path()).iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum();

@@ -1,21 +1,20 @@
 //! Sliding-window models in real clusters: what is held and sent, and that answers keep their ids when pages are left out.
 #![allow(clippy::unwrap_used)]
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use futures_util::future::join_all;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::stream::{Answer, End, complete};
-use millrace_e2e::{WAIT_MAX, eventually, http, repository};
+use millrace_e2e::{WAIT_MAX, http};
 use serde_json::{Value, json};
+
+use crate::e2e::tiers::{cached, hits};
+use crate::fixtures::{data as model, records};
 
 /// Every tiny model has three layers, and pages of 16 tokens.
 const LAYERS: u64 = 3;
-
-fn model(name: &str) -> PathBuf {
-    repository().join("tests/data").join(name)
-}
 
 fn plan(name: &str, kv_blocks: u32) -> Plan {
     Plan { coordinators: 1, prefill: 1, decode: 1, kv_blocks, route: "split", ..Plan::of(model(name)) }
@@ -54,14 +53,6 @@ async fn next_turn(cluster: &Cluster, row: &Row, said: usize) -> Answer {
     answer
 }
 
-fn cached(answer: &Answer) -> u64 {
-    answer.usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
-}
-
-fn hits(answer: &Answer, tier: &str) -> u64 {
-    answer.timings["cache"][format!("{tier}_tokens")].as_u64().unwrap()
-}
-
 /// What `millctl model show` says of a model, and of its own kind of attention.
 async fn shown(name: &str) -> [Value; 2] {
     let path = model(name).display().to_string();
@@ -73,11 +64,7 @@ async fn shown(name: &str) -> [Value; 2] {
 
 /// The size of each record below a directory.
 fn record_sizes(path: &Path) -> Vec<u64> {
-    let of_entry = |entry: std::fs::DirEntry| match entry.path() {
-        path if path.is_dir() => record_sizes(&path),
-        path => path.metadata().iter().filter(|_| path.extension().is_some_and(|end| end == "kv")).map(|file| file.len()).collect(),
-    };
-    std::fs::read_dir(path).unwrap().flat_map(|entry| of_entry(entry.unwrap())).collect()
+    records(path).iter().filter_map(|record| record.metadata().ok()).map(|file| file.len()).collect()
 }
 
 /// The pages that the KV transfer of an uncached prompt moves.
@@ -160,11 +147,7 @@ async fn deepseek_v4_keeps_its_ids_when_it_is_preempted() {
     let cluster = Cluster::start_with(alone, &["--kv-cache-size", &size, "--threads", "1"]).await;
     let prompts = [other_prompt(1, 20), other_prompt(2, 20)];
     let together = join_all(prompts.iter().map(|prompt| ask(&cluster, prompt, 150, "together"))).await;
-    eventually("a preemption is counted", WAIT_MAX, async || {
-        let status = cluster.ctl("cluster status").await;
-        if status["nodes"][0]["preemptions"].as_u64() > Some(0) { Ok(()) } else { Err(status.to_string()) }
-    })
-    .await;
+    cluster.until("cluster status", |status| status["nodes"][0]["preemptions"].as_u64() > Some(0)).await;
     for (prompt, answer) in prompts.iter().zip(together) {
         assert_eq!(answer.ids, ask(&cluster, prompt, 150, "alone").await.ids);
     }
@@ -216,11 +199,7 @@ async fn a_history_comes_back_from_a_peer_and_from_disk() {
         let mut history = other_prompt(2, 40);
         history.extend(ask(&cluster, &history, 180, "").await.ids);
         let lookup = format!("cache lookup --tokens {}", json!(history).to_string().trim_matches(['[', ']']));
-        eventually("the index shows the history", WAIT_MAX, async || {
-            let found = cluster.ctl(&lookup).await;
-            found["nodes"].as_array().unwrap().iter().find(|node| node["cached_blocks"] == 13).map(drop).ok_or(found.to_string())
-        })
-        .await;
+        cluster.until(&lookup, |found| found["nodes"].as_array().unwrap().iter().any(|node| node["cached_blocks"] == 13)).await;
         let fetched = ask(&cluster, &history, 8, "").await;
         assert_eq!((cached(&fetched), hits(&fetched, "peer")), (208, 176), "{name}");
         assert_eq!(fetched.ids, ask(&cluster, &history, 8, "uncached").await.ids);

@@ -89,11 +89,7 @@ async fn a_distant_site_keeps_its_leases_and_cutting_its_link_fails_no_stream() 
 async fn millctl_passes_on_a_zone_and_a_cap_and_refuses_bad_ones() {
     let plan = cluster::Plan { coordinators: 1, prefill: 0, decode: 1, ..cluster::Plan::checksum(0) };
     let cluster = Cluster::start_with(plan, &["--zone", "eu-1a", "--max-cross-zone-gbps", "0.5"]).await;
-    eventually("the node's zone is known", WAIT_MAX, async || {
-        let status = cluster.ctl("cluster status").await;
-        if status["nodes"][0]["zone"] == "eu-1a" { Ok(()) } else { Err(status.to_string()) }
-    })
-    .await;
+    cluster.until("cluster status", |status| status["nodes"][0]["zone"] == "eu-1a").await;
     let words = std::fs::read_to_string(format!("/proc/{}/cmdline", cluster.pid("coordinator-1", None).await)).unwrap();
     assert!(words.contains("--max-cross-zone-gbps=0.5\0"), "{words}");
     for (flag, said) in [("--zone=a b", "letters, digits"), ("--max-cross-zone-gbps=-1", "gigabits a second")] {

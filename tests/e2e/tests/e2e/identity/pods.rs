@@ -1,25 +1,23 @@
 //! The fixture: starts processes on loopback addresses and keeps their DNS records in a private zone.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::process::Stdio;
 
-use millrace_e2e::process::{self, Ended, binary, home};
-use millrace_e2e::{WAIT_MAX, eventually, http, tiny_model, turns};
+use millrace_e2e::launch::{Launch, Process};
+use millrace_e2e::process::{Ended, home};
+use millrace_e2e::testbed::{Testbed, peers};
+use millrace_e2e::{WAIT_MAX, eventually, http, tiny_model};
 use serde_json::{Value, json};
-use tempfile::TempDir;
-use tokio::process::{Child, Command};
 
 const PORT: u16 = 17_946;
 
 pub struct Pods {
     /// How many coordinators the flags of the next process list.
     pub replicas: u64,
-    running: BTreeMap<String, (Child, Ipv4Addr)>,
-    dir: TempDir,
-    _turn: turns::Turn,
+    running: BTreeMap<String, (Process, Ipv4Addr)>,
+    bed: Testbed,
 }
 
 pub fn address(name: &str) -> String {
@@ -29,7 +27,7 @@ pub fn address(name: &str) -> String {
 impl Pods {
     /// Role certificates in `certs/` and a millctl context; no process yet.
     pub async fn new(replicas: u64) -> Self {
-        let pods = Self { replicas, running: BTreeMap::new(), dir: tempfile::tempdir().unwrap(), _turn: turns::shared().await };
+        let pods = Self { replicas, running: BTreeMap::new(), bed: Testbed::new().await };
         fs::write(pods.path("resolver.c"), include_str!("resolver.c")).unwrap();
         pods.shell("mkdir zone; cc -shared -fPIC resolver.c -o resolver.so -ldl");
         pods.ctl("certs init --dir @certs --cluster k").await;
@@ -51,11 +49,11 @@ impl Pods {
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.bed.path(name)
     }
 
     pub fn shell(&self, script: &str) {
-        let output = std::process::Command::new("sh").args(["-ec", script]).current_dir(&self.dir).output().unwrap();
+        let output = std::process::Command::new("sh").args(["-ec", script]).current_dir(self.bed.dir()).output().unwrap();
         assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
@@ -63,7 +61,7 @@ impl Pods {
     pub fn start(&mut self, names: &[&str]) {
         for name in names {
             let ip = home();
-            let peers = (1..=self.replicas).map(|n| format!("{n}={}", address(&format!("c-{n}")))).collect::<Vec<_>>().join(",");
+            let peers = peers((1..=self.replicas).map(|n| address(&format!("c-{n}"))));
             let (program, role, flags) = match name.split_once('-').unwrap() {
                 ("c", n) => {
                     fs::create_dir_all(self.path(name).join("lost+found")).unwrap();
@@ -76,11 +74,9 @@ impl Pods {
                 }
             };
             let flags = format!("{flags} --name {name} --cluster k --certs certs/{role} --listen {ip}:{PORT} --dtype f32");
-            let mut command = Command::new(binary(&program));
-            command.args(flags.split(' ')).args(["--exit-with-parent", "--model-name", "tiny", "--model"]).arg(tiny_model());
-            command.current_dir(&self.dir).envs(self.env()).env("MILLRACE_LOG", "info").kill_on_drop(true);
-            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(File::create(self.path(&format!("{name}.log"))).unwrap());
-            assert!(self.running.insert((*name).into(), (command.spawn().unwrap(), ip)).is_none());
+            let launch = self.launch(&program).words(&flags).words("--model-name tiny").flag("--model", tiny_model());
+            let process = self.bed.start(name, launch.env([("MILLRACE_LOG", "info")])).unwrap();
+            assert!(self.running.insert((*name).into(), (process, ip)).is_none());
             self.point(name, name);
         }
     }
@@ -92,9 +88,8 @@ impl Pods {
 
     pub async fn kill(&mut self, names: &[&str]) {
         for name in names {
-            let (mut child, _) = self.running.remove(*name).unwrap();
-            assert_eq!(child.try_wait().unwrap(), None, "{name} exited: {}", self.log(name));
-            child.kill().await.unwrap();
+            let ended = self.running.remove(*name).unwrap().0.stop("KILL").await;
+            assert_eq!(ended.code, None, "{name} had exited: {}", ended.stderr);
         }
     }
 
@@ -105,24 +100,21 @@ impl Pods {
 
     /// The log since the last start.
     pub fn log(&self, name: &str) -> String {
-        fs::read_to_string(self.path(&format!("{name}.log"))).unwrap()
+        self.running[name].0.log()
     }
 
     pub async fn logs(&self, name: &str, text: &str) {
-        eventually(text, WAIT_MAX, async || self.log(name).contains(text).then_some(()).ok_or(format!("not from {name}"))).await;
+        self.running[name].0.logged(text).await;
     }
 
     /// Runs millctl. `@PATH` is a path in the fixture's directory.
     pub async fn try_ctl(&self, line: &str) -> Ended {
         let expand = |word: &str| word.strip_prefix('@').map_or(word.into(), |path| self.path(path).display().to_string());
-        let words: Vec<String> = line.split(' ').map(expand).collect();
-        process::run_as(&self.env(), "millctl", &words.iter().map(String::as_str).collect::<Vec<_>>(), WAIT_MAX).await
+        self.launch("millctl").args(line.split(' ').map(expand)).run().await
     }
 
     pub async fn ctl(&self, line: &str) -> String {
-        let ended = self.try_ctl(line).await;
-        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
-        ended.stdout
+        self.try_ctl(line).await.ok()
     }
 
     /// Waits until exactly these Raft ids are members, each a reachable voter with its pod's name and host name.
@@ -161,19 +153,9 @@ impl Pods {
         }
     }
 
-    fn env(&self) -> Vec<(String, String)> {
+    fn launch(&self, program: &str) -> Launch {
         let paths = [("LD_PRELOAD", "resolver.so"), ("TEST_ZONE", "zone"), ("XDG_CONFIG_HOME", "config")];
-        let paths = paths.map(|(name, path)| (name.into(), self.path(path).display().to_string()));
-        paths.into_iter().chain([("MILLRACE_DIR".into(), String::new()), ("MILLCTL_CONTEXT".into(), "k".into())]).collect()
-    }
-}
-
-impl Drop for Pods {
-    fn drop(&mut self) {
-        for name in self.running.keys().filter(|_| std::thread::panicking()) {
-            let log = self.log(name);
-            let lines: Vec<_> = log.lines().collect();
-            println!("{name}:\n{}", lines[lines.len().saturating_sub(20)..].join("\n"));
-        }
+        let launch = Launch::new(program).in_dir(self.bed.dir()).env(paths.map(|(name, path)| (name, self.path(path))));
+        launch.env([("MILLRACE_DIR", ""), ("MILLCTL_CONTEXT", "k")])
     }
 }

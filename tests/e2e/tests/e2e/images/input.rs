@@ -5,13 +5,13 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-const MODEL: &str = "qwen3_vl";
+pub const MODEL: &str = "qwen3_vl";
 
 fn picture(name: &str) -> Vec<u8> {
     std::fs::read(data("pictures").join(name)).unwrap()
 }
 
-async fn serving(flags: &[&str]) -> Fleet {
+pub async fn serving(flags: &[&str]) -> Fleet {
     let mut fleet = fleet(&[MODEL], flags).await;
     start_nodes(&mut fleet, MODEL, [&[], &[]]);
     fleet.usable(1, MODEL, 2).await;

@@ -3,9 +3,8 @@
 
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
+use super::input::{MODEL, serving};
 use super::*;
-
-const MODEL: &str = "qwen3_vl";
 
 /// Lets a process grow by `mib` from now on.
 fn limit(fleet: &Fleet, name: &str, mib: u64) {
@@ -34,16 +33,9 @@ fn assert_never_fits(reply: &http::Reply, words: &str) {
     assert_eq!(reply.headers["x-should-retry"], "false");
 }
 
-async fn serving() -> Fleet {
-    let mut fleet = fleet(&[MODEL], &[]).await;
-    start_nodes(&mut fleet, MODEL, [&[], &[]]);
-    fleet.usable(1, MODEL, 2).await;
-    fleet
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_beyond_a_nodes_memory_ends_no_node_and_goes_to_a_larger_one() {
-    let (mut fleet, nodes) = (serving().await, ["prefill-qwen3_vl", "decode-qwen3_vl"]);
+    let (mut fleet, nodes) = (serving(&[]).await, ["prefill-qwen3_vl", "decode-qwen3_vl"]);
     nodes.iter().for_each(|node| limit(&fleet, node, 370));
     for has_alpha in [false, true] {
         assert_never_fits(&ask(&fleet, &[flat_webp(8000, has_alpha)], None).await, "the node cannot encode an image of 8000x8000");
@@ -64,7 +56,7 @@ async fn an_image_beyond_a_nodes_memory_ends_no_node_and_goes_to_a_larger_one() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_makes_work_wait_for_memory_and_refuses_what_never_fits() {
-    let (mut fleet, mut keys) = (serving().await, Vec::new());
+    let (mut fleet, mut keys) = (serving(&[]).await, Vec::new());
     for tenant in ["a", "b", "c", "d"] {
         keys.push(fleet.json(&format!("tenants create {tenant}")).await["key"].as_str().unwrap().to_owned());
     }
@@ -91,7 +83,7 @@ async fn a_gateway_makes_work_wait_for_memory_and_refuses_what_never_fits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_with_a_deleted_ones_name_hits_none_of_its_embeddings() {
-    let fleet = serving().await;
+    let fleet = serving(&[]).await;
     for encoded in [1, 2] {
         let created = fleet.json("tenants create acme").await;
         for _ in 0..2 {

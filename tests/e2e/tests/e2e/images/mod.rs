@@ -73,10 +73,7 @@ impl Golden {
 }
 
 async fn fleet(families: &[&str], flags: &[&str]) -> Fleet {
-    let mut fleet = Fleet::new(1).await;
-    let served: Vec<String> = families.iter().map(|family| format!("--serve={family}={}", data(family).display())).collect();
-    fleet.coordinator(1, &served.iter().map(String::as_str).chain(flags.iter().copied()).collect::<Vec<_>>()).await;
-    fleet
+    Fleet::serving(families.iter().map(|family| (*family, data(family))), flags).await
 }
 
 /// Starts `prefill-FAMILY` with `flags`, and `decode-FAMILY` with `decode_flags`.
@@ -87,7 +84,7 @@ fn start_nodes(fleet: &mut Fleet, family: &str, [flags, decode_flags]: [&[&str];
 }
 
 fn images_encoded(fleet: &Fleet, node: &str) -> usize {
-    std::fs::read_to_string(fleet.dir.path().join(format!("{node}.log"))).unwrap().matches("image encoded").count()
+    std::fs::read_to_string(fleet.bed.path(&format!("{node}.log"))).unwrap().matches("image encoded").count()
 }
 
 /// The second chat has the first one's picture with another question, and the third another picture of the same size.

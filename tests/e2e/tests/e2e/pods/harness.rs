@@ -1,6 +1,5 @@
 //! Starts single processes on fixed ports of a private loopback address, so that they can be probed before they serve.
 
-use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
@@ -10,44 +9,36 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use millrace_core::message::Role;
-use millrace_e2e::process::{self, binary};
-use millrace_e2e::{WAIT_MAX, eventually, http, prompt, tiny_model, turns};
-use millrace_node::pki::Authority;
+use millrace_e2e::launch::{Launch, Process};
+use millrace_e2e::testbed::{Testbed, peers};
+use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt, tiny_model};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 
 pub struct Site {
     pub model: PathBuf,
-    dir: TempDir,
+    bed: Testbed,
     ip: Ipv4Addr,
     replicas: u16,
-    _turn: turns::Turn,
 }
 
 pub struct Pod {
     pub api: SocketAddr,
     pub health: SocketAddr,
-    child: Child,
-    log: PathBuf,
+    process: Process,
 }
 
 impl Site {
     pub async fn new(replicas: u16) -> Self {
-        let site =
-            Self { _turn: turns::shared().await, model: tiny_model(), dir: TempDir::new().unwrap(), ip: process::home(), replicas };
-        let authority = Authority::create(&site.path("ca"), "k").unwrap();
-        let others = [(Role::Decode, "d"), (Role::Decode, "d-2"), (Role::Admin, "admin")].map(|(role, name)| (role, name.into()));
-        for (role, name) in (1..=replicas).map(|id| (Role::Coordinator, format!("c-{id}"))).chain(others) {
-            authority.issue(role, &name, &site.path(&name)).unwrap();
-        }
+        let site = Self { bed: Testbed::new().await, model: tiny_model(), ip: process::home(), replicas };
+        site.bed.cluster_file(&site.coordinators()).save(site.bed.dir()).unwrap();
         site
     }
 
     /// Processes run in the site's directory, so their flags can use `name` as it is.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.bed.path(name)
     }
 
     pub fn write(&self, name: &str, text: &str) {
@@ -56,9 +47,8 @@ impl Site {
     }
 
     pub fn coordinator(&self, id: u16, flags: &str) -> Pod {
-        let (at, peers) = (self.address(id), self.peers());
-        let own = format!("--id {id} --name c-{id} --certs c-{id} --dir log-{id} --peers {peers} --listen {at} --http {at}");
-        self.spawn(self.member("coordinator"), id, &format!("{own} {flags}"))
+        let launch = self.bed.coordinator(self.with_model("coordinator"), id.into(), self.address(id));
+        self.spawn(launch.flag("--peers", peers(self.coordinators())), id, flags)
     }
 
     pub fn node(&self, flags: &str) -> Pod {
@@ -67,53 +57,57 @@ impl Site {
 
     /// `number` selects its ports.
     pub fn node_named(&self, name: &str, number: u16, flags: &str) -> Pod {
-        let own = format!("--name {name} --certs {name} --threads 1 --coordinators {}", self.peers());
-        self.spawn(self.member("decode-node"), number, &format!("{own} {flags}"))
+        let launch = self.bed.member(self.with_model("decode-node"), Role::Decode, name);
+        self.spawn(launch.words("--threads 1").flag("--coordinators", peers(self.coordinators())), number, flags)
     }
 
     /// The exit code and the JSON output of a command.
     pub async fn millctl(&self, words: &str) -> (i32, Value) {
-        let coordinators: Vec<_> = (1..=self.replicas).map(|id| format!("c-{id}={}", self.address(id))).collect();
-        let contexts =
-            json!({"version": 1, "current": "k", "contexts": {"k": {"coordinators": coordinators, "certs": self.path("admin")}}});
-        std::fs::create_dir_all(self.path("millrace")).unwrap();
-        self.write("millrace/contexts.json", &contexts.to_string());
-        let mut command = Command::new(binary("millctl"));
-        command.args(words.split(' ')).args(["-o", "json"]).env("XDG_CONFIG_HOME", self.dir.path());
-        let output = command.kill_on_drop(true).output().await.unwrap();
-        let said = || String::from_utf8_lossy(&output.stderr).into();
-        (output.status.code().unwrap(), serde_json::from_slice(&output.stdout).unwrap_or_else(|_| said()))
+        let ended = self.bed.millctl(words).words("-o json").run().await;
+        (ended.code.unwrap(), serde_json::from_str(&ended.stdout).unwrap_or(ended.stderr.into()))
     }
 
     pub fn proxy(&self, flags: &str) -> Pod {
-        let gateways: Vec<_> = (1..=self.replicas).map(|id| self.address(id).to_string()).collect();
+        let gateways: Vec<_> = self.coordinators().iter().map(ToString::to_string).collect();
         self.spawn(
-            Command::new(binary("millproxy")),
+            launch("millproxy").words(&format!("--listen {} --gateways {}", self.address(20), gateways.join(","))),
             20,
-            &format!("--listen {} --gateways {} {flags}", self.address(20), gateways.join(",")),
+            flags,
         )
     }
 
-    fn member(&self, program: &str) -> Command {
-        let mut command = Command::new(binary(program));
-        command.args(["--cluster", "k", "--model-name", "m", "--model"]).arg(&self.model);
-        command
+    fn with_model(&self, program: &str) -> Launch {
+        launch(program).words("--model-name m").flag("--model", &self.model)
     }
 
-    fn spawn(&self, mut command: Command, number: u16, flags: &str) -> Pod {
-        let (api, health, log) = (self.address(number), self.address(100 + number), self.path(&format!("{number}.log")));
-        command.args(["--log", "json", "--health", &health.to_string()]).args(flags.split_whitespace());
-        command.current_dir(&self.dir).env_remove("MILLRACE_LOG").kill_on_drop(true);
-        let child = command.stdout(std::process::Stdio::null()).stderr(File::create(&log).unwrap()).spawn().unwrap();
-        Pod { api, health, child, log }
+    fn spawn(&self, launch: Launch, number: u16, flags: &str) -> Pod {
+        let (api, health) = (self.address(number), self.address(100 + number));
+        let launch = launch.in_dir(self.bed.dir()).words(&format!("--log json --health {health} {flags}"));
+        Pod { api, health, process: launch.spawn(self.path(&format!("{number}.log"))).unwrap() }
     }
 
     fn address(&self, number: u16) -> SocketAddr {
         (self.ip, 19_400 + number).into()
     }
 
-    fn peers(&self) -> String {
-        (1..=self.replicas).map(|id| format!("{id}={}", self.address(id))).collect::<Vec<_>>().join(",")
+    fn coordinators(&self) -> Vec<SocketAddr> {
+        (1..=self.replicas).map(|id| self.address(id)).collect()
+    }
+}
+
+/// The tests read what is logged by default.
+fn launch(program: &str) -> Launch {
+    let mut command = Command::new(process::binary(program));
+    command.env_remove("MILLRACE_LOG");
+    command.into()
+}
+
+/// A pod is a process with probes.
+impl std::ops::Deref for Pod {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        &self.process
     }
 }
 
@@ -130,7 +124,7 @@ impl Pod {
 
     async fn readyz(&self, status: u16, text: &str) {
         eventually(text, WAIT_MAX, async || {
-            assert!(process::lives(self.child.id().unwrap()), "{}", self.log());
+            assert!(process::lives(self.pid()), "{}", self.log());
             let reply = http::send(self.health, "GET", "/readyz", "").await?;
             if reply.status == status && reply.text.contains(text) { Ok(()) } else { Err(reply.text) }
         })
@@ -146,22 +140,13 @@ impl Pod {
         .await;
     }
 
-    pub async fn logged(&self, text: &str) {
-        eventually(text, WAIT_MAX, async || if self.log().contains(text) { Ok(()) } else { Err(self.log()) }).await;
-    }
-
-    pub fn signal(&self, name: &str) {
-        assert!(process::signal(name, self.child.id().unwrap()));
-    }
-
     pub async fn kill(mut self) {
-        self.child.kill().await.unwrap();
+        self.process.stop("KILL").await;
     }
 
     /// Waits for exit `code`, checks that the whole log is JSON, and returns its last record.
     pub async fn exits(mut self, code: i32) -> Value {
-        let status = tokio::time::timeout(WAIT_MAX, self.child.wait()).await.unwrap().unwrap();
-        assert_eq!(status.code(), Some(code), "{}", self.log());
+        assert_eq!(self.process.exit().await.code, Some(code));
         let mut records: Vec<Value> = self.log().lines().map(|line| serde_json::from_str(line).expect(line)).collect();
         records.pop().unwrap()
     }
@@ -170,10 +155,6 @@ impl Pod {
         let last = self.exits(code).await;
         assert_eq!(last["level"], "ERROR");
         assert!(words.iter().all(|word| last["message"].as_str().unwrap().contains(word)), "{last}");
-    }
-
-    pub fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap()
     }
 }
 

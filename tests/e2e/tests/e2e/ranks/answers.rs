@@ -86,7 +86,7 @@ async fn gemma4_hits_kv_of_unlike_and_shared_layers_on_disk() {
 async fn stored_and_hit(model: &str) {
     let block_tokens = Checkpoint::open(&path(model)).unwrap().kv_layout(KvDtype::F32, 16).block_tokens.into();
     let mut fleet = fleet(&[model], &[]).await;
-    let (disk, row) = (fleet.dir.path().join("disk"), golden(model).into_iter().max_by_key(|row| row.prompt_ids.len()).unwrap());
+    let (disk, row) = (fleet.bed.path("disk"), golden(model).into_iter().max_by_key(|row| row.prompt_ids.len()).unwrap());
     for (round, split) in [&[TP2][..], &[][..], &[TP4, DEVICE_POOL][..]].into_iter().enumerate() {
         start(&mut fleet, "decode-1", model, &[split, &["--kv-disk", disk.to_str().unwrap(), "--kv-disk-size=64MiB"][..]].concat());
         fleet.usable(1, model, 1).await;
@@ -97,8 +97,7 @@ async fn stored_and_hit(model: &str) {
             "{answer}"
         );
         eventually("the disk has the prompt", WAIT_MAX, async || {
-            let records = std::process::Command::new("find").arg(&disk).args(["-name", "*.kv"]).output().unwrap().stdout;
-            let records = String::from_utf8_lossy(&records).lines().count();
+            let records = crate::fixtures::records(&disk).len();
             if block_tokens * records >= row.cacheable(block_tokens) { Ok(()) } else { Err(records.to_string()) }
         })
         .await;

@@ -153,11 +153,8 @@ async fn operators_start_see_and_cordon_a_group_whose_ranks_keep_their_own_prefi
     let ask =
         async || http::send(cluster.http, "POST", "/v1/completions", body(&cluster.model, &row).to_string()).await.unwrap().ok();
     let first = rank_of(&ask().await);
-    eventually("the router knows the rank with the prefix", WAIT_MAX, async || {
-        let cached = cluster.ctl(&format!("nodes show {first}")).await["blocks"]["cached"].take();
-        if cached.as_u64() >= Some(row.prompt_ids.len() as u64 / 16) { Ok(()) } else { Err(cached.to_string()) }
-    })
-    .await;
+    let blocks = row.prompt_ids.len() as u64 / 16;
+    cluster.until(&format!("nodes show {first}"), |node| node["blocks"]["cached"].as_u64() >= Some(blocks)).await;
     let again = ask().await;
     assert!(rank_of(&again) == first && cached(&again) > 0, "{again}");
     eventually("the imbalance is measured", WAIT_MAX, async || {

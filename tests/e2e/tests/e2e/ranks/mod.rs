@@ -9,10 +9,12 @@ use std::path::PathBuf;
 
 use futures_util::future::join_all;
 use millrace_e2e::golden::{Row, read};
-use millrace_e2e::{WAIT_MAX, eventually, http, process, repository};
+use millrace_e2e::{WAIT_MAX, eventually, http, process};
 use serde_json::{Value, json};
 
+use crate::e2e::families::cached;
 use crate::e2e::fleet::Fleet;
+use crate::fixtures::data as path;
 
 const TP2: &str = "--tensor-parallel-size=2";
 const TP3: &str = "--tensor-parallel-size=3";
@@ -24,20 +26,13 @@ const DEVICE_POOL: &str = "--libtorch-decoder";
 /// It divides by 2 and by 4.
 const MODEL: &str = "tiny-llama-mha";
 
-fn path(model: &str) -> PathBuf {
-    repository().join("tests/data").join(model)
-}
-
 fn golden(model: &str) -> Vec<Row> {
     read(&path(model).join("golden.jsonl"))
 }
 
 /// One coordinator that serves `models`, and no nodes yet.
 async fn fleet(models: &[&str], flags: &[&str]) -> Fleet {
-    let mut fleet = Fleet::new(1).await;
-    let served: Vec<String> = models.iter().map(|model| format!("--serve={model}={}", path(model).display())).collect();
-    fleet.coordinator(1, &served.iter().map(String::as_str).chain(flags.iter().copied()).collect::<Vec<_>>()).await;
-    fleet
+    Fleet::serving(models.iter().map(|model| (*model, path(model))), flags).await
 }
 
 fn start(fleet: &mut Fleet, node: &str, model: &str, flags: &[&str]) {
@@ -59,10 +54,6 @@ async fn ask(fleet: &Fleet, model: &str, row: &Row) -> Value {
     let ids: Vec<u32> = serde_json::from_value(answer["choices"][0]["token_ids"].clone()).unwrap();
     assert_eq!(row.check(&ids), Ok(()), "{model}");
     answer
-}
-
-fn cached(answer: &Value) -> u64 {
-    answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
 }
 
 /// All golden rows at once through a KV transfer, and then the longest on its cached prefix.

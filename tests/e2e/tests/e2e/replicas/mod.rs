@@ -6,13 +6,13 @@ mod peers;
 
 use std::io::Write;
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
 
 use millrace_core::ids::ReplicaId;
 use millrace_core::message::{CacheDigest, Hello, Message, ModelIdentity, ReplicaAddress, Role};
-use millrace_e2e::process::binary;
+use millrace_e2e::launch::Launch;
+use millrace_e2e::testbed::CLUSTER;
 use millrace_e2e::{WAIT_MAX, eventually, tiny_model};
-use peers::{CLUSTER, Cluster, Peer, beat, delta, hello, join, model, operator};
+use peers::{Cluster, Peer, beat, delta, hello, join, model, operator};
 use serde_json::{Value, json};
 
 fn leader_of(status: &Value) -> Option<usize> {
@@ -65,38 +65,32 @@ async fn a_former_incarnation_at_the_same_address_is_not_listened_to() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_cannot_start_says_why() {
     let cluster = Cluster::start().await;
-    let fails = |command: &mut Command, code: i32, word: &str| {
-        let out = command.stderr(Stdio::piped()).output().unwrap();
-        let said = String::from_utf8_lossy(&out.stderr).into_owned();
-        assert_eq!(out.status.code(), Some(code), "{said}");
-        assert!(said.contains(word), "{said}");
-        assert!(out.stdout.is_empty());
+    let fails = async |launch: Launch, code: i32, word: &str| {
+        let ended = launch.run().await;
+        assert!(ended.code == Some(code) && ended.stderr.contains(word) && ended.stdout.is_empty(), "{word}: {ended:?}");
     };
-    fails(cluster.command(0).arg("--nonsense"), 2, "--nonsense");
+    fails(cluster.command(0).words("--nonsense"), 2, "--nonsense").await;
     // At an address of its own, so that what follows is all that can be wrong.
     let elsewhere = |name: &str, dir: &str, certs: &str| {
-        let mut command = Command::new(binary("coordinator"));
-        command.args(["--id", "1", "--name", name, "--peers", "1=127.0.0.1:0", "--listen", "127.0.0.1:0", "--cluster", CLUSTER]);
-        command.arg("--dir").arg(cluster.dir.path().join(dir)).arg("--certs").arg(cluster.dir.path().join(certs));
-        command.args(["--dtype", "f32", "--model"]).arg(tiny_model()).stdin(Stdio::null());
-        command
+        let launch = Launch::new("coordinator").in_dir(cluster.bed.dir()).flag("--model", tiny_model());
+        let launch = launch.words("--id 1 --peers 1=127.0.0.1:0 --listen 127.0.0.1:0 --dtype f32");
+        launch.words(&format!("--cluster {CLUSTER} --name {name} --dir {dir} --certs certs/{certs}"))
     };
-    fails(&mut elsewhere("coordinator-2", "x", "coordinator-1"), 2, "must end in");
-    fails(&mut elsewhere("other-1", "x", "coordinator-1"), 1, "the certificate is \"coordinator-1\"'s");
-    fails(&mut elsewhere("coordinator-1", "x", "nowhere"), 1, "nowhere");
-    fails(&mut elsewhere("coordinator-1", "log-2", "coordinator-1"), 1, "log-2");
+    fails(elsewhere("coordinator-2", "x", "coordinator-1"), 2, "must end in").await;
+    fails(elsewhere("other-1", "x", "coordinator-1"), 1, "the certificate is \"coordinator-1\"'s").await;
+    fails(elsewhere("coordinator-1", "x", "nowhere"), 1, "nowhere").await;
+    fails(elsewhere("coordinator-1", "coordinator-2", "coordinator-1"), 1, "coordinator-2").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_saved_state_begins_another_life_of_the_cluster() {
     let mut cluster = Cluster::start().await;
-    cluster.write_cluster_file();
     let mut first = operator(&cluster, 0).await;
     first.until(json!({"q": "status"}), |s| s["quorum"] == true).await;
     let endpoint = cluster.endpoint(Role::Decode, "decode-0");
     let mut peer = Peer::dial(&endpoint, cluster.addresses[0], 7, Some(model())).await;
     let (node, epoch) = peer.join(&join("decode-0", Role::Decode, 7, model())).await.unwrap();
-    eventually("a tenant is made", WAIT_MAX, async || match cluster.millctl(&["tenants", "create", "acme"]) {
+    eventually("a tenant is made", WAIT_MAX, async || match cluster.millctl(&["tenants", "create", "acme"]).await {
         // A conflict: the answer to the first try was lost with a leader.
         Ok(_) | Err((6, _)) => Ok(()),
         Err((_, reason)) => Err(reason),
@@ -104,39 +98,39 @@ async fn a_saved_state_begins_another_life_of_the_cluster() {
     .await;
 
     // Saved and looked into; a file is not overwritten.
-    let file = cluster.dir.path().join("state.mr");
+    let file = cluster.bed.path("state.mr");
     let name = file.to_str().unwrap();
-    let saved = cluster.millctl(&["snapshot", "save", name]).unwrap();
+    let saved = cluster.millctl(&["snapshot", "save", name]).await.unwrap();
     assert_eq!((&saved["cluster"], &saved["fresh"]), (&json!(CLUSTER), &json!(true)));
-    let again = cluster.millctl(&["snapshot", "save", name]).unwrap_err();
+    let again = cluster.millctl(&["snapshot", "save", name]).await.unwrap_err();
     assert_eq!(again.0, 6, "{}", again.1);
     cluster.stop_all();
-    let seen = cluster.millctl(&["snapshot", "inspect", name]).unwrap();
+    let seen = cluster.millctl(&["snapshot", "inspect", name]).await.unwrap();
     assert_eq!((&seen["applied"], &seen["nodes"][0]["name"]), (&saved["applied"], &json!("decode-0")));
     assert!(seen["tenants"].as_array().unwrap().contains(&json!("acme")), "{seen}");
 
     // Restored into empty folders only, for each member.
-    let restore = |cluster: &Cluster, id: usize| {
-        let dir = cluster.dir.path().join(format!("log-{id}"));
+    let restore = async |cluster: &Cluster, id: usize| {
+        let dir = cluster.bed.path(&format!("coordinator-{id}"));
         let (dir, id) = (dir.to_str().unwrap().to_owned(), id.to_string());
-        cluster.millctl(&["snapshot", "restore", name, "--dir", &dir, "--id", &id, "--members", "1,2,3"])
+        cluster.millctl(&["snapshot", "restore", name, "--dir", &dir, "--id", &id, "--members", "1,2,3"]).await
     };
-    let refused = restore(&cluster, 1).unwrap_err();
+    let refused = restore(&cluster, 1).await.unwrap_err();
     assert_eq!(refused.0, 6, "{}", refused.1);
     for id in 1..=3 {
-        std::fs::remove_dir_all(cluster.dir.path().join(format!("log-{id}"))).unwrap();
-        let restored = restore(&cluster, id).unwrap();
+        std::fs::remove_dir_all(cluster.bed.path(&format!("coordinator-{id}"))).unwrap();
+        let restored = restore(&cluster, id).await.unwrap();
         assert!(restored["applied"].as_u64() > saved["applied"].as_u64(), "{restored}");
     }
 
     // The new life has the tenants and names of the old, and knows its nodes to be gone.
     for i in 0..3 {
-        cluster.replicas[i] = Some(cluster.launch(i));
+        cluster.launch(i).await;
     }
     let mut first = operator(&cluster, 1).await;
     let status = first.until(json!({"q": "status"}), |s| s["quorum"] == true && s["stale"] == false).await;
     assert_eq!((&status["nodes"][0]["name"], &status["nodes"][0]["state"]), (&json!("decode-0"), &json!("dead")));
-    let tenants = cluster.millctl(&["tenants", "list"]).unwrap();
+    let tenants = cluster.millctl(&["tenants", "list"]).await.unwrap();
     assert!(tenants["tenants"].as_array().unwrap().iter().any(|tenant| tenant["name"] == "acme"), "{tenants}");
     let mut peer = Peer::dial(&endpoint, cluster.addresses[1], 7, Some(model())).await;
     let (same, later) = peer.join(&join("decode-0", Role::Decode, 7, model())).await.unwrap();
@@ -169,12 +163,12 @@ fn ask_gateway(http: &str) -> TcpStream {
 /// Empties a replica's disk, sees it refused, and puts a new one in its place, beside the two `others`; gives that.
 async fn lose_the_disk_of(cluster: &mut Cluster, admin: &mut Peer, wiped: usize, others: [usize; 2]) -> usize {
     cluster.replicas[wiped] = None;
-    std::fs::remove_dir_all(cluster.dir.path().join(format!("log-{}", wiped + 1))).unwrap();
-    assert!(cluster.run_in_vain(wiped).contains("millctl members replace"));
+    std::fs::remove_dir_all(cluster.bed.path(&format!("coordinator-{}", wiped + 1))).unwrap();
+    assert!(cluster.run_in_vain(wiped).await.contains("millctl members replace"));
     let new = cluster.plan_replica();
     let address = cluster.addresses[new].to_string();
     admin.members("add", json!({"name": name(new), "address": address}), json!({})).await;
-    cluster.replicas[new] = Some(cluster.launch(new));
+    cluster.launch(new).await;
     let voters = names(&[others[0], others[1], new]);
     for _ in 0..2 {
         admin.members("replace", json!({"old": name(wiped), "new": name(new)}), json!({"voters": voters})).await;
@@ -213,7 +207,7 @@ async fn members_come_vote_go_and_are_replaced() {
     refused(admin.ask(json!({"q": "members", "op": "promote", "member": name(learner)})).await, "conflict: ");
     refused(admin.ask(json!({"q": "members", "op": "remove", "member": "coordinator-9"})).await, "not found: ");
     refused(admin.ask(json!({"q": "members", "op": "add", "name": "other-9", "address": address})).await, "usage: ");
-    cluster.replicas[learner] = Some(cluster.launch(learner));
+    cluster.launch(learner).await;
     let is_there = |one: &ReplicaAddress| one.replica == ReplicaId(4) && one.address == address;
     uplink.find(|message| matches!(message, Message::Replicas(told) if told.iter().any(is_there)).then_some(())).await;
     let mut gateway = Peer::dial(&endpoint, cluster.addresses[learner], 7, Some(model())).await;
@@ -222,7 +216,7 @@ async fn members_come_vote_go_and_are_replaced() {
     newcomer.until(json!({"q": "cache_stat"}), |stat| stat["blocks"] == 1).await;
     let warm = |s: &Value| s["members"][learner]["role"] == "learner" && s["nodes"][0]["usable"] == true && s["quorum"] == true;
     newcomer.until(json!({"q": "status"}), warm).await;
-    let request = ask_gateway(cluster.replicas[learner].as_ref().unwrap().ready["http"].as_str().unwrap());
+    let request = ask_gateway(&address);
     let ticket = gateway.find(|message| if let Message::Assign(ticket) = message { Some(ticket) } else { None }).await;
     assert_eq!(ticket.gateway, ReplicaId(4), "the learner routes");
     drop(request);
@@ -233,7 +227,7 @@ async fn members_come_vote_go_and_are_replaced() {
     cluster.replicas[goes] = None;
     let is_gone = json!({"role": "removed", "voters": names(&[leader, wiped, learner])});
     newcomer.members("remove", json!({"member": name(goes)}), is_gone).await;
-    assert!(cluster.run_in_vain(goes).contains("was removed from the cluster"));
+    assert!(cluster.run_in_vain(goes).await.contains("was removed from the cluster"));
     let listed = newcomer.query(json!({"q": "members_list", "fresh": true})).await;
     assert_eq!((&listed["fresh"], &listed["stale"], listed["members"].as_array().unwrap().len()), (&json!(true), &json!(false), 3));
 
@@ -244,7 +238,7 @@ async fn members_come_vote_go_and_are_replaced() {
     newcomer.members("transfer_leader", json!({"to": name(fifth)}), json!({"leader": name(fifth)})).await;
     newcomer.members("remove", json!({"member": name(fifth)}), json!({})).await;
     let mut gone = cluster.replicas[fifth].take().unwrap();
-    assert_eq!(gone.child.wait().unwrap().code(), Some(1), "it stops by itself");
+    assert_eq!(gone.exit().await.code, Some(1), "it stops by itself");
     gateway.link.send(&delta(node, epoch, 1, 2)).unwrap();
     gateway.find(|message| (message == Message::DeltaApplied { epoch, seq: 2 }).then_some(())).await;
     let whole = |s: &Value| s["quorum"] == true && s["members"].as_array().unwrap().len() == 2 && led(s);
@@ -267,7 +261,7 @@ mod quick {
         let leader = leader_of(&status).unwrap();
         let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
         assert_eq!(status["leader"], format!("coordinator-{}", leader + 1));
-        assert_eq!(status["members"][follower]["http"], cluster.replicas[follower].as_ref().unwrap().ready["http"]);
+        assert_eq!(status["members"][follower]["http"], cluster.addresses[follower].to_string());
 
         // A node joins through a follower.
         let endpoint = cluster.endpoint(Role::Decode, "decode-0");
@@ -318,7 +312,7 @@ mod quick {
         assert_eq!(links[follower].recv().await, Message::DeltaApplied { epoch, seq: 2 });
 
         // It comes back with its log.
-        cluster.replicas[leader] = Some(cluster.launch(leader));
+        cluster.launch(leader).await;
         let mut back = operator(&cluster, leader).await;
         back.until(json!({"q": "cache_stat"}), |stat| stat["blocks"] == 2).await;
         back.until(json!({"q": "status"}), whole).await;

@@ -1,23 +1,21 @@
 //! Real replicas of the coordinator and nothing else: the test plays nodes and operators, over links of its own.
 
-use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use coordinator::ctl::cluster_file::{self, ClusterFile, CoordinatorEntry};
 use millrace_checkpoint::Checkpoint;
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::layout::KvDtype;
 use millrace_core::message::{BlockOp, Delta, Hello, Join, Load, Message, ModelIdentity, Role};
-use millrace_e2e::process::{address, binary, home};
-use millrace_e2e::{WAIT_MAX, eventually, tiny_model, turns};
+use millrace_e2e::launch::{Launch, Process};
+use millrace_e2e::process::{address, home};
+use millrace_e2e::testbed::{CLUSTER, Testbed, peers};
+use millrace_e2e::{WAIT_MAX, eventually, tiny_model};
 use millrace_node::endpoint::{Endpoint, EndpointConfig, Target};
 use millrace_node::link::{Link, LinkReceiver};
-use millrace_node::pki::{Authority, Identity};
+use millrace_node::pki::Identity;
 use serde_json::{Value, json};
 
-pub const CLUSTER: &str = "test";
 /// Replicas that a cluster begins with.
 const FOUNDERS: usize = 3;
 
@@ -25,128 +23,63 @@ pub fn model() -> ModelIdentity {
     Checkpoint::open(&tiny_model()).unwrap().identity("tiny", KvDtype::F32, 16)
 }
 
-/// A process that does not outlive the test.
-pub struct Replica {
-    pub child: Child,
-    pub ready: Value,
-}
-
-impl Drop for Replica {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 pub struct Cluster {
-    pub dir: tempfile::TempDir,
-    authority: Authority,
+    /// Each replica's QUIC and HTTP address.
     pub addresses: Vec<SocketAddr>,
-    pub replicas: Vec<Option<Replica>>,
-    _turn: turns::Turn,
+    pub replicas: Vec<Option<Process>>,
+    pub bed: Testbed,
 }
 
 impl Cluster {
     pub async fn start() -> Self {
-        let _turn = turns::shared().await;
-        let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(&dir.path().join("ca"), CLUSTER).unwrap();
-        let home = home();
-        let addresses = (0..FOUNDERS).map(|_| address(home)).collect();
-        let mut cluster = Self { dir, authority, addresses, replicas: Vec::new(), _turn };
-        for i in 0..FOUNDERS {
-            cluster.issue(i);
-            let replica = cluster.launch(i);
-            cluster.replicas.push(Some(replica));
+        let mut cluster = Self { bed: Testbed::new().await, addresses: Vec::new(), replicas: Vec::new() };
+        let founders = [(); FOUNDERS].map(|()| cluster.plan_replica());
+        cluster.bed.cluster_file(&cluster.addresses).save(cluster.bed.dir()).unwrap();
+        for i in founders {
+            cluster.launch(i).await;
         }
         cluster
-    }
-
-    fn issue(&self, i: usize) {
-        let name = format!("coordinator-{}", i + 1);
-        self.authority.issue(Role::Coordinator, &name, &self.dir.path().join(&name)).unwrap();
     }
 
     /// An address for a replica that will join; gives its index.
     pub fn plan_replica(&mut self) -> usize {
         self.addresses.push(address(home()));
         self.replicas.push(None);
-        self.issue(self.addresses.len() - 1);
         self.addresses.len() - 1
     }
 
     /// Runs a replica that will not be taken for a member, to its end; gives what it says.
-    pub fn run_in_vain(&self, i: usize) -> String {
-        let out = self.command(i).stderr(Stdio::piped()).output().unwrap();
-        let said = String::from_utf8_lossy(&out.stderr).into_owned();
-        assert_eq!(out.status.code(), Some(1), "{said}");
-        said
+    pub async fn run_in_vain(&self, i: usize) -> String {
+        let ended = self.command(i).run().await;
+        assert_eq!(ended.code, Some(1), "{ended:?}");
+        ended.stderr
     }
 
-    pub fn command(&self, i: usize) -> Command {
-        let name = format!("coordinator-{}", i + 1);
-        let founders = self.addresses.iter().enumerate().take(FOUNDERS);
-        let peers: Vec<String> = founders.map(|(i, a)| format!("{}={a}", i + 1)).collect();
-        let mut command = Command::new(binary("coordinator"));
-        command
-            .args((i >= FOUNDERS).then_some("--join"))
-            .args(["--id", &(i + 1).to_string(), "--name", &name, "--peers", &peers.join(",")])
-            .args(["--listen", &self.addresses[i].to_string(), "--cluster", CLUSTER, "--model-name", "tiny", "--dtype", "f32"])
-            .arg("--dir")
-            .arg(self.dir.path().join(format!("log-{}", i + 1)))
-            .arg("--certs")
-            .arg(self.dir.path().join(&name))
-            .arg("--model")
-            .arg(tiny_model())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped());
-        command
+    pub fn command(&self, i: usize) -> Launch {
+        let launch = Launch::new("coordinator").words("--model-name tiny --dtype f32").flag("--model", tiny_model());
+        let launch = self.bed.coordinator(launch, i + 1, self.addresses[i]).flag("--peers", peers(&self.addresses[..FOUNDERS]));
+        launch.args((i >= FOUNDERS).then_some("--join"))
     }
 
-    pub fn launch(&self, i: usize) -> Replica {
-        let mut child = self.command(i).spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        let ready = line.strip_prefix("ready ").unwrap_or_else(|| panic!("first line {line:?}"));
-        Replica { ready: serde_json::from_str(ready).unwrap(), child }
+    pub async fn launch(&mut self, i: usize) {
+        let process = self.bed.start(&format!("coordinator-{}", i + 1), self.command(i)).unwrap();
+        let ready: Value = serde_json::from_str(&self.replicas[i].insert(process).ready().await).unwrap();
+        assert_eq!(ready["http"], self.addresses[i].to_string());
     }
 
     pub fn endpoint(&self, role: Role, name: &str) -> Endpoint {
-        let certs = self.dir.path().join(format!("{}-{name}", role.as_str()));
-        self.authority.issue(role, name, &certs).unwrap();
-        Endpoint::bind("127.0.0.1:0".parse().unwrap(), Identity::load(&certs).unwrap(), EndpointConfig::default()).unwrap()
-    }
-
-    /// Writes down what `millctl` needs to find the cluster.
-    pub fn write_cluster_file(&self) {
-        self.authority.issue(Role::Admin, "admin", &self.dir.path().join("admin")).unwrap();
-        let entry = |i: usize| CoordinatorEntry::new(i as u64 + 1, format!("coordinator-{}", i + 1), self.addresses[i]);
-        let file = ClusterFile {
-            version: cluster_file::VERSION,
-            cluster: CLUSTER.into(),
-            model: tiny_model(),
-            http: None,
-            certs: "ca".into(),
-            admin_certs: "admin".into(),
-            pid: None,
-            coordinators: (0..FOUNDERS).map(entry).collect(),
-            nodes: Vec::new(),
-        };
-        file.save(self.dir.path()).unwrap();
+        let identity = Identity::load(&self.bed.certs(role, name)).unwrap();
+        Endpoint::bind("127.0.0.1:0".parse().unwrap(), identity, EndpointConfig::default()).unwrap()
     }
 
     /// Runs `millctl`; its JSON, or its exit code and what it complained about.
-    pub fn millctl(&self, args: &[&str]) -> Result<Value, (i32, String)> {
-        let mut command = Command::new(binary("millctl"));
-        let output = command.args(args).args(["-o", "json"]).env("MILLRACE_DIR", self.dir.path()).output().unwrap();
-        match output.status.code() {
-            Some(0) => Ok(serde_json::from_slice(&output.stdout).unwrap()),
-            code => Err((code.unwrap_or(-1), String::from_utf8_lossy(&output.stderr).into_owned())),
-        }
+    pub async fn millctl(&self, args: &[&str]) -> Result<Value, (i32, String)> {
+        let ended = self.bed.millctl("").args(args).words("-o json").run().await;
+        if ended.code == Some(0) { Ok(ended.json()) } else { Err((ended.code.unwrap_or(-1), ended.stderr)) }
     }
 
     pub fn stop_all(&mut self) {
-        self.replicas.iter_mut().for_each(|replica| *replica = None);
+        self.replicas.fill_with(|| None);
     }
 }
 

@@ -71,13 +71,11 @@ async fn all_nodes_work((prefill, decode): (u32, u32), mix: Mix, worker: fn(&Val
     let cluster = Cluster::start(Plan { coordinators: 1, prefill, decode, ..Plan::checksum(TOKEN_US) }).await;
     let mut clients = Clients::start(&cluster, 32, mix);
     clients.reach(2_000).await;
-    eventually("every node has worked", WAIT_MAX, async || {
-        let listed = cluster.ctl("route decisions --limit 100").await;
-        let done = listed["decisions"].as_array().unwrap().iter().filter(|decision| decision["observed"]["outcome"] == "done");
-        let workers: BTreeSet<&str> = done.filter_map(worker).collect();
-        if workers.len() == 4 { Ok(()) } else { Err(format!("only {workers:?}")) }
-    })
-    .await;
+    let is_done = |decision: &&Value| decision["observed"]["outcome"] == "done";
+    let workers = |listed: &Value| {
+        BTreeSet::from_iter(listed["decisions"].as_array().unwrap().iter().filter(is_done).filter_map(worker)).len()
+    };
+    cluster.until("route decisions --limit 100", |listed| workers(listed) == 4).await;
     clients.tokens();
 }
 

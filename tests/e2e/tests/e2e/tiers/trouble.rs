@@ -18,22 +18,17 @@ async fn a_full_tier_keeps_the_newest(tier: &str, errno: &str) {
     let args = [size.as_str(), "900TB", "--kv-shared", shared.to_str().unwrap()];
     let cluster =
         Cluster::start_with(Plan { prefill: 0, env, ..plan(32, "auto") }, &args[..if tier == "disk" { 2 } else { 4 }]).await;
-    let store = async || cluster.ctl("cache stat").await["nodes"][0][tier].clone();
     let mut answers = Vec::new();
     for number in 0..12 {
         answers.push(ask(&cluster, &prompt(number, FIRST_TOKENS + 1)).await.ids);
-        eventually("the prompt is written", WAIT_MAX, async || {
-            let store = store().await;
-            let written = store["written_bytes"].as_u64() >= Some((number as u64 + 1) * 26 * 16384);
-            if written { Ok(()) } else { Err(store.to_string()) }
-        })
-        .await;
+        let bytes = (number as u64 + 1) * 26 * 16384;
+        cluster.until("cache stat", |stat| stat["nodes"][0][tier]["written_bytes"].as_u64() >= Some(bytes)).await;
     }
     let again = ask(&cluster, &prompt(10, FIRST_TOKENS + 1)).await;
     assert_eq!((cached(&again), &again.ids), (400, &answers[10]));
     assert!(hits(&again, tier) >= 256, "{}", again.timings);
     // Before the next prompt: it evicts this one's blocks from the pool, and one that still waits for a sweep then counts as dropped.
-    let store = store().await;
+    let store = cluster.ctl("cache stat").await["nodes"][0][tier].take();
     assert_eq!((&store["up"], &store["errors"], &store["dropped_blocks"]), (&json!(true), &json!(0), &json!(0)), "{store}");
     assert_eq!(cached(&ask(&cluster, &prompt(0, FIRST_TOKENS + 1)).await), 0);
     let log = cluster.log_tail();

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use millrace_e2e::process::{self, home};
+use millrace_e2e::process::home;
 use millrace_e2e::{WAIT_MAX, eventually, tiny_model, turns};
 
 use super::{Machine, Running};
@@ -18,7 +18,7 @@ async fn the_next_serve_removes_the_folder_of_a_killed_one_and_no_other() {
     let mut killed = machine.start("millctl", &serve).await;
     let running = machine.start("millctl", &serve).await;
     assert!(folder(&killed).join(".api-keys").exists());
-    killed.child.kill().await.unwrap();
+    killed.process.stop("KILL").await;
     let next = machine.start("millctl", &serve).await;
     assert_eq!([&killed, &running, &next].map(|server| folder(server).exists()), [false, true, true]);
     running.stop().await;
@@ -37,16 +37,11 @@ async fn join_waits_for_the_node_of_a_killed_join() {
     let pid = first.json(&show).await["pid"].as_u64().unwrap() as u32;
     // While its standard input stays open the node holds its disk, like one that drains.
     let stdin = std::fs::File::options().write(true).open(format!("/proc/{pid}/fd/0")).unwrap();
-    killed.child.kill().await.unwrap();
+    killed.process.stop("KILL").await;
 
-    let log = second.path("join.log");
-    let mut again = second.command(&process::binary("millctl"), &format!("join {flags}"));
-    let _again = again.stdout(std::process::Stdio::null()).stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
-    eventually("it waits", WAIT_MAX, async || {
-        let said = std::fs::read_to_string(&log).unwrap();
-        if said.contains(&format!("waiting for process {pid}")) && !said.contains("is a node") { Ok(()) } else { Err(said) }
-    })
-    .await;
+    let again = second.spawn("millctl", &format!("join {flags}"));
+    again.process.logged(&format!("waiting for process {pid}")).await;
+    assert!(!again.process.log().contains("is a node"));
     drop(stdin);
     eventually("a new node serves", WAIT_MAX, async || {
         let node = first.json(&show).await;

@@ -5,15 +5,16 @@ mod help;
 mod join;
 mod killed;
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use millrace_e2e::process::{self, Ended, binary};
-use millrace_e2e::{WAIT_MAX, repository, tiny_model};
+use millrace_e2e::WAIT_MAX;
+use millrace_e2e::launch::{Launch, Process};
+use millrace_e2e::process::{Ended, binary};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
+
+use crate::fixtures::{files, tiny_chat_model};
 
 /// A user's home on a machine, which may have a network namespace of its own.
 struct Machine {
@@ -44,18 +45,11 @@ impl Machine {
 
     /// Runs `millctl` to its end, with `input` on standard input.
     async fn millctl_with(&self, line: &str, input: &str) -> Ended {
-        let mut command = self.command(&binary("millctl"), line);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        child.stdin.take().unwrap().write_all(input.as_bytes()).await.unwrap();
-        let output = tokio::time::timeout(WAIT_MAX, child.wait_with_output()).await.expect(line).unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        Ended { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
+        Launch::from(self.command(&binary("millctl"), line)).run_with(input, WAIT_MAX).await
     }
 
     async fn ok(&self, line: &str) -> String {
-        let ended = self.millctl_with(line, "").await;
-        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
-        ended.stdout
+        self.millctl_with(line, "").await.ok()
     }
 
     async fn json(&self, line: &str) -> serde_json::Value {
@@ -67,22 +61,23 @@ impl Machine {
         assert!(ended.code == Some(code) && ended.stderr.contains(reason), "{line}: expected {code} and {reason:?}: {ended:?}");
     }
 
+    /// Starts a program, whose log is outside the home.
+    fn spawn(&self, program: &str, line: &str) -> Running {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let process = Launch::from(self.command(&binary(program), line)).spawn(log.path().into()).unwrap();
+        Running { process, ready: String::new(), said: String::new(), _log: log }
+    }
+
     /// Starts a program and waits for its `ready` line.
     async fn start(&self, program: &str, line: &str) -> Running {
-        let log = tempfile::NamedTempFile::new().unwrap();
-        let mut command = self.command(&binary(program), line);
-        let mut child = command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let first = tokio::time::timeout(WAIT_MAX, lines.next_line()).await;
-        let said = std::fs::read_to_string(&log).unwrap();
-        let ready = first.ok().and_then(Result::unwrap).and_then(|line| Some(line.strip_prefix("ready ")?.to_owned()));
-        Running { child, ready: ready.unwrap_or_else(|| panic!("{line}: not ready: {said}")), said, _log: log }
+        let mut running = self.spawn(program, line);
+        Running { ready: running.process.ready().await, said: running.process.log(), ..running }
     }
 }
 
 /// Killed when dropped; its children end with it.
 struct Running {
-    child: Child,
+    process: Process,
     /// What followed `ready`.
     ready: String,
     /// Its standard error until then.
@@ -92,15 +87,8 @@ struct Running {
 
 impl Running {
     async fn stop(mut self) {
-        assert!(process::signal("TERM", self.child.id().unwrap()));
-        assert_eq!(tokio::time::timeout(WAIT_MAX, self.child.wait()).await.unwrap().unwrap().code(), Some(0));
+        self.process.stop("TERM").await.ok();
     }
-}
-
-/// Every file below `dir`.
-fn files(dir: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
 /// The files below `dir` that contain `text`.
@@ -115,7 +103,7 @@ fn give_model(machine: &Machine) {
     let snapshot = cache.join("snapshots").join(&commit);
     [&snapshot, &cache.join("refs")].into_iter().for_each(|dir| std::fs::create_dir_all(dir).unwrap());
     std::fs::write(cache.join("refs/v2"), commit).unwrap();
-    for file in [tiny_model(), repository().join("tests/data/byte-tokenizer")].iter().flat_map(|dir| files(dir)) {
+    for file in files(tiny_chat_model().path()) {
         std::fs::copy(&file, snapshot.join(file.file_name().unwrap())).unwrap();
     }
     std::fs::write(machine.path("chat.jinja"), "{% for m in messages %}{{ m.content }} and {% endfor %}").unwrap();
