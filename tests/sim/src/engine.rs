@@ -21,12 +21,13 @@ impl World {
         self.watch.computes((host, life), step);
         self.gateway.placements.coverage.steps_ahead += u64::from(step.is_ahead());
         match node.unfinished_steps() {
+            1 if self.other_rank(host).is_some() => self.await_round(host),
             1 => self.next_layer(host, life, 0),
             _ => self.gateway.placements.coverage.pipelined_steps += 1,
         }
     }
 
-    fn next_layer(&mut self, host: Host, life: Life, layer: u16) {
+    pub(crate) fn next_layer(&mut self, host: Host, life: Life, layer: u16) {
         let tokens = self.node(host, life).map_or(0, |node| node.step_tokens()) as u64;
         let after_us = self.random.between(self.plan.layer_us) * (1 + tokens / 4);
         self.schedule(after_us, Event::Layer(host, life, layer));
@@ -54,6 +55,8 @@ impl World {
                 node.push(NodeInput::Stepped { result, elapsed_us: 0 }); // the node's own clock says how long it took
                 if node.unfinished_steps() > 0 {
                     self.next_layer(host, life, 0);
+                } else if self.other_rank(host).is_some() {
+                    self.leave_round(host);
                 }
             }
         }

@@ -170,6 +170,12 @@ pub enum Act {
     StopSpans(AttemptId),
     /// Compute the step that begins now.
     Step,
+    /// Take part in the group's round without a step.
+    JoinRound,
+    /// This rank has finished its work.
+    Drained,
+    /// The process has finished its work, and is over.
+    Leave,
     /// The process is over.
     Exit,
     /// The same, once its last frames have had time to arrive.

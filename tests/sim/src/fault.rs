@@ -48,12 +48,13 @@ impl World {
         }
     }
 
-    /// An operator stops a node; a replica has no other end than a crash.
+    /// An operator stops a node, and with it its group; a replica has no other end than a crash.
     pub(crate) fn stop(&mut self, host: Host) {
-        let life = self.hosts[host].life;
-        match host < REPLICAS {
-            true => self.crash(host),
-            false => self.tell_node(host, life, NodeInput::Stop),
+        if host < REPLICAS {
+            return self.crash(host);
+        }
+        for host in std::iter::once(host).chain(self.other_rank(host)) {
+            self.tell_node(host, self.hosts[host].life, NodeInput::Stop);
         }
     }
 

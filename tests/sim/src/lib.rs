@@ -24,6 +24,7 @@ mod event;
 pub mod fairness;
 mod fault;
 mod gateway;
+mod group;
 mod invariants;
 mod logits;
 mod memory;
@@ -48,6 +49,7 @@ mod storage;
 pub mod tiers;
 mod wire;
 mod world;
+mod zones;
 
 pub use placements::Coverage;
 pub use world::{Options, Outcome, run, run_large, run_with_coverage};

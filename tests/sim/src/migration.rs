@@ -1,4 +1,4 @@
-//! Worlds whose nodes migrate live. In all other worlds they do not report that they can, like released nodes.
+//! Worlds with a script for a live migration, and the checks of those in every world.
 //!
 //! I20: an undisturbed live migration computes nothing again and counts as no fault, and its sequence decodes during the copy.
 //! No node hears of one unless it has reported that it can. I2 and I4 check the tokens, whoever dies meanwhile.
@@ -6,7 +6,7 @@
 use millrace_core::cluster::{NodeState, Setting};
 use millrace_core::ids::{AttemptId, TokenId};
 use millrace_core::layout::KvLayout;
-use millrace_core::message::{Frame, Message, Migration, ModelIdentity, NodeDetails, StepTimes};
+use millrace_core::message::{Frame, Message, Migration, ModelIdentity, StepTimes};
 use millrace_core::version::Version;
 
 use crate::event::{Act, Client, Event, Host, ReplicaEvent};
@@ -68,7 +68,7 @@ impl Party {
     pub const ALL: [Self; 3] = [Self::Source, Self::Target, Self::Gateway];
 }
 
-/// What a world with live migration has seen of it.
+/// What such a world has seen of its migrations.
 #[derive(Debug, Default)]
 pub(crate) struct Migrations {
     /// A fetch does not name its request, so [`Stage::Copying`] has client 0.
@@ -294,19 +294,19 @@ impl World {
     }
 
     fn migrations(&mut self) -> &mut Migrations {
-        self.migrations.as_mut().expect("this world migrates live")
+        self.migrations.as_mut().expect("this world records its migrations")
     }
 
-    /// What the next process on a host tells each coordinator about itself.
-    pub(crate) fn node_details(&self, host: Host) -> Option<NodeDetails> {
-        let is_able = self.migrations.as_ref()?.released != Some(host) && self.hosts[host].version >= Version::V4;
-        let mut details = NodeDetails::default();
-        details.live_migration = true;
-        is_able.then_some(details)
+    /// Whether the node on a host is of this release, and so reports its abilities.
+    pub(crate) fn is_current(&self, host: Host) -> bool {
+        self.hosts[host].version >= Version::V4 && self.migrations.as_ref().is_none_or(|own| own.released != Some(host))
     }
 
     /// A node does something.
     pub(crate) fn watch_migration(&mut self, host: Host, act: &Act) {
+        let coverage = &mut self.gateway.placements.coverage;
+        coverage.precopy_rounds += u64::from(matches!(act, Act::Send(_, Frame::Precopied(_, Some(_)))));
+        coverage.live_migrations += u64::from(matches!(act, Act::Send(_, Frame::Migration(_, Migration::Paused))));
         let tokens = |attempt: &AttemptId| self.hosts[host].node()?.tokens.get(attempt).copied();
         let Some(migrations) = &mut self.migrations else { return };
         let (stage, attempt) = match act {
@@ -332,7 +332,7 @@ impl World {
     pub(crate) fn migration_frame(&self, (host, peer): (Host, Option<Host>), frame: &mut Frame) {
         match frame {
             Frame::Migration(..) | Frame::Precopy(_) | Frame::PrecopyEnd(_) if host >= REPLICAS => {
-                assert!(self.node_details(host).is_some(), "I20: {} does not know {frame:?}", self.hosts[host].name);
+                assert!(self.is_current(host), "I20: {} does not know {frame:?}", self.hosts[host].name);
             }
             Frame::Work(work, _) if peer.is_some() && self.migrations.as_ref().is_some_and(|own| own.slow == peer) => {
                 (work.sequences, work.times) = (2, StepTimes::linear(60_000_000, 100, 25));

@@ -2,7 +2,7 @@
 //! messages. A link that is cut loses what is on its way, and its ends notice at different times. Nothing is lost or damaged on a
 //! live link, as QUIC promises, but for what a plan damages on purpose.
 
-use millrace_core::ids::AttemptId;
+use millrace_core::ids::{AttemptId, Time};
 use millrace_core::message::{Frame, Message};
 use millrace_core::node::NodeInput;
 use millrace_core::version::Version;
@@ -42,6 +42,7 @@ pub struct Stream {
     /// Whose cells it reads.
     pub host: Host,
     life: Life,
+    opened: Time,
     /// Its cells, once they are lent.
     pub cells: Vec<Cell>,
     arrived: usize,
@@ -195,7 +196,10 @@ impl World {
     pub(crate) fn start_stream(&mut self, host: Host, life: Life, job: SpanJob) {
         let no = self.next_no();
         let (cells, arrived) = (Vec::new(), 0);
-        self.streams.insert(no, Stream { job, host, life, cells, arrived, lent: false, sent: false, stopped: false });
+        let crosses = self.other_end(job.link, host).is_some_and(|(to, _)| self.zone(host) != self.zone(to));
+        self.gateway.placements.coverage.cross_zone_streams += u64::from(crosses);
+        self.streams
+            .insert(no, Stream { job, host, life, opened: self.now, cells, arrived, lent: false, sent: false, stopped: false });
         let after_us = self.random.between(self.plan.task_us);
         self.schedule(after_us, Event::Stream(no, StreamEvent::Lend));
     }
@@ -326,7 +330,12 @@ impl World {
         }
         let SpanJob { attempt, link, span, .. } = stream.job;
         let error = error.filter(|_| !stream.sent).map(str::to_owned);
-        self.tell_node(host, life, NodeInput::SpanDrained { attempt, link, span, elapsed_us: 0, error });
+        let mut elapsed_us = 0;
+        if let Some(path) = self.path() {
+            self.tell_node(host, life, NodeInput::Path(link, path));
+            elapsed_us = self.now.since(stream.opened);
+        }
+        self.tell_node(host, life, NodeInput::SpanDrained { attempt, link, span, elapsed_us, error });
     }
 
     /// All links and streams of a process end with it.

@@ -5,7 +5,7 @@ mod beside;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use millrace_core::engine::{MaskJob, StepInput};
+use millrace_core::engine::{GroupState, MaskJob, StepInput};
 use millrace_core::ids::{AttemptId, Time, TokenId};
 use millrace_core::layout::Windows;
 use millrace_core::message::{Assignment, Frame, Message, NodeDetails};
@@ -57,6 +57,10 @@ pub struct Node {
     pub is_measured: bool,
     /// The engine has stopped for good.
     pub is_blocked: bool,
+    /// The other rank of its group has stood still or was blocked since its last step ended.
+    pub is_held_up: bool,
+    /// `None` unless it is a rank of a data-parallel group.
+    pub group: Option<GroupState>,
     processors: Processors,
     /// What the engine sampled in its last step.
     sampled: Vec<TokenId>,
@@ -78,8 +82,10 @@ pub struct Node {
     aborted: BTreeSet<(LinkNo, AttemptId)>,
     /// Attempts that were cancelled in this turn while they were known, for the watcher.
     pub ended: Vec<AttemptId>,
-    /// What it tells each coordinator about itself.
+    /// What it tells each coordinator about itself; `None` for an older release.
     pub details: Option<NodeDetails>,
+    /// Its links to coordinators.
+    uplinks: BTreeSet<LinkNo>,
 }
 
 impl Node {
@@ -109,6 +115,8 @@ impl Node {
             finished: 0,
             is_measured: false,
             is_blocked: false,
+            is_held_up: false,
+            group: None,
             processors: Processors::default(),
             sampled: Vec::new(),
             layer_limit: Some(u16::MAX),
@@ -122,6 +130,7 @@ impl Node {
             aborted: BTreeSet::new(),
             ended: Vec::new(),
             details: None,
+            uplinks: BTreeSet::new(),
         }
     }
 
@@ -133,6 +142,7 @@ impl Node {
     /// One turn of the drive loop: some events, then everything that is due. Gives what is to be done.
     pub fn turn(&mut self, now: Time) -> Vec<Act> {
         self.now = now;
+        self.group.into_iter().for_each(|state| self.tell(NodeInput::Group(state)));
         let done = self.mask_jobs.extract_if(.., |(due, _)| *due <= now);
         self.inbox.extend(done.map(|(_, job)| Waiting::Input(NodeInput::Masked(job))));
         for _ in 0..EVENTS_PER_TURN {
@@ -146,12 +156,21 @@ impl Node {
             self.tell(NodeInput::StreamRefused);
         }
         self.tell(NodeInput::Turn);
+        self.report_paths();
         self.machine.check();
         // What arrives waits a while for the sender to come back on another link.
         let over_gone = self.machine.sends().find(|(link, _)| self.downs.contains(link));
         assert!(over_gone.is_none(), "I3: {over_gone:?} goes on over a link that is gone");
         self.check_last_words();
         std::mem::take(&mut self.acts)
+    }
+
+    fn report_paths(&mut self) {
+        let Some(own) = self.details.as_ref().filter(|own| !own.zone.is_empty()) else { return };
+        let Some(paths) = self.machine.take_path_samples() else { return };
+        let mut details = own.clone();
+        details.paths = paths;
+        self.acts.extend(self.uplinks.iter().map(|link| Act::Send(*link, Frame::NodeDetails(details.clone()))));
     }
 
     /// Whoever receives no more says so to the sender, unless that one said so first or cannot be reached: else it waits in vain.
@@ -239,9 +258,13 @@ impl Node {
         };
         match &mut input {
             NodeInput::UplinkUp(_, link) => {
-                self.acts.extend(self.details.clone().map(|own| Act::Send(*link, Frame::NodeDetails(own))))
+                self.uplinks.insert(*link);
+                self.acts.extend(self.details.clone().map(|own| Act::Send(*link, Frame::NodeDetails(own))));
             }
-            NodeInput::Down(link) => _ = self.downs.insert(*link),
+            NodeInput::Down(link) => {
+                self.uplinks.remove(link);
+                self.downs.insert(*link);
+            }
             NodeInput::Frame(link, frame) => match &**frame {
                 Frame::Assignment(Assignment { ticket, .. }) => _ = self.tokens.insert(ticket.attempt, ticket.tokens.len() as u32),
                 Frame::Message(Message::Abort { attempt, .. }) => _ = self.aborted.insert((*link, *attempt)),
@@ -257,6 +280,7 @@ impl Node {
                 *elapsed_us = self.steps.pop_front().map_or(0, |(_, _, began)| self.now.since(began));
                 (self.submitted, self.finished) = (self.submitted.saturating_sub(1), self.finished.saturating_sub(1));
                 self.is_measured |= result.is_ok();
+                self.is_held_up = false;
             }
             NodeInput::Stop => self.stops = true,
             _ => {}
@@ -322,10 +346,14 @@ impl Node {
             NodeOutput::Note(Note::Meaningless(message)) => panic!("{} got {message:?}, which means nothing there", self.name),
             NodeOutput::Note(_) | NodeOutput::Replicas(..) | NodeOutput::Greet(..) => {}
             NodeOutput::Stalled(stall) => {
-                assert!(self.is_blocked, "I3: {} gives up an engine that works: {stall}", self.name);
+                assert!(self.is_blocked || self.is_held_up, "I3: {} gives up an engine that works: {stall}", self.name);
                 self.acts.push(Act::ExitAfterDrain);
             }
-            NodeOutput::Refused(_) | NodeOutput::Exit => self.acts.push(Act::Exit),
+            NodeOutput::EngineBroken(_) => self.acts.push(Act::ExitAfterDrain),
+            NodeOutput::JoinRound => self.acts.push(Act::JoinRound),
+            NodeOutput::Drained => self.acts.push(Act::Drained),
+            NodeOutput::Exit => self.acts.push(Act::Leave),
+            NodeOutput::Refused(_) => self.acts.push(Act::Exit),
             other => panic!("{other:?} is not simulated"),
         }
     }

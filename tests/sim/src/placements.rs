@@ -83,6 +83,22 @@ pub struct Coverage {
     pub storage_policies: u64,
     /// Assignments in which the router named another node to fetch cached blocks from.
     pub advised_fetches: u64,
+    /// Rounds of pre-copies that their target ended.
+    pub precopy_rounds: u64,
+    /// Sequences that paused at the end of a live migration.
+    pub live_migrations: u64,
+    /// KV streams between two zones.
+    pub cross_zone_streams: u64,
+    /// Measurements of a path that reached a coordinator.
+    pub path_samples: u64,
+    /// Rounds of a data-parallel group.
+    pub rounds: u64,
+    /// Those that a rank joined without a step.
+    pub joined_rounds: u64,
+    /// Times that a group ended.
+    pub ended_groups: u64,
+    /// Those in which all its ranks had drained.
+    pub drained_groups: u64,
     /// The cached tokens of prompts that loaded some, by source, as the gateways heard them.
     pub hits: Hits,
 }

@@ -230,6 +230,9 @@ impl World {
         if let Frame::RoleReport(report) = &mut *message {
             self.swing_demand(report);
         }
+        if let Frame::NodeDetails(details) = &*message {
+            self.gateway.placements.coverage.path_samples += details.paths.len() as u64;
+        }
         if let Frame::Message(Message::Delta(delta)) = &mut *message {
             if self.random.chance(self.plan.faults.forgotten) {
                 self.watch.forgotten += 1;
@@ -272,6 +275,7 @@ impl World {
 
     /// One turn of a process's loop, unless it stands still or waits for its disk.
     pub(crate) fn turn(&mut self, host: Host, life: Life) {
+        self.show_group(host);
         let (now, state) = (self.now, &mut self.hosts[host]);
         state.turn = None;
         let free = state.paused.max(state.busy);
@@ -345,6 +349,12 @@ impl World {
             Act::Span(job) => self.start_stream(host, life, job),
             Act::StopSpans(attempt) => self.stop_streams(host, attempt),
             Act::Step => self.submit_step(host, life),
+            Act::JoinRound => self.join_round(host),
+            Act::Drained => self.rank_drained(host),
+            Act::Leave => {
+                self.check_group_exit(host);
+                self.crash(host);
+            }
             Act::Exit => self.crash(host),
             Act::ExitAfterDrain => {
                 let arrivals = self.links.values().filter(|link| link.open && link.ends_at(host)).flat_map(|link| link.last);
@@ -405,11 +415,24 @@ impl World {
             true => self.start_replica(host),
             false => self.start_node(host),
         }
+        self.other_rank(host).into_iter().for_each(|other| self.start(other));
     }
 
     fn start_node(&mut self, host: Host) {
-        let (roles, details) = (self.role_setup(host), self.node_details(host));
-        let state = &mut self.hosts[host];
+        let mut node = Box::new(Node::new(&self.plan, self.node_setup(host)));
+        node.details = self.is_current(host).then(|| node.machine.details());
+        if let Some(details) = &mut node.details {
+            details.data_parallel = self.group_details(host);
+            details.rtt_us = self.path().map_or(0, |path| path.rtt_us);
+        }
+        self.hosts[host].process = Some(Process::Node(node));
+        let life = self.hosts[host].life;
+        (0..REPLICAS).for_each(|to| self.schedule(0, Event::Dial(host, life, to)));
+        self.wake(host, 0);
+    }
+
+    fn node_setup(&self, host: Host) -> NodeSetup {
+        let state = &self.hosts[host];
         let join = Join {
             name: state.name.clone(),
             role: state.role,
@@ -420,17 +443,20 @@ impl World {
             slots: self.plan.slots,
         };
         let mut setup = NodeSetup::new(join, self.plan.batch.clone());
-        setup.roles = roles;
+        setup.roles = self.role_setup(host);
         setup.tiers = self.storage.as_ref().filter(|_| state.version >= Version::V3).map(|storage| storage.config);
-        (setup.pipeline_depth, setup.step_timeout_us) = ([1, 1, 2, 3][state.instance as usize % 4], STEP_TIMEOUT_US);
-        setup.async_scheduling = state.instance % 4 == 1;
-        setup.tiers = setup.tiers.or(details.as_ref().map(|_| Default::default()));
-        let mut node = Box::new(Node::new(&self.plan, setup));
-        node.details = details;
-        state.process = Some(Process::Node(node));
-        let life = state.life;
-        (0..REPLICAS).for_each(|to| self.schedule(0, Event::Dial(host, life, to)));
-        self.wake(host, 0);
+        setup.step_timeout_us = STEP_TIMEOUT_US;
+        // The ranks of a group have one step at a time.
+        if self.other_rank(host).is_none() {
+            setup.pipeline_depth = [1, 1, 2, 3][state.instance as usize % 4];
+            setup.async_scheduling = state.instance % 4 == 1;
+        }
+        if self.is_current(host) {
+            setup.tiers.get_or_insert_default();
+            setup.checks_engine = true;
+            setup.zone = self.zone(host).into();
+        }
+        setup
     }
 
     fn start_replica(&mut self, host: Host) {
@@ -447,6 +473,9 @@ impl World {
         };
         match Replica::start(setup, self.hosts[host].local(self.now)) {
             Ok(replica) => {
+                if let Some(cap) = self.zones.and_then(|zones| zones.cap_bytes_per_s) {
+                    replica.gateway.routing.zones.cap(cap);
+                }
                 self.hosts[host].process = Some(Process::Replica(Box::new(replica)));
                 let life = self.hosts[host].life;
                 // Of each pair, the one with the higher number dials.
@@ -467,6 +496,7 @@ impl World {
             return;
         }
         self.lose_links(host);
+        self.end_group(host);
         if host < REPLICAS {
             let random = &mut self.random;
             self.hosts[host].disk.crash(&mut |bytes| random.below(bytes as u64 + 1) as usize);

@@ -274,7 +274,7 @@ impl World {
             Act::Close(link) => self.cut(link),
             Act::Span(job) => self.begin_stream(host, life, job),
             Act::Step => self.next_layer(host, life, 0),
-            Act::Exit => self.crash(host),
+            Act::Leave | Act::Exit => self.crash(host),
             _ => {}
         }
     }

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::aborts::Aborts;
 use crate::event::{Event, Host, Later, LinkNo, StreamEvent, StreamNo};
 use crate::gateway::{self, End, Gateway};
+use crate::group::{Group, RANKS};
 use crate::invariants::Watch;
 use crate::net::{Link, Stream};
 use crate::operators::Operators;
@@ -24,9 +25,13 @@ use crate::quic::Quic;
 use crate::random::Random;
 use crate::replica::Ledger;
 use crate::storage::Storage;
+use crate::zones::Zones;
 
 /// Small worlds whose nodes have storage tiers, in thousandths.
 const TIERS_CHANCE: u64 = 333;
+/// Those with zones, and those with a data-parallel group if both its hosts have the newest release.
+const ZONES_CHANCE: u64 = 250;
+const GROUP_CHANCE: u64 = 200;
 
 /// What to run.
 #[derive(Clone, Copy, Debug)]
@@ -125,6 +130,10 @@ pub struct World {
     pub(crate) quic: Option<Quic>,
     /// The nodes' disks and shared storage, in worlds with tiers.
     pub(crate) storage: Option<Storage>,
+    /// In worlds with zones.
+    pub(crate) zones: Option<Zones>,
+    /// In worlds with a data-parallel group.
+    pub(crate) group: Option<Group>,
     pub(crate) gateway: Gateway,
     pub(crate) operators: Operators,
     pub(crate) watch: Watch,
@@ -141,7 +150,7 @@ pub struct World {
     began_at: Version,
     pub(crate) calm: bool,
     pub(crate) poison: Option<crate::poison::Poison>,
-    /// Only in worlds whose nodes migrate live.
+    /// Only in the worlds of [`crate::migration`].
     pub(crate) migrations: Option<crate::migration::Migrations>,
     pub(crate) drift_planted: u64,
     trace: Trace,
@@ -216,6 +225,11 @@ impl World {
         if world.random.chance(TIERS_CHANCE) {
             world.storage = Some(Storage::draw(&world.plan, REPLICAS..world.hosts.len(), &mut world.random));
         }
+        let is_newest = RANKS.iter().all(|host| world.plan.versions[*host] == Version::MAX);
+        world.group = (world.random.chance(GROUP_CHANCE) && is_newest).then(Group::default);
+        if world.random.chance(ZONES_CHANCE) {
+            world.zones = Some(Zones::draw(&mut world.random, world.group.is_some()));
+        }
         world
     }
 
@@ -243,6 +257,8 @@ impl World {
             streams: BTreeMap::new(),
             outages: BTreeMap::new(),
             storage: None,
+            zones: None,
+            group: None,
             gateway,
             operators: Operators::default(),
             watch: Watch::default(),

@@ -58,6 +58,21 @@ fn assert_tiers_are_reached(coverage: &[Coverage]) {
     ]);
 }
 
+/// Nodes use what they ship with: live migration, zones and data-parallel groups.
+fn assert_abilities_are_reached(coverage: &[Coverage]) {
+    let sum = |of: fn(&Coverage) -> u64| coverage.iter().map(of).sum::<u64>();
+    assert_reached(&[
+        ("rounds of pre-copies", sum(|c| c.precopy_rounds), 5),
+        ("live migrations", sum(|c| c.live_migrations), 3),
+        ("KV streams between zones", sum(|c| c.cross_zone_streams), 200),
+        ("path samples", sum(|c| c.path_samples), 100),
+        ("rounds of a group", sum(|c| c.rounds), 1_000),
+        ("rounds joined without a step", sum(|c| c.joined_rounds), 200),
+        ("groups that ended", sum(|c| c.ended_groups), 5),
+        ("groups that drained", sum(|c| c.drained_groups), 2),
+    ]);
+}
+
 /// Each row is what was counted, how often, and the least that is expected.
 pub fn assert_reached(reached: &[(&str, u64, u64)]) {
     println!("{reached:?}");
@@ -94,6 +109,7 @@ mod slow {
     fn a_hundred_worlds_hold_every_invariant() {
         let worlds = (1..=100).map(|seed| run_with_coverage(Options { seed, steps: 15_000, trace: false }));
         let (outcomes, coverage): (Vec<_>, Vec<_>) = worlds.unzip();
+        assert_abilities_are_reached(&coverage);
         assert_gateway_rules_are_reached(&coverage);
         assert_versions_and_options_are_reached(&coverage);
         assert_tiers_are_reached(&coverage);
