@@ -1,16 +1,18 @@
 //! Data connections through a bottleneck with delay and loss, over quinn-proto in virtual time.
+//!
+//! A seed decides when each packet is sent, its length and its fate. Session keys and connection IDs are fresh, but have one length.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use millrace_types::message::Role;
 use millrace_types::sampling::mix;
 use parking_lot::Mutex;
-use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn_proto::{Connection, ConnectionHandle, DatagramEvent, Dir, Endpoint, StreamId, VarInt};
+use rustls::pki_types::PrivatePkcs8KeyDer;
 
 use super::fragment::{self, ETHERNET_DATAGRAM_BYTES, Invitation};
 use super::packet_max;
@@ -18,9 +20,10 @@ use super::sizing::{Limit, Sizer};
 use super::tuning::{INTERVAL, Tuner};
 use crate::congestion::LossCounts;
 use crate::endpoint::EndpointConfig;
-use crate::pki::{Authority, Identity, KV_ALPN, TLS_NAME};
+use crate::pki::TLS_NAME;
 use crate::transport::{DATAGRAM_MAX, Traffic, transport};
 
+const SEEDS: RangeInclusive<u64> = 1..=3;
 const RTT: Duration = Duration::from_millis(30);
 const TICK: Duration = Duration::from_micros(500);
 /// Ethernet, IPv4 and UDP.
@@ -28,6 +31,19 @@ const HEADERS_BYTES: usize = 42;
 /// Nothing is sent to these.
 const ADDRESSES: [&str; 2] = ["192.0.2.1:1", "192.0.2.2:1"];
 static SPAN: [u8; 2 << 20] = [0; 2 << 20];
+/// A private key in PKCS #8, without its 32 bytes.
+const PKCS8_ED25519: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+
+/// With one fixed Ed25519 key. The product's ECDSA signatures vary in length, and one byte more in a handshake is another history.
+fn tls() -> (quinn::ClientConfig, quinn::ServerConfig) {
+    let key = PrivatePkcs8KeyDer::from([&PKCS8_ED25519[..], &[7; 32]].concat());
+    let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&key, &rcgen::PKCS_ED25519).unwrap();
+    let certificate = rcgen::CertificateParams::new(vec![TLS_NAME.to_owned()]).unwrap().self_signed(&pair).unwrap();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(certificate.der().clone()).unwrap();
+    let client = quinn::ClientConfig::with_root_certificates(Arc::new(roots)).unwrap();
+    (client, quinn::ServerConfig::with_single_cert(vec![certificate.der().clone()], key.into()).unwrap())
+}
 
 /// A drop-tail queue for the senders' datagrams, and random loss in both directions.
 struct Bottleneck {
@@ -35,12 +51,23 @@ struct Bottleneck {
     buffer: Duration,
     loss: f64,
     busy_until: Instant,
-    datagrams: u64,
+    /// Grows by one with each datagram, and decides whether that is lost.
+    chance: u64,
+    /// A hash of the time, length and direction of each packet.
+    history: u64,
+    began: Instant,
 }
 
 impl Bottleneck {
+    fn new(mbit_per_s: f64, buffer: Duration, loss: f64) -> Self {
+        let began = Instant::now();
+        Self { bytes_per_s: mbit_per_s * 1e6 / 8.0, buffer, loss, busy_until: began, chance: 0, history: 0, began }
+    }
+
     /// When a packet arrives, unless one of its datagrams is lost.
     fn carry(&mut self, now: Instant, packet_bytes: usize, limit: Limit, is_forward: bool) -> Option<Instant> {
+        let packet = [(now - self.began).as_micros() as u64, packet_bytes as u64, is_forward.into()];
+        self.history = packet.into_iter().fold(self.history, |all, word| mix(all ^ word));
         let size = limit.datagram_bytes(Invitation::Long, packet_bytes);
         let (count, bytes) = size.map_or((1, packet_bytes), |size| (fragment::count(packet_bytes, size), size));
         if !limit.allows(packet_bytes) || bytes > ETHERNET_DATAGRAM_BYTES {
@@ -48,13 +75,13 @@ impl Bottleneck {
         }
         let mut is_whole = true;
         for _ in 0..count {
-            self.datagrams += 1;
+            self.chance += 1;
             let is_full = is_forward && self.busy_until > now + self.buffer;
             if is_forward && !is_full {
                 self.busy_until =
                     self.busy_until.max(now) + Duration::from_secs_f64((bytes + HEADERS_BYTES) as f64 / self.bytes_per_s);
             }
-            is_whole &= !is_full && mix(self.datagrams) as f64 >= self.loss * u64::MAX as f64;
+            is_whole &= !is_full && mix(self.chance) as f64 >= self.loss * u64::MAX as f64;
         }
         is_whole.then(|| if is_forward { self.busy_until } else { now } + RTT / 2)
     }
@@ -109,10 +136,7 @@ struct Flow {
 
 impl Flow {
     /// With `is_tcp`, it is plain Cubic with one datagram for each packet.
-    fn new(now: Instant, is_tcp: bool) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        Authority::create(&dir.path().join("ca"), "demo").unwrap().issue(Role::Decode, "d", &dir.path().join("d")).unwrap();
-        let identity = Identity::load(&dir.path().join("d")).unwrap();
+    fn new(now: Instant, seed: u64, is_tcp: bool) -> Self {
         let mut transport = transport(&EndpointConfig::default(), Traffic::Kv, false);
         if is_tcp {
             transport.congestion_controller_factory(Arc::new(quinn::congestion::CubicConfig::default()));
@@ -122,17 +146,14 @@ impl Flow {
                 .mtu_discovery_config(None);
         }
         let transport = Arc::new(transport);
-        let mut server =
-            quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(identity.server_tls(KV_ALPN).unwrap()).unwrap()));
-        let mut client =
-            quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(identity.client_tls(KV_ALPN).unwrap()).unwrap()));
+        let (mut client, mut server) = tls();
         server.transport_config(Arc::clone(&transport));
         client.transport_config(transport);
         let mut udp = quinn::EndpointConfig::default();
         udp.max_udp_payload_size(packet_max(DATAGRAM_MAX))
             .unwrap()
             .cid_generator(|| Box::new(Invitation::Long))
-            .rng_seed(Some([1; 32]));
+            .rng_seed(Some(std::array::from_fn(|at| mix(seed + at as u64) as u8)));
         let mut ends = [None, Some(Arc::new(server))].map(|server| {
             let sizer = Arc::new(Mutex::new(if is_tcp { Sizer::unfragmented() } else { Sizer::new(RTT) }));
             let tuner = (!is_tcp).then(|| Tuner::new(now, Some(Arc::clone(&sizer)), Arc::default()));
@@ -199,10 +220,10 @@ struct World {
 }
 
 impl World {
-    fn new(mbit_per_s: f64, buffer: Duration, loss: f64, are_tcp: &[bool]) -> Self {
-        let now = Instant::now();
-        let link = Bottleneck { bytes_per_s: mbit_per_s * 1e6 / 8.0, buffer, loss, busy_until: now, datagrams: 0 };
-        Self { now, link, flows: are_tcp.iter().map(|is_tcp| Flow::new(now, *is_tcp)).collect() }
+    fn new(seed: u64, link: Bottleneck, are_tcp: &[bool]) -> Self {
+        let (now, chance) = (link.began, seed << 40);
+        let flows = (1..).zip(are_tcp).map(|(number, is_tcp)| Flow::new(now, chance | number << 32, *is_tcp)).collect();
+        Self { now, link: Bottleneck { chance, ..link }, flows }
     }
 
     /// The share of the link that each flow's payload takes in the next `seconds`.
@@ -212,7 +233,7 @@ impl World {
             for _ in 0..INTERVAL.as_micros() / TICK.as_micros() {
                 self.now += TICK;
                 // Neither flow is always the first at the queue.
-                let (count, first) = (self.flows.len(), mix(self.link.datagrams) as usize % self.flows.len());
+                let (count, first) = (self.flows.len(), mix(self.link.chance) as usize % self.flows.len());
                 (0..count).for_each(|at| self.flows[(first + at) % count].step(self.now, &mut self.link, addresses));
             }
             self.flows.iter_mut().flat_map(|flow| &mut flow.ends).for_each(|end| end.tune(self.now));
@@ -223,36 +244,56 @@ impl World {
 }
 
 #[test]
+fn a_seed_is_one_history() {
+    let history = |seed| {
+        let mut world = World::new(seed, Bottleneck::new(50.0, RTT / 6, 0.001), &[false, true]);
+        let shares = world.run(1.0);
+        (world.link.history, shares)
+    };
+    let first = history(1);
+    // An ECDSA signature, for one, has one of three lengths.
+    (0..8).for_each(|_| assert_eq!(history(1), first));
+    assert_ne!(history(2), first);
+}
+
+#[test]
 fn random_loss_leaves_the_link_full_and_shrinks_the_packets() {
-    for (loss, packet_bytes) in [(0.0, 8600..=8724), (0.001, 8600..=8724), (0.01, 1400..=1472)] {
-        let mut world = World::new(100.0, RTT, loss, &[false]);
-        let (start, share) = (world.run(3.0)[0], world.run(5.0)[0]);
-        println!("loss {loss}: {start:.3}, then {share:.3}, in packets of {}", world.flows[0].packet_bytes());
-        assert!(start > 0.6 && share > 0.88, "loss {loss}: {start}, then {share}");
-        assert!(packet_bytes.contains(&world.flows[0].packet_bytes()), "loss {loss}: {}", world.flows[0].packet_bytes());
+    for seed in SEEDS {
+        for (loss, packet_bytes) in [(0.0, 8600..=8724), (0.001, 8600..=8724), (0.01, 1400..=1472)] {
+            let mut world = World::new(seed, Bottleneck::new(100.0, RTT, loss), &[false]);
+            let (start, share, bytes) = (world.run(3.0)[0], world.run(5.0)[0], world.flows[0].packet_bytes());
+            let seen = format!("seed {seed}, loss {loss}: {start:.3}, then {share:.3}, in packets of {bytes}");
+            println!("{seen}");
+            assert!(start > 0.6 && share > 0.88 && packet_bytes.contains(&bytes), "{seen}");
+        }
+        let plain = World::new(seed, Bottleneck::new(100.0, RTT, 0.01), &[true]).run(5.0)[0];
+        assert!(plain < 0.2, "seed {seed}: plain Cubic takes {plain} of the link");
     }
-    let plain = World::new(100.0, RTT, 0.01, &[true]).run(5.0)[0];
-    assert!(plain < 0.2, "plain Cubic takes {plain} of the link");
 }
 
 #[test]
 fn a_cubic_flow_keeps_its_share_of_a_bottleneck() {
-    for buffer in [RTT / 6, RTT, RTT * 3] {
-        let mut world = World::new(50.0, buffer, 0.0, &[false, true]);
-        // Two Cubic flows even out over several back-offs, which are seconds apart in a deep buffer.
-        world.run(30.0);
-        let shares = world.run(20.0);
-        println!("buffer {buffer:?}: {shares:.3?}");
-        assert!(shares.iter().all(|share| *share > 0.33), "buffer {buffer:?}: {shares:?}");
+    for seed in SEEDS {
+        for buffer in [RTT / 6, RTT, RTT * 3] {
+            let mut world = World::new(seed, Bottleneck::new(50.0, buffer, 0.0), &[false, true]);
+            // Two Cubic flows even out over several back-offs, which are seconds apart in a deep buffer. Over 20 s even a plain
+            // one can get less than the floor beside another.
+            world.run(30.0);
+            let shares = world.run(60.0);
+            println!("seed {seed}, buffer {buffer:?}: {shares:.3?}");
+            assert!(shares.iter().all(|share| *share > 0.33), "seed {seed}, buffer {buffer:?}: {shares:?}");
+        }
     }
 }
 
 #[test]
 fn a_fast_long_path_is_not_held_to_the_first_windows() {
-    // The first send window would allow 2.2 Gb/s.
-    let mut world = World::new(3500.0, RTT, 0.001, &[false]);
-    world.run(1.0);
-    let share = world.run(0.5)[0];
-    println!("{share:.3}");
-    assert!(share > 0.8, "{share}");
+    for seed in SEEDS {
+        // The first send window would allow 2.2 Gb/s.
+        let mut world = World::new(seed, Bottleneck::new(3500.0, RTT, 0.001), &[false]);
+        world.run(1.0);
+        let share = world.run(0.5)[0];
+        println!("seed {seed}: {share:.3}");
+        assert!(share > 0.8, "seed {seed}: {share}");
+    }
 }
