@@ -131,10 +131,11 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let router = Router::new().fallback(|| async { "ok" });
-        tokio::spawn(serve_within((1, head_wait_max), Server::default(), listener, router, std::future::pending()));
         let silent = TcpStream::connect(address).await.unwrap();
         let mut next = TcpStream::connect(address).await.unwrap();
         next.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        // Only now, so that no pause of this thread makes the second connection look silent.
+        tokio::spawn(serve_within((1, head_wait_max), Server::default(), listener, router, std::future::pending()));
         let mut answer = [0; 15];
         next.read_exact(&mut answer).await.unwrap();
         assert_eq!(&answer, b"HTTP/1.1 200 OK");

@@ -130,7 +130,9 @@ fn udp_ports(pid: u64) -> Result<BTreeSet<u16>> {
         .filter_map(|entry| fs::read_link(entry.ok()?.path()).ok())
         .filter_map(|link| Some(link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned()))
         .collect();
-    let tables = ["udp", "udp6"].map(|table| fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default());
+    // Twice, because a reading can miss lines while other sockets close.
+    let tables =
+        ["udp", "udp6", "udp", "udp6"].map(|table| fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default());
     Ok(tables.iter().flat_map(|table| bound(table, &sockets)).collect())
 }
 
@@ -148,8 +150,12 @@ fn bound(table: &str, sockets: &BTreeSet<String>) -> Vec<u16> {
 mod tests {
     use super::*;
 
+    /// Held while a test has a socket: another could get the port that it has just given up.
+    static SOCKETS: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
     #[test]
     fn the_ports_of_a_process_are_found() {
+        let _alone = SOCKETS.lock();
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         assert!(udp_ports(u64::from(std::process::id())).unwrap().contains(&port));
@@ -159,6 +165,7 @@ mod tests {
 
     #[test]
     fn nothing_is_cut_where_other_programs_would_feel_it() {
+        let _alone = SOCKETS.lock();
         let _socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let rules = std::process::Command::new("ip").args(["rule", "list"]).output();

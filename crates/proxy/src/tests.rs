@@ -406,6 +406,8 @@ impl std::io::Write for LogWriter {
 async fn log_lines_about_a_failover_carry_the_callers_trace_id_or_the_request_id() {
     const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
     tracing_subscriber::fmt().with_ansi(false).with_writer(|| LogWriter).init();
+    // A line that another test first reached during `init` would stay off.
+    tracing::callsite::rebuild_interest_cache();
     for parent in [String::new(), format!("00-{TRACE}-00f067aa0ba902b7-01")] {
         let (dying, healthy) = (upstream("c-1", DIES_WITH_NOTES).await, upstream("c-2", GOES_ON).await);
         let (front, _keep) = front(vec![dying.gateway.clone(), Gateway { leader: true, ..healthy.gateway.clone() }]).await;

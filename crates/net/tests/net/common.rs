@@ -152,3 +152,25 @@ impl Nodes {
 pub fn noise(seed: u64, len: usize) -> Vec<u8> {
     (0..len.div_ceil(8) as u64).flat_map(|i| millrace_types::sampling::mix(seed ^ i).to_le_bytes()).take(len).collect()
 }
+
+/// A UDP port that nobody else gets: it is outside the ranges of the system and of local clusters, and a TCP listener with its number
+/// keeps other tests off it until this process ends.
+pub fn quiet_port() -> u16 {
+    let claim = |port: u16| {
+        let lock = std::net::TcpListener::bind(("127.0.0.1", port)).ok()?;
+        std::net::UdpSocket::bind(("127.0.0.1", port)).ok()?;
+        std::mem::forget(lock);
+        Some(port)
+    };
+    (16_000..16_384).find_map(claim).unwrap()
+}
+
+/// Waits for what is going to come.
+pub async fn until(done: impl Fn() -> bool) {
+    let wait = async {
+        while !done() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
+}

@@ -13,7 +13,7 @@ use millrace_types::message::Role;
 use quinn::crypto::rustls::QuicClientConfig;
 use tokio::net::UdpSocket;
 
-use crate::common::{World, hello, noise, pair, target, with_lanes};
+use crate::common::{World, hello, noise, pair, quiet_port, target, until, with_lanes};
 use crate::lanes::move_cells;
 
 /// The remote ports of this machine's connected UDP sockets at `port`.
@@ -24,21 +24,6 @@ fn connected_at(port: u16) -> BTreeSet<u16> {
         Some((ports.next()??, ports.next()??))
     };
     tables.lines().filter_map(ports).filter(|(local, remote)| *local == port && *remote != 0).map(|(_, remote)| remote).collect()
-}
-
-/// A port below those that the system hands out.
-fn quiet_port() -> u16 {
-    let mut ports = std::iter::repeat_with(|| rand::random_range(16_384..32_768));
-    ports.find(|port| std::net::UdpSocket::bind(("0.0.0.0", *port)).is_ok()).unwrap()
-}
-
-async fn until(done: impl Fn() -> bool) {
-    let wait = async {
-        while !done() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
 }
 
 #[tokio::test]
@@ -60,7 +45,9 @@ async fn each_data_connection_has_its_own_sockets_until_its_link_ends() {
         until(|| receiver.lane_count() == 3).await;
         let port = sender.lane().unwrap().quic.remote_address().port();
         let sources: BTreeSet<_> = (0..3).map(|_| receiver.lane().unwrap().quic.remote_address().port()).collect();
-        assert_eq!((sources.len(), &sources), (3, &connected_at(port)));
+        assert_eq!(sources.len(), 3);
+        // A reading of the table can miss lines while other sockets come and go.
+        until(|| connected_at(port) == sources).await;
         sender.close("the test is over");
         until(|| connected_at(port).is_empty()).await;
     }

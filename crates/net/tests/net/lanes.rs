@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Nodes, World, hello, meet, pair, patient, with_lanes};
+use crate::common::{Nodes, World, hello, meet, pair, patient, quiet_port, until, with_lanes};
 use bytes::Bytes;
 use millrace_net::cells::{CellsReader, send_cells};
 use millrace_net::endpoint::EndpointConfig;
@@ -81,9 +81,7 @@ async fn lanes_are_dialed_where_the_peer_says_and_one_that_is_lost_in_silence_en
     let free = || std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let (door, out) = (free(), free());
     let told = door.local_addr().unwrap().port();
-    // Below the ports that the system gives to sockets which ask for any: none of those gets this one first.
-    let quiet = || SocketAddr::from(([127, 0, 0, 1], rand::random_range(16_384..32_768)));
-    let home = std::iter::repeat_with(quiet).find(|home| std::net::UdpSocket::bind(home).is_ok()).unwrap();
+    let home = SocketAddr::from(([127, 0, 0, 1], quiet_port()));
     // Silence of the lane alone must end the link, not a pause of this thread, on which the link lives.
     let quick = EndpointConfig { idle_timeout: Duration::from_secs(3), lanes: 1, ..EndpointConfig::default() };
     let behind = EndpointConfig { lanes_port: home.port(), lanes_advertise: Some(told), ..quick.clone() };
@@ -229,8 +227,9 @@ async fn a_lane_must_prove_whose_it_is_and_too_many_are_refused() {
     assert!(refused(raw_lane(&world, "p1", at, &[0; 32]).await.closed().await));
     assert!(refused(raw_lane(&world, "p2", at, &secret).await.closed().await));
     let mut more = Vec::new();
-    for _ in 1..LANES_MAX {
+    for count in 2..=LANES_MAX {
         more.push(raw_lane(&world, "p1", at, &secret).await);
+        until(|| receiver.lane_count() == count).await;
         move_cells(&sender, &receiver, 1).await;
     }
     let last = raw_lane(&world, "p1", at, &secret).await;
