@@ -28,7 +28,6 @@ GIT_CLONE ?= .
 # Chooses the tiny models that sweeps add to the representative ones, and the cases of the failure matrix: a number, or `all`.
 SLICE ?= $(shell echo $$((16#$$(git -C '$(GIT_CLONE)' rev-parse HEAD 2>/dev/null | cut -c1-6 | grep . || echo 0))))
 export MILLRACE_SLICE := $(SLICE)
-export MILLRACE_MATRIX_SEED ?= $(patsubst all,0,$(SLICE))
 # Heavy suites that `test-all` leaves out, by their names in .ci/suites.py.
 SKIP ?=
 
@@ -39,7 +38,7 @@ built = $(target_dir)/$(PROFILE)
 tested = $(or $(BIN),$(built))
 cargo_test := cargo test --profile $(PROFILE) --workspace --no-fail-fast
 # A thread for each test: tests/e2e/src/turns.rs decides how many clusters run at once.
-e2e := OMP_WAIT_POLICY=passive $(cargo_test) --test e2e -- --test-threads 256
+e2e := OMP_WAIT_POLICY=passive $(cargo_test) --test e2e -- --test-threads 1024
 pool = MILLRACE_BIN="$(built)" python3 -B tests/run.py --profile $(PROFILE)
 unittest := python3 -B -m unittest
 # TESTS= selects a Python suite's tests by parts of their names.

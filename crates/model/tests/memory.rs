@@ -18,12 +18,6 @@ fn resident_bytes_max() -> usize {
     status_bytes("VmHWM:")
 }
 
-#[test]
-fn weights_take_about_the_size_of_their_files() {
-    weights_are_resident_once_in_a_node_and_not_in_a_coordinator();
-    quantised_weights_are_not_dequantised();
-}
-
 fn weights_are_resident_once_in_a_node_and_not_in_a_coordinator() {
     let checkpoint = Checkpoint::open(&published("smollm2-135m-instruct")).unwrap();
     let before = resident_bytes_max();
@@ -102,4 +96,14 @@ fn write_model(dir: &std::path::Path, quantization: &Value, parts: Parts) -> usi
     let file_bytes = 8 + header.len() + end;
     std::fs::File::options().write(true).open(path).unwrap().set_len(file_bytes as u64).unwrap();
     file_bytes
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn weights_take_about_the_size_of_their_files() {
+        weights_are_resident_once_in_a_node_and_not_in_a_coordinator();
+        quantised_weights_are_not_dequantised();
+    }
 }

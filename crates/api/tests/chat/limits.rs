@@ -73,18 +73,6 @@ fn tools_and_their_names() {
 }
 
 #[test]
-fn properties_of_all_tools() {
-    let tools = |properties| {
-        let own = |number| {
-            let keys = (0..properties).map(|key| (format!("k{number}_{key}"), json!({"type": "string"})));
-            tool(&format!("f{number}"), json!({"type": "object", "properties": keys.collect::<Map<_, _>>()}))
-        };
-        required((0..512).map(own))
-    };
-    holds(HERMES, 16, "65524 symbols", |properties| tools(if properties == 16 { 16 } else { 40 }));
-}
-
-#[test]
 fn bytes_of_tools() {
     let envelope = tool("f", json!(0)).to_string().len() - 1;
     holds(HERMES, 1 << 20, "1048576", |bytes| required([tool("f", padded(object(3), bytes - envelope))].into_iter()));
@@ -143,4 +131,20 @@ fn what_is_bounded_in_total() {
     let schema = padded(object(1), 500_000);
     let choices = |n| json!({"tools": [tool("f", json!({"properties": {"a": {"const": schema["description"]}}}))], "tool_choice": "required", "n": n});
     assert!(accept(&model_with(HERMES, &[]), &choices(128)).err().unwrap().contains("41943040 bytes in all"));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn properties_of_all_tools() {
+        let tools = |properties| {
+            let own = |number| {
+                let keys = (0..properties).map(|key| (format!("k{number}_{key}"), json!({"type": "string"})));
+                tool(&format!("f{number}"), json!({"type": "object", "properties": keys.collect::<Map<_, _>>()}))
+            };
+            required((0..512).map(own))
+        };
+        holds(HERMES, 16, "65524 symbols", |properties| tools(if properties == 16 { 16 } else { 40 }));
+    }
 }

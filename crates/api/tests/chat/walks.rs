@@ -168,43 +168,6 @@ pub(crate) fn spelled_and_special(signs: &str, special: &str) -> [Checkpoint; 2]
     ["", special].map(|special| model_with(&template, &special.split_whitespace().collect::<Vec<_>>()))
 }
 
-#[test]
-fn structured_answers_are_valid() {
-    let mut random = StdRng::seed_from_u64(1);
-    for (round, schema) in schemas().iter().cycle().take(200).enumerate() {
-        let plan = plan(&DEMO, &constrained(Constraint::JsonSchema(schema.clone())), "hermes", round % 5 == 0);
-        assert_valid(schema, &walk(&DEMO, &plan, &mut random).content);
-    }
-}
-
-/// With markers that are spelled out, and with markers that are special tokens.
-#[test]
-fn forced_calls_are_valid_in_every_format() {
-    let (mut random, marked) = (StdRng::seed_from_u64(2), marked());
-    let variants = VARIANTS.map(|(format, signs, special)| spelled_and_special(signs, special).map(|model| (model, [format])));
-    let variants = variants.iter().flatten().map(|(model, format)| (model, &format[..], 15));
-    for (model, formats, rounds) in [(&*DEMO, &FORMATS[..], 6), (&marked, &FORMATS[..], 24)].into_iter().chain(variants) {
-        for (format, round) in formats.iter().flat_map(|format| (0..rounds).map(move |round| (format, round))) {
-            let named = tools()[round / 3 % 5]["function"]["name"].as_str().unwrap().to_owned();
-            let tool_choice = if round % 3 == 0 { ToolChoice::Named(named.clone()) } else { ToolChoice::Required };
-            let chat = Chat { tools: tools(), tool_choice, parallel_tool_calls: round % 3 != 1, ..question() };
-            // The parser of `auto` would show any text that is not part of a call.
-            let auto = Chat { tool_choice: ToolChoice::Auto, parallel_tool_calls: true, ..chat.clone() };
-            let [forced, auto] = [&chat, &auto].map(|chat| plan(model, chat, format, round % 2 == 0));
-            let answer = walk(model, &Plan { parser: auto.parser, ..forced }, &mut random);
-            assert!(answer.content.is_empty() && !answer.calls.is_empty(), "{format}: {answer:?}");
-            assert!(round % 3 == 2 || answer.calls.len() == 1, "{format}: {answer:?}");
-            assert!(round % 3 != 0 || answer.calls[0].0 == named, "{format}: {answer:?}");
-            for (name, arguments) in &answer.calls {
-                match &chat.tools.iter().find(|tool| tool["function"]["name"] == *name).unwrap()["function"]["parameters"] {
-                    Value::Null => assert_eq!(arguments, "{}"),
-                    schema => assert_valid(schema, arguments),
-                }
-            }
-        }
-    }
-}
-
 /// The answer, if the plan's grammar allows `output` and may end there.
 pub(crate) fn accepted(model: &Checkpoint, plan: &Plan, output: &str) -> Option<Answer> {
     let mut matcher = model.grammars().unwrap().compile(plan.grammar.as_ref().unwrap()).unwrap();
@@ -361,6 +324,47 @@ fn a_forced_call_can_end_although_a_parameter_is_not_closed() {
             let answer = accepted(model, &plan, &format!("<tool_call>\n<function=read>\n{body}\n</function>\n</tool_call>"));
             let arguments = answer.map(|answer| serde_json::from_str::<Value>(&answer.calls[0].1).unwrap());
             assert_eq!(arguments, (!strict).then(|| json!({"path": "a", "count": 5})), "{body}");
+        }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn structured_answers_are_valid() {
+        let mut random = StdRng::seed_from_u64(1);
+        for (round, schema) in schemas().iter().cycle().take(200).enumerate() {
+            let plan = plan(&DEMO, &constrained(Constraint::JsonSchema(schema.clone())), "hermes", round % 5 == 0);
+            assert_valid(schema, &walk(&DEMO, &plan, &mut random).content);
+        }
+    }
+
+    /// With markers that are spelled out, and with markers that are special tokens.
+    #[test]
+    fn forced_calls_are_valid_in_every_format() {
+        let (mut random, marked) = (StdRng::seed_from_u64(2), marked());
+        let variants = VARIANTS.map(|(format, signs, special)| spelled_and_special(signs, special).map(|model| (model, [format])));
+        let variants = variants.iter().flatten().map(|(model, format)| (model, &format[..], 15));
+        for (model, formats, rounds) in [(&*DEMO, &FORMATS[..], 6), (&marked, &FORMATS[..], 24)].into_iter().chain(variants) {
+            for (format, round) in formats.iter().flat_map(|format| (0..rounds).map(move |round| (format, round))) {
+                let named = tools()[round / 3 % 5]["function"]["name"].as_str().unwrap().to_owned();
+                let tool_choice = if round % 3 == 0 { ToolChoice::Named(named.clone()) } else { ToolChoice::Required };
+                let chat = Chat { tools: tools(), tool_choice, parallel_tool_calls: round % 3 != 1, ..question() };
+                // The parser of `auto` would show any text that is not part of a call.
+                let auto = Chat { tool_choice: ToolChoice::Auto, parallel_tool_calls: true, ..chat.clone() };
+                let [forced, auto] = [&chat, &auto].map(|chat| plan(model, chat, format, round % 2 == 0));
+                let answer = walk(model, &Plan { parser: auto.parser, ..forced }, &mut random);
+                assert!(answer.content.is_empty() && !answer.calls.is_empty(), "{format}: {answer:?}");
+                assert!(round % 3 == 2 || answer.calls.len() == 1, "{format}: {answer:?}");
+                assert!(round % 3 != 0 || answer.calls[0].0 == named, "{format}: {answer:?}");
+                for (name, arguments) in &answer.calls {
+                    match &chat.tools.iter().find(|tool| tool["function"]["name"] == *name).unwrap()["function"]["parameters"] {
+                        Value::Null => assert_eq!(arguments, "{}"),
+                        schema => assert_valid(schema, arguments),
+                    }
+                }
+            }
         }
     }
 }

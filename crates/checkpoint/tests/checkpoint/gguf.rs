@@ -282,19 +282,23 @@ fn tokenizers_that_contradict_themselves() {
     refused(&tiny_gguf().texts("tokenizer.ggml.token_type", &["x".into()]).build(), &["tokenizer.ggml.token_type"]);
 }
 
-#[test]
-fn no_bytes_stop_the_process() {
-    let (mut random, mut opened) = (Seeded(2026), 0);
-    for sound in [tiny_gguf().build(), with_pieces(tiny_gguf()).build()] {
-        for _ in 0..750 {
-            let mut bytes = sound.clone();
-            mutate(&mut bytes, sound.len() - 590_000, &mut random);
-            if let Ok(model) = open_bytes(&bytes) {
-                use_all(&model);
-                opened += 1;
+mod slow {
+    use super::*;
+
+    #[test]
+    fn no_bytes_stop_the_process() {
+        let (mut random, mut opened) = (Seeded(2026), 0);
+        for sound in [tiny_gguf().build(), with_pieces(tiny_gguf()).build()] {
+            for _ in 0..750 {
+                let mut bytes = sound.clone();
+                mutate(&mut bytes, sound.len() - 590_000, &mut random);
+                if let Ok(model) = open_bytes(&bytes) {
+                    use_all(&model);
+                    opened += 1;
+                }
             }
         }
+        // Some changes hit a letter of a token and do no harm: if none did, the loop would not test what lies behind the parser.
+        assert!((10..1490).contains(&opened), "{opened}");
     }
-    // Some changes hit a letter of a token and do no harm: if none did, the loop would not test what lies behind the parser.
-    assert!((10..1490).contains(&opened), "{opened}");
 }

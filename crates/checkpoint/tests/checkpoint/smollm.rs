@@ -71,14 +71,18 @@ fn shape_and_numbers() {
     use_all(&model);
 }
 
-#[test]
-fn oversized_text_is_detected_and_text_that_fits_is_not() {
-    let text = model().text.unwrap();
-    for piece in ["1234567890", "The mill wheel turns. ", "水車", " ", "<|im_start|>"] {
-        assert!(text.clearly_exceeds(&piece.repeat((8 << 20) / piece.len()), 8192).unwrap(), "{piece}");
-    }
-    for piece in [" international", " ", "<|im_start|>"] {
-        let fitting = piece.repeat(100_000 / piece.len());
-        assert!(!text.clearly_exceeds(&fitting, text.encode(&fitting).unwrap().len()).unwrap(), "{piece}");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn oversized_text_is_detected_and_text_that_fits_is_not() {
+        let text = model().text.unwrap();
+        for piece in ["1234567890", "The mill wheel turns. ", "水車", " ", "<|im_start|>"] {
+            assert!(text.clearly_exceeds(&piece.repeat((8 << 20) / piece.len()), 8192).unwrap(), "{piece}");
+        }
+        for piece in [" international", " ", "<|im_start|>"] {
+            let fitting = piece.repeat(100_000 / piece.len());
+            assert!(!text.clearly_exceeds(&fitting, text.encode(&fitting).unwrap().len()).unwrap(), "{piece}");
+        }
     }
 }

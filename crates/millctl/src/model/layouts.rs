@@ -436,24 +436,6 @@ mod tests {
     }
 
     #[test]
-    fn deepseek_v3_fits_sixteen_data_parallel_ranks() {
-        let deepseek = json!({
-            "model_type": "deepseek_v3", "vocab_size": 129_280, "eos_token_id": 1, "max_position_embeddings": 163_840,
-            "hidden_size": 7168, "intermediate_size": 18_432, "moe_intermediate_size": 2048, "num_hidden_layers": 61,
-            "num_attention_heads": 128, "num_key_value_heads": 128, "n_routed_experts": 256, "n_shared_experts": 1,
-            "num_experts_per_tok": 8, "n_group": 8, "topk_group": 4, "first_k_dense_replace": 3, "q_lora_rank": 1536,
-            "kv_lora_rank": 512, "qk_nope_head_dim": 128, "qk_rope_head_dim": 64, "v_head_dim": 128,
-            "quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]},
-        });
-        let device = shown(&deepseek, "H100", KvDtype::Bf16).unwrap();
-        let is_sixteen = |row: &&Value| row["data_parallel_size"] == 16 && row["gpus"] == 16;
-        let group = list(&device["data_parallel_layouts"]).iter().find(is_sixteen).unwrap();
-        let tokens = |row: &Value| row["kv_tokens"].as_f64().unwrap();
-        // Nodes on the null device measure steps that leave 1.04 million tokens.
-        assert!((0.9e6..1.1e6).contains(&tokens(group)) && tokens(group) > tokens(layout(&device, 8, 2)), "{device}");
-    }
-
-    #[test]
     fn what_names_no_gpu_is_refused() {
         assert_eq!(
             ["NVIDIA H100", "rtx4090", "80GB"].map(|word| word.parse::<Gpu>().unwrap().bytes / MIB),
@@ -463,5 +445,27 @@ mod tests {
             assert!(word.parse::<Gpu>().unwrap_err().contains("48GiB, or one of T4, L4"), "{word}");
         }
         assert!(shown(&llama_70b(), "H100", KvDtype::Int8).unwrap_err().to_string().contains("int8"));
+    }
+
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn deepseek_v3_fits_sixteen_data_parallel_ranks() {
+            let deepseek = json!({
+                "model_type": "deepseek_v3", "vocab_size": 129_280, "eos_token_id": 1, "max_position_embeddings": 163_840,
+                "hidden_size": 7168, "intermediate_size": 18_432, "moe_intermediate_size": 2048, "num_hidden_layers": 61,
+                "num_attention_heads": 128, "num_key_value_heads": 128, "n_routed_experts": 256, "n_shared_experts": 1,
+                "num_experts_per_tok": 8, "n_group": 8, "topk_group": 4, "first_k_dense_replace": 3, "q_lora_rank": 1536,
+                "kv_lora_rank": 512, "qk_nope_head_dim": 128, "qk_rope_head_dim": 64, "v_head_dim": 128,
+                "quantization_config": {"quant_method": "fp8", "weight_block_size": [128, 128]},
+            });
+            let device = shown(&deepseek, "H100", KvDtype::Bf16).unwrap();
+            let is_sixteen = |row: &&Value| row["data_parallel_size"] == 16 && row["gpus"] == 16;
+            let group = list(&device["data_parallel_layouts"]).iter().find(is_sixteen).unwrap();
+            let tokens = |row: &Value| row["kv_tokens"].as_f64().unwrap();
+            // Nodes on the null device measure steps that leave 1.04 million tokens.
+            assert!((0.9e6..1.1e6).contains(&tokens(group)) && tokens(group) > tokens(layout(&device, 8, 2)), "{device}");
+        }
     }
 }

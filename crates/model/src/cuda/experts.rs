@@ -386,48 +386,57 @@ mod tests {
     }
 
     #[test]
-    fn the_matmuls_agree_also_over_some_of_the_experts() {
-        let (ops, lora) = (mocks::ops(), Lora::new(Kind::BFloat16, Device::Cpu));
-        for model in ["tiny-gpt-oss", "tiny-qwen3-moe", "quantized/mxfp4-gpt-oss", "quantized/fp8-block-stacked"] {
-            let checkpoint = Checkpoint::open(&mocks::tiny(model)).unwrap();
-            let ranks = if model.starts_with("quantized") { 2 } else { 4 };
-            let [whole, ranks] = [Parallel::SINGLE, Parallel::new(ranks, 1, true)].map(|parallel| moes(&checkpoint, parallel));
-            // One token leaves most experts without rows, and some ranks too.
-            for tokens in [1, 5] {
-                let x = mocks::noise(&[tokens, checkpoint.config.hidden_size as i64], 1);
-                let routed =
-                    route(&whole[0].shape, None, &x.to_kind(Kind::Float).matmul(&whole[0].router.tr()).softmax(1, Kind::Float))
-                        .unwrap();
-                let sum = |moes: &[Moe<Cuda>], way: &str| {
-                    let part = |moe: &Moe<Cuda>| {
-                        let matmul = |sorted: &Tensor| match way {
-                            "grouped" => Ok(Matmul::Grouped(moe.experts.ends(sorted)?)),
-                            "each" => Ok(Matmul::Each(Vec::try_from(moe.experts.ends(sorted)?)?)),
-                            "padded" => Matmul::padded(&moe.experts.ends(sorted)?, sorted.numel() as i64, tokens),
-                            "tiled" => {
-                                Tiles::new(Cublas::find().unwrap(), [sorted, &moe.experts.ends(sorted)?], 2).map(Matmul::Tiled)
-                            }
-                            _ => Ok(Matmul::Matvec(&ops)),
-                        };
-                        moe.experts
-                            .mix(&x, (&routed, (moes.len() > 1).then_some(moe.first_expert as i64)), (Some(&ops), &lora), matmul)
-                            .unwrap()
-                    };
-                    moes.iter().map(part).reduce(|sum, part| sum + part).unwrap()
-                };
-                let expected = sum(&whole, "each");
-                let ways = ["matvec", "padded", "each", "grouped", "tiled"].into_iter();
-                for (moes, way) in ways.flat_map(|way| [(&whole, way), (&ranks, way)]) {
-                    assert!(mocks::relative_error(&sum(moes, way), &expected) < 0.01, "{model}, {tokens} tokens, {way}");
-                }
-            }
-        }
-    }
-
-    #[test]
     fn the_grouped_kernel_needs_hopper_or_data_centre_blackwell_and_bf16() {
         let gpus = [(8, 0), (8, 9), (9, 0), (10, 0), (12, 0)];
         assert_eq!(gpus.map(|gpu| has_grouped_kernel(gpu, Kind::BFloat16, 256)), [false, false, true, true, false]);
         assert!(!has_grouped_kernel((9, 0), Kind::Float, 8) && !has_grouped_kernel((9, 0), Kind::BFloat16, 1024));
+    }
+
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn the_matmuls_agree_also_over_some_of_the_experts() {
+            let (ops, lora) = (mocks::ops(), Lora::new(Kind::BFloat16, Device::Cpu));
+            for model in ["tiny-gpt-oss", "tiny-qwen3-moe", "quantized/mxfp4-gpt-oss", "quantized/fp8-block-stacked"] {
+                let checkpoint = Checkpoint::open(&mocks::tiny(model)).unwrap();
+                let ranks = if model.starts_with("quantized") { 2 } else { 4 };
+                let [whole, ranks] = [Parallel::SINGLE, Parallel::new(ranks, 1, true)].map(|parallel| moes(&checkpoint, parallel));
+                // One token leaves most experts without rows, and some ranks too.
+                for tokens in [1, 5] {
+                    let x = mocks::noise(&[tokens, checkpoint.config.hidden_size as i64], 1);
+                    let routed =
+                        route(&whole[0].shape, None, &x.to_kind(Kind::Float).matmul(&whole[0].router.tr()).softmax(1, Kind::Float))
+                            .unwrap();
+                    let sum = |moes: &[Moe<Cuda>], way: &str| {
+                        let part = |moe: &Moe<Cuda>| {
+                            let matmul = |sorted: &Tensor| match way {
+                                "grouped" => Ok(Matmul::Grouped(moe.experts.ends(sorted)?)),
+                                "each" => Ok(Matmul::Each(Vec::try_from(moe.experts.ends(sorted)?)?)),
+                                "padded" => Matmul::padded(&moe.experts.ends(sorted)?, sorted.numel() as i64, tokens),
+                                "tiled" => {
+                                    Tiles::new(Cublas::find().unwrap(), [sorted, &moe.experts.ends(sorted)?], 2).map(Matmul::Tiled)
+                                }
+                                _ => Ok(Matmul::Matvec(&ops)),
+                            };
+                            moe.experts
+                                .mix(
+                                    &x,
+                                    (&routed, (moes.len() > 1).then_some(moe.first_expert as i64)),
+                                    (Some(&ops), &lora),
+                                    matmul,
+                                )
+                                .unwrap()
+                        };
+                        moes.iter().map(part).reduce(|sum, part| sum + part).unwrap()
+                    };
+                    let expected = sum(&whole, "each");
+                    let ways = ["matvec", "padded", "each", "grouped", "tiled"].into_iter();
+                    for (moes, way) in ways.flat_map(|way| [(&whole, way), (&ranks, way)]) {
+                        assert!(mocks::relative_error(&sum(moes, way), &expected) < 0.01, "{model}, {tokens} tokens, {way}");
+                    }
+                }
+            }
+        }
     }
 }

@@ -131,17 +131,6 @@ fn check_shared_prefixes(model: &Path, types: Types) {
 }
 
 #[test]
-fn shared_prefixes() {
-    let data = repository().join("tests/data");
-    for name in ["tiny-qwen3", "tiny-mistral", "tiny-deepseek-v3", "tiny-gpt-oss", "tiny-gemma2", "tiny-gemma4-edge"] {
-        for types in [F32, BF16, INT8[1]] {
-            check_shared_prefixes(&data.join(name), types);
-        }
-    }
-    check_shared_prefixes(&smollm2(), BF16);
-}
-
-#[test]
 fn tiny_models() {
     let model = small();
     for types in [F32, BF16].into_iter().chain(INT8) {
@@ -192,5 +181,16 @@ mod slow {
         check(&smollm2(), BF16, &[70], &[31]);
         check(&smollm2(), F32, &[5], &[3]);
         check_hits(&smollm2(), INT8[1]);
+    }
+
+    #[test]
+    fn shared_prefixes() {
+        let data = repository().join("tests/data");
+        for name in ["tiny-qwen3", "tiny-mistral", "tiny-deepseek-v3", "tiny-gpt-oss", "tiny-gemma2", "tiny-gemma4-edge"] {
+            for types in [F32, BF16, INT8[1]] {
+                check_shared_prefixes(&data.join(name), types);
+            }
+        }
+        check_shared_prefixes(&smollm2(), BF16);
     }
 }

@@ -52,11 +52,6 @@ fn texts_and_chats_become_the_reference_tokens() {
 }
 
 #[test]
-fn f32_gives_the_reference_tokens_and_logits() {
-    MODELS.into_iter().for_each(check_f32);
-}
-
-#[test]
 #[ignore = "needs gigabytes of weights: make test-weights"]
 fn a_larger_model_gives_the_reference_tokens_and_logits() {
     let model = std::env::var("MILLRACE_WEIGHTS").expect("MILLRACE_WEIGHTS names the model");
@@ -83,5 +78,10 @@ mod slow {
             println!("{model}: {equal} of {total} tokens equal");
             assert!(equal * 100 >= total * equal_percent_min, "{model}: {equal} of {total}");
         }
+    }
+
+    #[test]
+    fn f32_gives_the_reference_tokens_and_logits() {
+        MODELS.into_iter().for_each(check_f32);
     }
 }

@@ -34,19 +34,6 @@ fn the_cpu_decoder_gives_the_reference_answers() {
 }
 
 #[test]
-fn the_libtorch_decoder_gives_the_reference_answers() {
-    each(models(), |model| support::golden_rows(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
-}
-
-#[test]
-fn published_layouts_give_the_reference_answers_on_both_backends() {
-    each(published_layouts(), |model| {
-        support::golden_batch(model, &mut load(model, own_kernels(Dtype::F32, Compute::default())), 16);
-        support::golden_batch(model, &mut in_tensors(model, Device::Cpu, Dtype::F32), 16);
-    });
-}
-
-#[test]
 fn bf16_stays_near_however_the_weights_are_kept() {
     for weights in [Weights::Kept, Weights::Bf16, Weights::Q8_0] {
         let how = own_kernels(Dtype::Bf16, Compute { weights, ..Compute::default() });
@@ -66,4 +53,21 @@ fn batch_invariance_holds() {
         });
         assert_eq!(single, chunked, "{}", model.display());
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_libtorch_decoder_gives_the_reference_answers() {
+        each(models(), |model| support::golden_rows(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
+    }
+
+    #[test]
+    fn published_layouts_give_the_reference_answers_on_both_backends() {
+        each(published_layouts(), |model| {
+            support::golden_batch(model, &mut load(model, own_kernels(Dtype::F32, Compute::default())), 16);
+            support::golden_batch(model, &mut in_tensors(model, Device::Cpu, Dtype::F32), 16);
+        });
+    }
 }

@@ -42,14 +42,6 @@ fn f32_gives_the_reference_ids() {
     println!("f32: {equal} of {total} tokens equal");
 }
 
-#[test]
-fn f32_batched_and_chunked_gives_the_reference_ids() {
-    let mut engine = engine(Dtype::F32);
-    let mut all = sequences(&goldens(), &engine);
-    run(&mut engine, &mut all, 48);
-    all.iter().for_each(|s| s.golden.assert_same(&s.output, "batched"));
-}
-
 mod slow {
     use super::*;
 
@@ -68,5 +60,13 @@ mod slow {
             println!("bf16, reference tokens fed: {forced}: {equal} of {total} tokens equal");
             assert!(!forced || equal * 10 >= total * 9, "{equal} of {total}");
         }
+    }
+
+    #[test]
+    fn f32_batched_and_chunked_gives_the_reference_ids() {
+        let mut engine = engine(Dtype::F32);
+        let mut all = sequences(&goldens(), &engine);
+        run(&mut engine, &mut all, 48);
+        all.iter().for_each(|s| s.golden.assert_same(&s.output, "batched"));
     }
 }

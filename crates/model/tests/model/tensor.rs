@@ -14,11 +14,6 @@ use tch::Device;
 use crate::support::{self, each, in_tensors, settings, tiny};
 
 #[test]
-fn every_model_gives_the_reference_answers() {
-    each(tiny::all(), |model| support::golden_batch(model, &mut in_tensors(model, Device::Cpu, Dtype::F32), 16));
-}
-
-#[test]
 fn rows_of_one_sequence_may_share_a_step() {
     each(tiny::sample(), |model| support::token_rows(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
 }
@@ -152,5 +147,10 @@ mod slow {
     #[test]
     fn sequences_go_between_the_two_decoders() {
         each(tiny::sample(), |model| support::handed_over(model, &mut in_tensors(model, Device::Cpu, Dtype::F32)));
+    }
+
+    #[test]
+    fn every_model_gives_the_reference_answers() {
+        each(tiny::all(), |model| support::golden_batch(model, &mut in_tensors(model, Device::Cpu, Dtype::F32), 16));
     }
 }

@@ -29,19 +29,19 @@ mod quick {
     }
 
     #[tokio::test]
-    async fn state_kv_records_and_names_of_9a27f77_still_work() {
-        check_release("9a27f77", &[]).await;
-    }
-
-    #[tokio::test]
-    async fn state_kv_records_and_names_of_d5ab9fd_still_work() {
-        check_release("d5ab9fd", &[]).await;
-    }
-
-    #[tokio::test]
     async fn state_kv_records_vectors_and_names_of_4dc7b19_still_work() {
         check_release("4dc7b19", &[]).await;
     }
+}
+
+#[tokio::test]
+async fn state_kv_records_and_names_of_9a27f77_still_work() {
+    check_release("9a27f77", &[]).await;
+}
+
+#[tokio::test]
+async fn state_kv_records_and_names_of_d5ab9fd_still_work() {
+    check_release("d5ab9fd", &[]).await;
 }
 
 #[tokio::test]

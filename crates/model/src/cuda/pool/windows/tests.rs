@@ -71,19 +71,23 @@ fn a_sequence_outgrows_the_whole_blocks_of_its_device_without_uploading_them_aga
     pair.step(&[(2, 20)]);
 }
 
-#[test]
-fn sequences_that_take_turns_on_a_small_device_agree_with_the_cpu() {
-    let _lock = mocks::ops();
-    let models = [("tiny-gemma3", [5, 7], 13), ("tiny-mistral", [5, 7], 13), ("tiny-deepseek-v4", [4, 4], 60)];
-    for ((model, sizes, chunk), paths) in
-        models.into_iter().flat_map(|model| [(model, FastPaths::ALL), (model, FastPaths::ALL_ON_MOCK_DRIVER)])
-    {
-        let mut pair = Pair::new(model, sizes, paths);
-        for turn in 0..16 {
-            let sequence = if turn % 2 == 0 { 0 } else { 1 + mix(turn) as usize % 2 };
-            pair.step(&[(sequence, chunk - 2)]);
-            (0..2).for_each(|_| pair.step(&[(sequence, 1)]));
+mod slow {
+    use super::*;
+
+    #[test]
+    fn sequences_that_take_turns_on_a_small_device_agree_with_the_cpu() {
+        let _lock = mocks::ops();
+        let models = [("tiny-gemma3", [5, 7], 13), ("tiny-mistral", [5, 7], 13), ("tiny-deepseek-v4", [4, 4], 60)];
+        for ((model, sizes, chunk), paths) in
+            models.into_iter().flat_map(|model| [(model, FastPaths::ALL), (model, FastPaths::ALL_ON_MOCK_DRIVER)])
+        {
+            let mut pair = Pair::new(model, sizes, paths);
+            for turn in 0..16 {
+                let sequence = if turn % 2 == 0 { 0 } else { 1 + mix(turn) as usize % 2 };
+                pair.step(&[(sequence, chunk - 2)]);
+                (0..2).for_each(|_| pair.step(&[(sequence, 1)]));
+            }
+            assert!(pair.engines[0].device_report().unwrap().uploaded_bytes > 0, "{model}");
         }
-        assert!(pair.engines[0].device_report().unwrap().uploaded_bytes > 0, "{model}");
     }
 }
