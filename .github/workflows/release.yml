@@ -38,7 +38,7 @@ jobs:
       - name: Test
         run: |
           rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          docker run --rm --init --privileged --env CARGO_INCREMENTAL=0 --volume /tmp --volume "$PWD:/src" --workdir /src \
+          docker run --rm --init --privileged --volume /tmp --volume "$PWD:/src" --workdir /src \
             --volume "$RUNNER_TEMP/bin/micromamba:/usr/local/bin/micromamba" "docker.io/library/rust:$rust-bookworm" bash -euc '
               apt-get update -qq
               apt-get install -qqy python3-dev python3-pip python3-venv iproute2
@@ -68,7 +68,7 @@ jobs:
         run: |
           rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$rust" --profile minimal
-          docker run --rm --env CARGO_INCREMENTAL=0 --volume "$PWD:/src" --workdir /src \
+          docker run --rm --volume "$PWD:/src" --workdir /src \
             --volume "$(rustc "+$rust" --print sysroot):/opt/rust:ro" quay.io/pypa/manylinux_2_28_x86_64 bash -euc '
               export PATH=/opt/rust/bin:/opt/python/cp311-cp311/bin:$PATH
               git config --global --add safe.directory "*"
