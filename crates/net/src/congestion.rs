@@ -27,6 +27,9 @@ const LOSS_MAX: f64 = 0.05;
 const LOSS_PACKETS: f64 = 512.0;
 /// Loss that goes on at a window of so few packets would be less with smaller ones.
 const SMALL_WINDOW_PACKETS: u64 = 16;
+/// A queue within the round trip divided by this of its maximum counts as full. Fitted in `lane/long_paths.rs`: with a narrower
+/// margin a Cubic flow can get under a third of a shallow bottleneck, and with a wider one this flow can.
+const FULL_MARGIN_DIVISOR: u32 = 22;
 
 /// Makes a [`LossTolerant`] for each connection.
 pub(crate) struct Factory;
@@ -118,7 +121,9 @@ impl LossTolerant {
     /// much counts as full near its own maximum, once slow start has tried to fill it.
     fn full_queue(&self) -> Duration {
         let deep = self.min_rtt / 2;
-        if self.has_backed_off { (self.queue_max * 3 / 4).clamp(self.min_rtt / 16, deep) } else { deep }
+        // Our own bursts overflow a shallow buffer before the smoothed delay has come within a quarter of its maximum.
+        let near_max = (self.queue_max * 3 / 4).min(self.queue_max.saturating_sub(self.min_rtt / FULL_MARGIN_DIVISOR));
+        if self.has_backed_off { near_max.clamp(self.min_rtt / 16, deep) } else { deep }
     }
 
     /// A full queue varies by some bursts, so its least delay may be an eighth of a round trip lower.
