@@ -24,7 +24,16 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 JOB_TIMEOUT_S = 3 * 60 * 60 if os.environ.get("MILLRACE_SLICE") == "all" else 40 * 60
 # Jobs that take longest, by the start of their names. The others follow in Cargo's order.
-LONGEST_FIRST = ("make ", "crates/model", "tests/sim", "crates/checkpoint", "crates/log", "crates/millload", "kernels")
+LONGEST_FIRST = (
+    "make ",
+    "crates/model",
+    "tests/sim",
+    "crates/net",
+    "kernels",
+    "crates/checkpoint",
+    "crates/log",
+    "crates/core",
+)
 CLUSTERS = "tests/e2e e2e"
 # In-process tests are quick outside modules named `slow`, and cluster tests only inside modules named `quick`.
 FILTERS = {"quick": ["--skip", "slow::"], "long": ["slow::"]}
