@@ -35,7 +35,7 @@ def wheel_bytes() -> bytes:
     """A small wheel with two files worth taking and one that is not."""
     out = io.BytesIO()
     with zipfile.ZipFile(out, "w") as archive:
-        archive.writestr("probe/lib/a.so", random.Random(1).randbytes(300_000))
+        archive.writestr("probe/lib/a.so", random.Random(1).getrandbits(8 * 300_000).to_bytes(300_000, "little"))
         archive.writestr("probe/include/sub/b.h", "int b;\n")
         archive.writestr("probe/unwanted.bin", b"x" * 1000)
         archive.writestr("millrace_probe-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: millrace-probe\nVersion: 1.0\n")
