@@ -27,9 +27,11 @@ const LOSS_MAX: f64 = 0.05;
 const LOSS_PACKETS: f64 = 512.0;
 /// Loss that goes on at a window of so few packets would be less with smaller ones.
 const SMALL_WINDOW_PACKETS: u64 = 16;
-/// A queue within the round trip divided by this of its maximum counts as full. Fitted in `lane/long_paths.rs`: with a narrower
-/// margin a Cubic flow can get under a third of a shallow bottleneck, and with a wider one this flow can.
-const FULL_MARGIN_DIVISOR: u32 = 22;
+/// A queue within the round trip divided by this of its maximum counts as full.
+const FULL_MARGIN_DIVISOR: u32 = 10;
+/// Round trips from a loss at a full queue to backing off. A large packet is lost sooner than other flows' small ones. If this flow
+/// backed off at once, the queue would drain before they lost any, and only this flow would yield.
+const BACK_OFF_RTTS: u32 = 2;
 
 /// Makes a [`LossTolerant`] for each connection.
 pub(crate) struct Factory;
@@ -43,6 +45,8 @@ impl ControllerFactory for Factory {
             must_restart: false,
             restarted: None,
             has_backed_off: false,
+            back_off_at: None,
+            last_back_off: now,
             min_rtt: Duration::ZERO,
             recent: RecentMin { since: now, least: [Duration::MAX; 2] },
             queue: Duration::ZERO,
@@ -80,6 +84,8 @@ struct LossTolerant {
     restarted: Option<Instant>,
     /// Slow start is over.
     has_backed_off: bool,
+    back_off_at: Option<Instant>,
+    last_back_off: Instant,
     min_rtt: Duration,
     recent: RecentMin,
     /// The delay beyond `min_rtt` that has lasted for a round trip.
@@ -134,6 +140,12 @@ impl LossTolerant {
     fn restart(&mut self, now: Instant) {
         self.cubic = if self.is_long { cubic(now, LONG_FIRST_WINDOW, SEGMENT_BYTES) } else { cubic(now, FIRST_WINDOW, self.mtu) };
         (self.must_restart, self.restarted, self.has_backed_off, self.loss) = (false, Some(now), false, 0.0);
+        self.back_off_at = None;
+    }
+
+    fn back_off(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
+        (self.has_backed_off, self.back_off_at, self.last_back_off) = (true, None, now);
+        self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
     }
 }
 
@@ -147,6 +159,9 @@ impl Controller for LossTolerant {
         if self.must_restart || self.is_long != (min_rtt >= LONG_RTT) {
             self.is_long = min_rtt >= LONG_RTT;
             self.restart(now);
+        }
+        if self.back_off_at.is_some_and(|due| due <= now) {
+            self.back_off(now, now, false, 0);
         }
         let segments = bytes.div_ceil(SEGMENT_BYTES.into()).max(1);
         self.counts.datagrams += segments;
@@ -163,9 +178,11 @@ impl Controller for LossTolerant {
         self.loss = (self.loss + lost_bytes.div_ceil(mtu) as f64 / LOSS_PACKETS).min(2.0 * LOSS_MAX);
         let is_random = self.is_long && self.queue < if self.has_backed_off { self.full_queue() } else { self.min_rtt / 16 };
         self.counts.losses += u64::from(!is_marked && (is_random || self.window() <= SMALL_WINDOW_PACKETS * mtu));
-        if is_marked || is_persistent || self.has_queue() || self.loss > LOSS_MAX {
-            self.has_backed_off = true;
-            self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        let may_wait = self.is_long && self.has_backed_off;
+        if is_marked || is_persistent || self.loss > LOSS_MAX || (self.has_queue() && !may_wait) {
+            self.back_off(now, sent, is_persistent, lost_bytes);
+        } else if self.has_queue() && sent > self.last_back_off {
+            self.back_off_at.get_or_insert(now + self.min_rtt * BACK_OFF_RTTS);
         }
     }
 

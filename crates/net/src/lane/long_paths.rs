@@ -273,7 +273,11 @@ fn random_loss_leaves_the_link_full_and_shrinks_the_packets() {
 
 #[test]
 fn a_cubic_flow_keeps_its_share_of_a_bottleneck() {
-    for seed in SEEDS {
+    share_a_bottleneck_with_cubic([1, 7]);
+}
+
+fn share_a_bottleneck_with_cubic(seeds: impl IntoIterator<Item = u64>) {
+    for seed in seeds {
         for buffer in [RTT / 6, RTT, RTT * 3] {
             let mut world = World::new(seed, Bottleneck::new(50.0, buffer, 0.0), &[false, true]);
             // Two Cubic flows even out over several back-offs, which are seconds apart in a deep buffer. Over 20 s even a plain
@@ -295,5 +299,12 @@ fn a_fast_long_path_is_not_held_to_the_first_windows() {
         let share = world.run(0.5)[0];
         println!("seed {seed}: {share:.3}");
         assert!(share > 0.8, "seed {seed}: {share}");
+    }
+}
+
+mod slow {
+    #[test]
+    fn a_cubic_flow_keeps_its_share_with_further_seeds() {
+        super::share_a_bottleneck_with_cubic(2..=6);
     }
 }
