@@ -222,7 +222,7 @@ test-agents: tested-programs #- run real coding agents through a tool call, and 
 test-isa: setup-test #- run the kernel tests, and fail unless this CPU has every supported instruction set
 	$(cargo_test) --test kernels -- --include-ignored
 
-test-nvrtc: setup-test #- compile the CUDA kernels with NVRTC; part of `make test` on x86_64 (elsewhere: MILLRACE_NVRTC=directory)
+test-nvrtc: setup-test #- compile the CUDA kernels with NVRTC; part of `make test-long` on x86_64 (elsewhere: MILLRACE_NVRTC=directory)
 	$(cargo_test) --test kernels nvrtc -- --include-ignored
 
 check: check-python check-rust ## formatting and lints; any finding fails

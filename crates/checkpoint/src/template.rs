@@ -316,22 +316,6 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_typed() {
-        let reason = |source: &str| match render(source, &hello()) {
-            Err(TextError::Template { reason }) => reason,
-            other => panic!("{other:?}"),
-        };
-        assert!(reason("{{ raise_exception('roles must alternate') }}").contains("roles must alternate"));
-        let endless = "{% for a in range(9999) %}{% for b in range(9999) %}{% set c = a %}{% endfor %}{% endfor %}";
-        assert!(reason(endless).contains("steps"));
-        assert!(reason("{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}").contains("line"));
-        assert!(reason("{% for i in range(9999) %}{{ 'x' * 99999 }}{% endfor %}").len() > 3);
-        assert!(reason("{{ messages[0].content + 1 }}").contains("line 1"));
-        assert!(compile("{% for %}").is_err());
-        assert!(compile(&"{% if a %}".repeat(100_000)).is_err());
-    }
-
-    #[test]
     fn messages_are_checked_and_parts_joined() {
         let field = |messages: Json| match render("x", &messages) {
             Err(TextError::Messages { field, .. }) => field,
@@ -423,5 +407,25 @@ mod tests {
         assert_eq!(render("{{ enable_thinking }} {{ messages[0].content }}<end>").unwrap(), "False It is ");
         assert_eq!(render("{{ messages[0].content | trim }}<end>").unwrap(), "It is");
         assert!(render("nothing").is_err());
+    }
+
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn failures_are_typed() {
+            let reason = |source: &str| match render(source, &hello()) {
+                Err(TextError::Template { reason }) => reason,
+                other => panic!("{other:?}"),
+            };
+            assert!(reason("{{ raise_exception('roles must alternate') }}").contains("roles must alternate"));
+            let endless = "{% for a in range(9999) %}{% for b in range(9999) %}{% set c = a %}{% endfor %}{% endfor %}";
+            assert!(reason(endless).contains("steps"));
+            assert!(reason("{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}").contains("line"));
+            assert!(reason("{% for i in range(9999) %}{{ 'x' * 99999 }}{% endfor %}").len() > 3);
+            assert!(reason("{{ messages[0].content + 1 }}").contains("line 1"));
+            assert!(compile("{% for %}").is_err());
+            assert!(compile(&"{% if a %}".repeat(100_000)).is_err());
+        }
     }
 }

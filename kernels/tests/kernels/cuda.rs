@@ -168,48 +168,6 @@ fn copied_shapes() -> Vec<DecodeShape> {
     vec![shape(4, 2, 64, 16, Element::Bf16), shape(3, 3, 6, 16, Element::Bf16), shape(2, 1, 5, 32, Element::Bf16), latent]
 }
 
-#[test]
-fn scatter_and_gather_are_copies() {
-    let mut noise = Noise(1);
-    for shape in copied_shapes() {
-        let kernels = Kernels::new(shape);
-        let mut cells = Cells::new(shape, 3, 13, &mut noise);
-        let (run, runs) = (cells.run(), cells.parts() * shape.kv_heads);
-        let (tokens, extra) = (37, 3 * run);
-        let rows: Vec<u8> = (0..tokens * (runs * run + extra)).map(|i| (i * 31 % 251) as u8).collect();
-        let table = table(tokens.div_ceil(shape.block_tokens) + 1, 13, 2);
-        let start = shape.block_tokens - 1;
-        let place = |i: usize| {
-            table[(start + i) / shape.block_tokens] * shape.block_tokens as u32 + ((start + i) % shape.block_tokens) as u32
-        };
-        let places: Vec<u32> = (0..tokens).map(place).collect();
-        let mut want = Cells { bytes: cells.bytes.clone(), ..cells };
-        for (token, place) in places.iter().enumerate() {
-            for r in 0..runs {
-                let from = &rows[token * (runs * run + extra) + r * run..][..run];
-                let at = want.at(1, *place as usize / shape.block_tokens, r, *place as usize % shape.block_tokens);
-                want.bytes[at].copy_from_slice(from);
-            }
-        }
-        let slot_bytes = cells.slot_bytes();
-        for backwards in [false, true] {
-            let how = launch([2, 1, 1], backwards);
-            let (from, row_bytes, to) = (rows.as_ptr(), (runs * run + extra) as u64, cells.layer_mut(1));
-            kernels.run("scatter", how, &[&from, &row_bytes, &places.as_ptr(), &(tokens as u32), &to, &slot_bytes]);
-            assert!(cells.bytes == want.bytes, "{shape:?}");
-            let end = start + tokens;
-            let mut dense = vec![0xaau8; runs * end * run];
-            let (from, to) = (cells.layer(1), dense.as_mut_ptr());
-            kernels.run("gather", how, &[&from, &slot_bytes, &table.as_ptr(), &(end as u32), &to]);
-            for (i, bytes) in dense.chunks_exact(run).enumerate() {
-                let (r, token) = (i / end, i % end);
-                let at = cells.at(1, table[token / shape.block_tokens] as usize, r, token % shape.block_tokens);
-                assert!(*bytes == cells.bytes[at], "{shape:?}: run {r} of token {token}");
-            }
-        }
-    }
-}
-
 /// What `split` makes of head `head` of a token's product: normed, then turned, where the model does that.
 fn split_head(
     shape: &DecodeShape,
@@ -235,94 +193,6 @@ fn split_head(
         }
     }
     x
-}
-
-#[test]
-fn a_product_is_split_into_queries_and_cells() {
-    let mut noise = Noise(4);
-    for (shape, normed, turned) in [
-        (shape(4, 2, 64, 16, Element::Bf16), false, true),
-        (shape(6, 2, 128, 16, Element::F32), true, true),
-        (shape(3, 3, 6, 16, Element::F32), true, false),
-        (shape(2, 1, 5, 32, Element::Bf16), false, false),
-    ] {
-        let kernels = Kernels::new(shape);
-        let (tokens, all, dim, half) = (9, shape.heads + 2 * shape.kv_heads, shape.head_dim, shape.head_dim / 2);
-        let product = random(shape.element, tokens * all * dim, &mut noise);
-        let mut numbers = |count: usize| (0..count).map(|_| noise.next()).collect::<Vec<f32>>();
-        let (norms, cosines, sines) = (numbers(2 * dim), numbers(tokens * half), numbers(tokens * half));
-        let places: Vec<u32> = (0..tokens as u32).map(|token| (token * 5 + 3) % 7 * shape.block_tokens as u32 + token).collect();
-        let before = Cells::new(shape, 2, 7, &mut noise);
-        for backwards in [false, true] {
-            let mut cells = Cells { bytes: before.bytes.clone(), ..before };
-            let mut queries = vec![0xaau8; shape.element.vector_bytes(tokens * shape.heads * dim)];
-            let if_set = |set: bool, numbers: &[f32]| if set { numbers.as_ptr() } else { std::ptr::null() };
-            let args: [&dyn Any; 10] = [
-                &product.as_ptr(),
-                &if_set(normed, &norms),
-                &0.25f32,
-                &if_set(turned, &cosines),
-                &if_set(turned, &sines),
-                &places.as_ptr(),
-                &(tokens as u32),
-                &cells.layer_mut(1),
-                &before.slot_bytes(),
-                &queries.as_mut_ptr(),
-            ];
-            kernels.run("split", launch([2, 1, 1], backwards), &args);
-            // What is not a new key or value stays as it was.
-            let mut rest = before.bytes.clone();
-            let room = if shape.element == Element::F32 { 1e-5 } else { 8e-3 };
-            for (token, place) in places.iter().enumerate() {
-                let own: Vec<f64> = (0..all * dim).map(|i| number(shape.element, &product, token * all * dim + i)).collect();
-                let angles = turned.then(|| (&cosines[token * half..], &sines[token * half..]));
-                for head in 0..all {
-                    let want = split_head(&shape, &own, head, normed.then_some(&norms), angles);
-                    let got = match head.checked_sub(shape.heads) {
-                        None => &queries[shape.element.vector_bytes((token * shape.heads + head) * dim)..],
-                        Some(run) => {
-                            let (slot, offset) = (*place as usize / shape.block_tokens, *place as usize % shape.block_tokens);
-                            let at = cells.at(1, slot, run, offset);
-                            rest[at.clone()].copy_from_slice(&cells.bytes[at.clone()]);
-                            &cells.bytes[at]
-                        }
-                    };
-                    for (i, want) in want.iter().enumerate() {
-                        let got = number(shape.element, got, i);
-                        assert!((got - want).abs() < room, "{shape:?} token {token} head {head} [{i}]: {got} {want}");
-                    }
-                }
-            }
-            assert!(cells.bytes == rest, "{shape:?}: a cell's other tokens changed");
-        }
-    }
-}
-
-#[test]
-fn a_spill_changes_its_spans_and_nothing_else() {
-    let mut noise = Noise(2);
-    for shape in copied_shapes() {
-        let kernels = Kernels::new(shape);
-        let cells = Cells::new(shape, 2, 9, &mut noise);
-        let block = shape.block_tokens;
-        let spans = [(8, 0, block), (3, 2, 1), (0, block - 3, 3), (5, 1, block - 2)];
-        let flat: Vec<u32> = spans.iter().flat_map(|(slot, first, count)| [*slot, *first as u32, *count as u32]).collect();
-        let homes: Vec<u32> = (0..9).map(|slot| (slot + 4) % 9).collect();
-        for backwards in [false, true] {
-            let mut host = Cells::new(shape, 2, 9, &mut noise);
-            let mut want = host.bytes.clone();
-            for &(slot, first, count) in &spans {
-                for (run, offset) in (0..cells.parts() * shape.kv_heads).flat_map(|r| (first..first + count).map(move |o| (r, o))) {
-                    let [from, to] = [slot, homes[slot as usize]].map(|slot| cells.at(1, slot as usize, run, offset));
-                    want[to].copy_from_slice(&cells.bytes[from]);
-                }
-            }
-            let (how, count) = (launch([3, 1, 1], backwards), spans.len() as u32);
-            let (from, to, slot_bytes) = (cells.layer(1), host.layer_mut(1), cells.slot_bytes());
-            kernels.run("spill", how, &[&from, &to, &slot_bytes, &flat.as_ptr(), &count, &homes.as_ptr()]);
-            assert!(host.bytes == want, "{shape:?}");
-        }
-    }
 }
 
 /// Attention of tokens with these contexts, all in one launch, `parts_of` long parts where one is given; compared with the naive one.
@@ -372,17 +242,6 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
 }
 
 #[test]
-fn latent_attention_agrees_with_the_naive_one() {
-    let mut noise = Noise(5);
-    // DeepSeek's latent with a last group of one head, and a latent that leaves lanes idle.
-    for (heads, dim, rank, element) in [(5, 576, 512, Element::Bf16), (4, 576, 512, Element::F32), (3, 40, 16, Element::Bf16)] {
-        let kernels = Kernels::new(DecodeShape { latent: Some(rank), ..shape(heads, 1, dim, 16, element) });
-        check_attention(&kernels, &[0..1, 0..17, 0..150], None, &mut noise);
-        check_attention(&kernels, &[0..61, 0..30], Some(30), &mut noise);
-    }
-}
-
-#[test]
 fn what_attend_is_not_for_is_said() {
     assert!(!can_attend(&shape(4, 2, 6, 16, Element::Bf16)));
     assert!(!can_attend(&shape(4, 2, 640, 16, Element::Bf16)));
@@ -409,41 +268,6 @@ fn has_kernel(code: &[u8], kernel: &str) -> bool {
     code.windows(section.len()).any(|window| window == section.as_bytes())
 }
 
-/// NVRTC needs no device.
-#[test]
-#[cfg_attr(not(target_arch = "x86_64"), ignore = "NVRTC is fetched only for x86_64: MILLRACE_NVRTC=directory make test-nvrtc")]
-fn nvrtc_compiles_the_text() {
-    load_nvrtc();
-    let latent = DecodeShape { latent: Some(512), ..shape(16, 1, 576, 16, Element::Bf16) };
-    for shape in
-        [shape(32, 8, 128, 16, Element::Bf16), shape(9, 3, 64, 16, Element::F32), shape(8, 8, 80, 32, Element::Bf16), latent]
-    {
-        for capability in [(8, 0), (9, 0)] {
-            let code = machine_code(&text(&shape).unwrap(), capability);
-            let code = code.unwrap_or_else(|error| panic!("{shape:?} for {capability:?}: {error}"));
-            assert!(code.starts_with(b"\x7fELF"), "{shape:?} for {capability:?}");
-            for name in ["scatter", "split", "gather", "spill", "merge", attention_kernel(&shape).unwrap()] {
-                assert!(has_kernel(&code, name), "{name} of {shape:?} for {capability:?}");
-            }
-        }
-    }
-    for (element, capability) in [(Element::Bf16, (8, 9)), (Element::F32, (9, 0))] {
-        let code = machine_code(&ops_text(element).unwrap(), capability).unwrap_or_else(|error| panic!("{element:?}: {error}"));
-        assert!(
-            ["sample", "expert_matvec", "add_norm", "gated_activation", "sinkhorn"].iter().all(|name| has_kernel(&code, name)),
-            "{element:?}"
-        );
-        let code = machine_code(&DeltaShape::new([16, 32], [128, 128], 4, element).text().unwrap(), capability).unwrap();
-        assert!(has_kernel(&code, "delta_conv") && has_kernel(&code, "delta_rule"), "{element:?}");
-        let mut mamba = DeltaShape::new([8, 128], [128, 80], 4, element);
-        mamba.mamba = true;
-        let code = machine_code(&mamba.text().unwrap(), capability).unwrap();
-        assert!(["delta_conv", "mamba_scan", "mamba_norm"].iter().all(|name| has_kernel(&code, name)), "{element:?}");
-    }
-    let refused = machine_code("__global__ void broken() { no_such_function(); }", (8, 0)).unwrap_err();
-    assert!(refused.to_string().contains("no_such_function"), "{refused}");
-}
-
 mod slow {
     use super::*;
 
@@ -467,6 +291,185 @@ mod slow {
                 check_attention(&kernels, &[0..1, 0..16, 0..17, 0..127, 0..150], None, &mut noise);
                 // A window begins within a block; parts of other lengths, the last of one token.
                 check_attention(&kernels, &[5..6, 30..75, 0..61, 13..141], Some(30), &mut noise);
+            }
+        }
+    }
+
+    /// NVRTC needs no device.
+    #[test]
+    #[cfg_attr(not(target_arch = "x86_64"), ignore = "NVRTC is fetched only for x86_64: MILLRACE_NVRTC=directory make test-nvrtc")]
+    fn nvrtc_compiles_the_text() {
+        load_nvrtc();
+        let latent = DecodeShape { latent: Some(512), ..shape(16, 1, 576, 16, Element::Bf16) };
+        for shape in
+            [shape(32, 8, 128, 16, Element::Bf16), shape(9, 3, 64, 16, Element::F32), shape(8, 8, 80, 32, Element::Bf16), latent]
+        {
+            for capability in [(8, 0), (9, 0)] {
+                let code = machine_code(&text(&shape).unwrap(), capability);
+                let code = code.unwrap_or_else(|error| panic!("{shape:?} for {capability:?}: {error}"));
+                assert!(code.starts_with(b"\x7fELF"), "{shape:?} for {capability:?}");
+                for name in ["scatter", "split", "gather", "spill", "merge", attention_kernel(&shape).unwrap()] {
+                    assert!(has_kernel(&code, name), "{name} of {shape:?} for {capability:?}");
+                }
+            }
+        }
+        for (element, capability) in [(Element::Bf16, (8, 9)), (Element::F32, (9, 0))] {
+            let code = machine_code(&ops_text(element).unwrap(), capability).unwrap_or_else(|error| panic!("{element:?}: {error}"));
+            assert!(
+                ["sample", "expert_matvec", "add_norm", "gated_activation", "sinkhorn"].iter().all(|name| has_kernel(&code, name)),
+                "{element:?}"
+            );
+            let code = machine_code(&DeltaShape::new([16, 32], [128, 128], 4, element).text().unwrap(), capability).unwrap();
+            assert!(has_kernel(&code, "delta_conv") && has_kernel(&code, "delta_rule"), "{element:?}");
+            let mut mamba = DeltaShape::new([8, 128], [128, 80], 4, element);
+            mamba.mamba = true;
+            let code = machine_code(&mamba.text().unwrap(), capability).unwrap();
+            assert!(["delta_conv", "mamba_scan", "mamba_norm"].iter().all(|name| has_kernel(&code, name)), "{element:?}");
+        }
+        let refused = machine_code("__global__ void broken() { no_such_function(); }", (8, 0)).unwrap_err();
+        assert!(refused.to_string().contains("no_such_function"), "{refused}");
+    }
+
+    #[test]
+    fn scatter_and_gather_are_copies() {
+        let mut noise = Noise(1);
+        for shape in copied_shapes() {
+            let kernels = Kernels::new(shape);
+            let mut cells = Cells::new(shape, 3, 13, &mut noise);
+            let (run, runs) = (cells.run(), cells.parts() * shape.kv_heads);
+            let (tokens, extra) = (37, 3 * run);
+            let rows: Vec<u8> = (0..tokens * (runs * run + extra)).map(|i| (i * 31 % 251) as u8).collect();
+            let table = table(tokens.div_ceil(shape.block_tokens) + 1, 13, 2);
+            let start = shape.block_tokens - 1;
+            let place = |i: usize| {
+                table[(start + i) / shape.block_tokens] * shape.block_tokens as u32 + ((start + i) % shape.block_tokens) as u32
+            };
+            let places: Vec<u32> = (0..tokens).map(place).collect();
+            let mut want = Cells { bytes: cells.bytes.clone(), ..cells };
+            for (token, place) in places.iter().enumerate() {
+                for r in 0..runs {
+                    let from = &rows[token * (runs * run + extra) + r * run..][..run];
+                    let at = want.at(1, *place as usize / shape.block_tokens, r, *place as usize % shape.block_tokens);
+                    want.bytes[at].copy_from_slice(from);
+                }
+            }
+            let slot_bytes = cells.slot_bytes();
+            for backwards in [false, true] {
+                let how = launch([2, 1, 1], backwards);
+                let (from, row_bytes, to) = (rows.as_ptr(), (runs * run + extra) as u64, cells.layer_mut(1));
+                kernels.run("scatter", how, &[&from, &row_bytes, &places.as_ptr(), &(tokens as u32), &to, &slot_bytes]);
+                assert!(cells.bytes == want.bytes, "{shape:?}");
+                let end = start + tokens;
+                let mut dense = vec![0xaau8; runs * end * run];
+                let (from, to) = (cells.layer(1), dense.as_mut_ptr());
+                kernels.run("gather", how, &[&from, &slot_bytes, &table.as_ptr(), &(end as u32), &to]);
+                for (i, bytes) in dense.chunks_exact(run).enumerate() {
+                    let (r, token) = (i / end, i % end);
+                    let at = cells.at(1, table[token / shape.block_tokens] as usize, r, token % shape.block_tokens);
+                    assert!(*bytes == cells.bytes[at], "{shape:?}: run {r} of token {token}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn latent_attention_agrees_with_the_naive_one() {
+        let mut noise = Noise(5);
+        // DeepSeek's latent with a last group of one head, and a latent that leaves lanes idle.
+        for (heads, dim, rank, element) in [(5, 576, 512, Element::Bf16), (4, 576, 512, Element::F32), (3, 40, 16, Element::Bf16)] {
+            let kernels = Kernels::new(DecodeShape { latent: Some(rank), ..shape(heads, 1, dim, 16, element) });
+            check_attention(&kernels, &[0..1, 0..17, 0..150], None, &mut noise);
+            check_attention(&kernels, &[0..61, 0..30], Some(30), &mut noise);
+        }
+    }
+
+    #[test]
+    fn a_spill_changes_its_spans_and_nothing_else() {
+        let mut noise = Noise(2);
+        for shape in copied_shapes() {
+            let kernels = Kernels::new(shape);
+            let cells = Cells::new(shape, 2, 9, &mut noise);
+            let block = shape.block_tokens;
+            let spans = [(8, 0, block), (3, 2, 1), (0, block - 3, 3), (5, 1, block - 2)];
+            let flat: Vec<u32> = spans.iter().flat_map(|(slot, first, count)| [*slot, *first as u32, *count as u32]).collect();
+            let homes: Vec<u32> = (0..9).map(|slot| (slot + 4) % 9).collect();
+            for backwards in [false, true] {
+                let mut host = Cells::new(shape, 2, 9, &mut noise);
+                let mut want = host.bytes.clone();
+                for &(slot, first, count) in &spans {
+                    for (run, offset) in
+                        (0..cells.parts() * shape.kv_heads).flat_map(|r| (first..first + count).map(move |o| (r, o)))
+                    {
+                        let [from, to] = [slot, homes[slot as usize]].map(|slot| cells.at(1, slot as usize, run, offset));
+                        want[to].copy_from_slice(&cells.bytes[from]);
+                    }
+                }
+                let (how, count) = (launch([3, 1, 1], backwards), spans.len() as u32);
+                let (from, to, slot_bytes) = (cells.layer(1), host.layer_mut(1), cells.slot_bytes());
+                kernels.run("spill", how, &[&from, &to, &slot_bytes, &flat.as_ptr(), &count, &homes.as_ptr()]);
+                assert!(host.bytes == want, "{shape:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_product_is_split_into_queries_and_cells() {
+        let mut noise = Noise(4);
+        for (shape, normed, turned) in [
+            (shape(4, 2, 64, 16, Element::Bf16), false, true),
+            (shape(6, 2, 128, 16, Element::F32), true, true),
+            (shape(3, 3, 6, 16, Element::F32), true, false),
+            (shape(2, 1, 5, 32, Element::Bf16), false, false),
+        ] {
+            let kernels = Kernels::new(shape);
+            let (tokens, all, dim, half) = (9, shape.heads + 2 * shape.kv_heads, shape.head_dim, shape.head_dim / 2);
+            let product = random(shape.element, tokens * all * dim, &mut noise);
+            let mut numbers = |count: usize| (0..count).map(|_| noise.next()).collect::<Vec<f32>>();
+            let (norms, cosines, sines) = (numbers(2 * dim), numbers(tokens * half), numbers(tokens * half));
+            let places: Vec<u32> =
+                (0..tokens as u32).map(|token| (token * 5 + 3) % 7 * shape.block_tokens as u32 + token).collect();
+            let before = Cells::new(shape, 2, 7, &mut noise);
+            for backwards in [false, true] {
+                let mut cells = Cells { bytes: before.bytes.clone(), ..before };
+                let mut queries = vec![0xaau8; shape.element.vector_bytes(tokens * shape.heads * dim)];
+                let if_set = |set: bool, numbers: &[f32]| if set { numbers.as_ptr() } else { std::ptr::null() };
+                let args: [&dyn Any; 10] = [
+                    &product.as_ptr(),
+                    &if_set(normed, &norms),
+                    &0.25f32,
+                    &if_set(turned, &cosines),
+                    &if_set(turned, &sines),
+                    &places.as_ptr(),
+                    &(tokens as u32),
+                    &cells.layer_mut(1),
+                    &before.slot_bytes(),
+                    &queries.as_mut_ptr(),
+                ];
+                kernels.run("split", launch([2, 1, 1], backwards), &args);
+                // What is not a new key or value stays as it was.
+                let mut rest = before.bytes.clone();
+                let room = if shape.element == Element::F32 { 1e-5 } else { 8e-3 };
+                for (token, place) in places.iter().enumerate() {
+                    let own: Vec<f64> = (0..all * dim).map(|i| number(shape.element, &product, token * all * dim + i)).collect();
+                    let angles = turned.then(|| (&cosines[token * half..], &sines[token * half..]));
+                    for head in 0..all {
+                        let want = split_head(&shape, &own, head, normed.then_some(&norms), angles);
+                        let got = match head.checked_sub(shape.heads) {
+                            None => &queries[shape.element.vector_bytes((token * shape.heads + head) * dim)..],
+                            Some(run) => {
+                                let (slot, offset) = (*place as usize / shape.block_tokens, *place as usize % shape.block_tokens);
+                                let at = cells.at(1, slot, run, offset);
+                                rest[at.clone()].copy_from_slice(&cells.bytes[at.clone()]);
+                                &cells.bytes[at]
+                            }
+                        };
+                        for (i, want) in want.iter().enumerate() {
+                            let got = number(shape.element, got, i);
+                            assert!((got - want).abs() < room, "{shape:?} token {token} head {head} [{i}]: {got} {want}");
+                        }
+                    }
+                }
+                assert!(cells.bytes == rest, "{shape:?}: a cell's other tokens changed");
             }
         }
     }

@@ -65,14 +65,6 @@ fn words(count: usize) -> impl Iterator<Item = String> {
 }
 
 #[test]
-fn tools_and_their_names() {
-    for template in [HERMES, QWEN_CODER] {
-        holds(template, 512, "512", |count| required((0..count).map(|number| tool(&format!("f{number}"), object(5)))));
-        holds(template, 128, "128", |bytes| required([tool(&"f".repeat(bytes), object(1))].into_iter()));
-    }
-}
-
-#[test]
 fn bytes_of_tools() {
     let envelope = tool("f", json!(0)).to_string().len() - 1;
     holds(HERMES, 1 << 20, "1048576", |bytes| required([tool("f", padded(object(3), bytes - envelope))].into_iter()));
@@ -146,5 +138,13 @@ mod slow {
             required((0..512).map(own))
         };
         holds(HERMES, 16, "65524 symbols", |properties| tools(if properties == 16 { 16 } else { 40 }));
+    }
+
+    #[test]
+    fn tools_and_their_names() {
+        for template in [HERMES, QWEN_CODER] {
+            holds(template, 512, "512", |count| required((0..count).map(|number| tool(&format!("f{number}"), object(5)))));
+            holds(template, 128, "128", |bytes| required([tool(&"f".repeat(bytes), object(1))].into_iter()));
+        }
     }
 }

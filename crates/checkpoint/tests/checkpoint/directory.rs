@@ -405,22 +405,26 @@ fn streams_of_a_tokenizer_with_byte_fallback() {
     assert_eq!([3, 4, 5].map(|id| stream.push(id)), [None, None, Some("你".into())]);
 }
 
-#[test]
-fn no_bytes_stop_the_process() {
-    let dir = copy(|_| {});
-    write(&dir, "tokenizer.json", tokenizer_json().to_string());
-    let mut random = Seeded(11);
-    for (name, rounds) in [("model.safetensors", 800), ("config.json", 500), ("tokenizer.json", 500)] {
-        let sound = std::fs::read(dir.path().join(name)).unwrap();
-        for _ in 0..rounds {
-            let mut bytes = sound.clone();
-            mutate(&mut bytes, 3000, &mut random);
-            write(&dir, name, &bytes);
-            if let Ok(model) = Checkpoint::open(dir.path()) {
-                use_all(&model);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn no_bytes_stop_the_process() {
+        let dir = copy(|_| {});
+        write(&dir, "tokenizer.json", tokenizer_json().to_string());
+        let mut random = Seeded(11);
+        for (name, rounds) in [("model.safetensors", 800), ("config.json", 500), ("tokenizer.json", 500)] {
+            let sound = std::fs::read(dir.path().join(name)).unwrap();
+            for _ in 0..rounds {
+                let mut bytes = sound.clone();
+                mutate(&mut bytes, 3000, &mut random);
+                write(&dir, name, &bytes);
+                if let Ok(model) = Checkpoint::open(dir.path()) {
+                    use_all(&model);
+                }
             }
+            write(&dir, name, &sound);
+            use_all(&Checkpoint::open(dir.path()).unwrap());
         }
-        write(&dir, name, &sound);
-        use_all(&Checkpoint::open(dir.path()).unwrap());
     }
 }

@@ -236,41 +236,6 @@ mod tests {
         assert!(!takes(KvLayout { parts: KvParts::Latent, ..LAYOUT }, 9));
     }
 
-    /// One test, because the operator is loaded once and its calls are counted.
-    #[test]
-    fn flash_agrees_with_masked_attention() {
-        let folder = tempfile::tempdir().unwrap();
-        let calls = folder.path().join("calls");
-        assert!(flash(SHAPE.head_dim, Dtype::Bf16, None).is_none());
-        mocks::load_flash(&calls);
-        let flash = flash(SHAPE.head_dim, Dtype::Bf16, None).unwrap();
-        for (tokens, context) in [(1, 1), (1, 40), (9, 9), (3, 200), (30, 50)] {
-            for window in [None, Some(1), Some(4), Some(39), Some(40), Some(1 << 32)] {
-                compare_row(&flash, (tokens, context), window);
-            }
-        }
-        crate::cuda::latent::compare_expanded_with_absorbed(&flash);
-        let (queries, kv) = (mocks::noise(&[2, 6, 16], 1).to_kind(Kind::Float), mocks::noise(&[2, 2, 2, 16], 2));
-        let refused = Gathered { queries: &queries, kv: &kv, sinks: None, shape: &SHAPE, packed: None }.by_flash(&flash, None);
-        assert!(refused.unwrap_err().to_string().contains("flash attention failed"));
-        for model in ["tiny-llama-gqa-tied", "tiny-gemma3-softcap", "tiny-mistral", "tiny-gpt-oss", "tiny-deepseek-v2"] {
-            std::fs::write(&calls, "").unwrap();
-            let (exact, layers) = chunked_logits(model, Dtype::F32);
-            assert_eq!(std::fs::read(&calls).unwrap().len(), 0, "{model}");
-            let error = mocks::relative_error(&chunked_logits(model, Dtype::Bf16).0, &exact);
-            assert!(error < 0.1, "{model}: {error}");
-            // The last layer attends for one token only.
-            assert!(std::fs::read(&calls).unwrap().len() >= 3 * (layers - 1), "{model}");
-            let (apart, calls_apart) = several_rows(model, &calls, false);
-            let (together, count) = several_rows(model, &calls, true);
-            let error = mocks::relative_error(&together, &apart);
-            assert!(
-                error < 0.02 && (layers - 1..calls_apart).contains(&count),
-                "{model}: {error} in {count} of {calls_apart} calls"
-            );
-        }
-    }
-
     fn compare_row(flash: &Flash, (tokens, context): (usize, usize), window: Option<usize>) {
         let (queries, kv) = (mocks::noise(&[tokens as i64, 6, 16], 1), mocks::noise(&[2, 2, context as i64, 16], 2));
         let exact = [&queries, &kv].map(|tensor| tensor.to_kind(Kind::Float));
@@ -312,5 +277,44 @@ mod tests {
             engine.logits(&Step { rows: vec![row] }, &mut |_| ()).unwrap()
         });
         (Tensor::from_slice(&logits.concat()), engine.layout().layers.into())
+    }
+
+    mod slow {
+        use super::*;
+
+        /// One test, because the operator is loaded once and its calls are counted.
+        #[test]
+        fn flash_agrees_with_masked_attention() {
+            let folder = tempfile::tempdir().unwrap();
+            let calls = folder.path().join("calls");
+            assert!(flash(SHAPE.head_dim, Dtype::Bf16, None).is_none());
+            mocks::load_flash(&calls);
+            let flash = flash(SHAPE.head_dim, Dtype::Bf16, None).unwrap();
+            for (tokens, context) in [(1, 1), (1, 40), (9, 9), (3, 200), (30, 50)] {
+                for window in [None, Some(1), Some(4), Some(39), Some(40), Some(1 << 32)] {
+                    compare_row(&flash, (tokens, context), window);
+                }
+            }
+            crate::cuda::latent::compare_expanded_with_absorbed(&flash);
+            let (queries, kv) = (mocks::noise(&[2, 6, 16], 1).to_kind(Kind::Float), mocks::noise(&[2, 2, 2, 16], 2));
+            let refused = Gathered { queries: &queries, kv: &kv, sinks: None, shape: &SHAPE, packed: None }.by_flash(&flash, None);
+            assert!(refused.unwrap_err().to_string().contains("flash attention failed"));
+            for model in ["tiny-llama-gqa-tied", "tiny-gemma3-softcap", "tiny-mistral", "tiny-gpt-oss", "tiny-deepseek-v2"] {
+                std::fs::write(&calls, "").unwrap();
+                let (exact, layers) = chunked_logits(model, Dtype::F32);
+                assert_eq!(std::fs::read(&calls).unwrap().len(), 0, "{model}");
+                let error = mocks::relative_error(&chunked_logits(model, Dtype::Bf16).0, &exact);
+                assert!(error < 0.1, "{model}: {error}");
+                // The last layer attends for one token only.
+                assert!(std::fs::read(&calls).unwrap().len() >= 3 * (layers - 1), "{model}");
+                let (apart, calls_apart) = several_rows(model, &calls, false);
+                let (together, count) = several_rows(model, &calls, true);
+                let error = mocks::relative_error(&together, &apart);
+                assert!(
+                    error < 0.02 && (layers - 1..calls_apart).contains(&count),
+                    "{model}: {error} in {count} of {calls_apart} calls"
+                );
+            }
+        }
     }
 }

@@ -253,30 +253,34 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_drawn_from_outside_the_nucleus_and_all_inside_it_is() {
-        let logits: Vec<f32> = (0..3_000).map(|i| ((i * 7919) % 3_000) as f32 / 300.0).collect();
-        let mut sorted: Vec<usize> = (0..logits.len()).collect();
-        sorted.sort_by(|&a, &b| logits[b].total_cmp(&logits[a]));
-        let weight = |token: &usize| f64::from(logits[*token] - 10.0).exp();
-        let mut left = 0.05 * sorted.iter().map(weight).sum::<f64>();
-        let inside = 1 + sorted
-            .iter()
-            .take_while(|token| {
-                left -= weight(token);
-                left > 0.0
-            })
-            .count();
-        let drawn = shares(&logits, &sampling(1.0, 0, 0.05, 3));
-        assert!((10..20).contains(&inside), "{inside}");
-        assert!(sorted[..inside].iter().all(|token| drawn[*token] > 0.03), "{drawn:?}");
-        assert!(sorted[inside..].iter().all(|token| drawn[*token] == 0.0));
-    }
-
-    #[test]
     fn the_draw_depends_on_seed_and_position_alone() {
         let logits: Vec<f32> = (0..1000).map(|i| (i as f32).sin()).collect();
         let tokens = |seed| (0..50).map(|p| draw(&logits, &sampling(1.0, 50, 0.9, seed), p).unwrap().token).collect::<Vec<_>>();
         assert_eq!(tokens(1), tokens(1));
         assert_ne!(tokens(1), tokens(2));
+    }
+
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn nothing_is_drawn_from_outside_the_nucleus_and_all_inside_it_is() {
+            let logits: Vec<f32> = (0..3_000).map(|i| ((i * 7919) % 3_000) as f32 / 300.0).collect();
+            let mut sorted: Vec<usize> = (0..logits.len()).collect();
+            sorted.sort_by(|&a, &b| logits[b].total_cmp(&logits[a]));
+            let weight = |token: &usize| f64::from(logits[*token] - 10.0).exp();
+            let mut left = 0.05 * sorted.iter().map(weight).sum::<f64>();
+            let inside = 1 + sorted
+                .iter()
+                .take_while(|token| {
+                    left -= weight(token);
+                    left > 0.0
+                })
+                .count();
+            let drawn = shares(&logits, &sampling(1.0, 0, 0.05, 3));
+            assert!((10..20).contains(&inside), "{inside}");
+            assert!(sorted[..inside].iter().all(|token| drawn[*token] > 0.03), "{drawn:?}");
+            assert!(sorted[inside..].iter().all(|token| drawn[*token] == 0.0));
+        }
     }
 }

@@ -141,16 +141,6 @@ fn gap(a: &[(TokenId, f32)], b: &[(TokenId, f32)]) -> f32 {
 }
 
 #[test]
-fn adapters_of_other_families_give_the_logits_of_peft() {
-    compare_with_peft(|name| !name.contains('.'), 8);
-}
-
-#[test]
-fn adapters_of_embeddings_lm_heads_routers_and_experts_give_the_logits_of_peft() {
-    compare_with_peft(|name| name.contains('.'), 15);
-}
-
-#[test]
 fn both_backends_agree_on_adapters_over_quantised_weights() {
     let (folder, prompt): (_, Vec<TokenId>) = (tempfile::tempdir().unwrap(), (3..43).collect());
     for model in ["awq", "gptq-act-order", "fp8-block-deepseek", "mxfp4-gpt-oss", "modelopt-nvfp4-moe"]
@@ -232,5 +222,19 @@ fn every_pooling_mode_gives_the_embeddings_of_sentence_transformers_in_chunks() 
         }
         let refused = execute(&mut engine, vec![row(0, &[5], (0, 1), Options::default())]).remove(0);
         assert!(refused.token.is_none() && refused.error.unwrap().contains("no LM head"));
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn adapters_of_embeddings_lm_heads_routers_and_experts_give_the_logits_of_peft() {
+        compare_with_peft(|name| name.contains('.'), 15);
+    }
+
+    #[test]
+    fn adapters_of_other_families_give_the_logits_of_peft() {
+        compare_with_peft(|name| !name.contains('.'), 8);
     }
 }

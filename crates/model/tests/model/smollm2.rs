@@ -28,20 +28,6 @@ fn goldens() -> Vec<Golden> {
     ROWS.map(|name| all.iter().find(|row| row.name == name).expect(name).clone()).into()
 }
 
-#[test]
-fn f32_gives_the_reference_ids() {
-    let mut engine = engine(Dtype::F32);
-    let (mut equal, mut total) = (0, 0);
-    for golden in goldens() {
-        let mut one = sequences([&golden], &engine);
-        run(&mut engine, &mut one, 512);
-        golden.assert_same(&one[0].output, "alone");
-        equal += one[0].output.iter().zip(&golden.output).filter(|(a, b)| a == b).count();
-        total += golden.output.len();
-    }
-    println!("f32: {equal} of {total} tokens equal");
-}
-
 mod slow {
     use super::*;
 
@@ -68,5 +54,19 @@ mod slow {
         let mut all = sequences(&goldens(), &engine);
         run(&mut engine, &mut all, 48);
         all.iter().for_each(|s| s.golden.assert_same(&s.output, "batched"));
+    }
+
+    #[test]
+    fn f32_gives_the_reference_ids() {
+        let mut engine = engine(Dtype::F32);
+        let (mut equal, mut total) = (0, 0);
+        for golden in goldens() {
+            let mut one = sequences([&golden], &engine);
+            run(&mut engine, &mut one, 512);
+            golden.assert_same(&one[0].output, "alone");
+            equal += one[0].output.iter().zip(&golden.output).filter(|(a, b)| a == b).count();
+            total += golden.output.len();
+        }
+        println!("f32: {equal} of {total} tokens equal");
     }
 }

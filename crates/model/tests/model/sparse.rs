@@ -45,31 +45,6 @@ fn entries_read(model: &Path, how: Settings, layer: usize, cache: usize) -> Vec<
 }
 
 #[test]
-fn a_decode_step_reads_only_the_chosen_entries() {
-    // The cache with the last layer's far entries, and `index_topk`.
-    for (name, cache, top_k) in [("tiny-glm-moe-dsa", 0, 48), ("tiny-deepseek-v4", 2, 6)] {
-        let entries = entries_read(&fixture(name), on_cpu(Dtype::F32, KvDtype::F32), 3, cache);
-        // The token's own entry may be among the chosen.
-        let read = entries.iter().filter(|is_read| **is_read).count();
-        assert!(entries.len() > 4 * top_k && (top_k - 1..=top_k).contains(&read), "{name}: {read}");
-    }
-}
-
-/// Sequences that are decoded together must not see what an earlier one left in their blocks.
-#[test]
-fn what_a_block_held_before_changes_nothing() {
-    let model = repository().join("tests/data/tiny-deepseek-v4");
-    for mut engine in [load(&model, settings(Dtype::F32, Compute::fixed(1))), in_tensors(&model, Device::Cpu, Dtype::F32)] {
-        let mut sequences = sequences(&goldens(&model)[..4], &engine);
-        for slot in sequences.iter().flat_map(|sequence| &sequence.table) {
-            (0..engine.layout().layers.into()).for_each(|page| engine.slab().write(slot.0 as usize, page).fill(0xff));
-        }
-        run(&mut engine, &mut sequences, 64);
-        sequences.iter().for_each(|sequence| check(sequence, "in blocks of NaN"));
-    }
-}
-
-#[test]
 fn batch_invariance_is_refused() {
     let checkpoint = Checkpoint::open(&repository().join("tests/data/tiny-glm-moe-dsa")).unwrap();
     let how = settings(Dtype::F32, Compute { batch_invariant: true, ..Compute::fixed(1) });
@@ -149,5 +124,30 @@ mod slow {
         errors.sort_by(f32::total_cmp);
         let (median, worst) = (errors[errors.len() / 2], errors[errors.len() - 1]);
         assert!(median < 0.025 && worst < 0.07, "{note}: {errors:?}");
+    }
+
+    #[test]
+    fn a_decode_step_reads_only_the_chosen_entries() {
+        // The cache with the last layer's far entries, and `index_topk`.
+        for (name, cache, top_k) in [("tiny-glm-moe-dsa", 0, 48), ("tiny-deepseek-v4", 2, 6)] {
+            let entries = entries_read(&fixture(name), on_cpu(Dtype::F32, KvDtype::F32), 3, cache);
+            // The token's own entry may be among the chosen.
+            let read = entries.iter().filter(|is_read| **is_read).count();
+            assert!(entries.len() > 4 * top_k && (top_k - 1..=top_k).contains(&read), "{name}: {read}");
+        }
+    }
+
+    /// Sequences that are decoded together must not see what an earlier one left in their blocks.
+    #[test]
+    fn what_a_block_held_before_changes_nothing() {
+        let model = repository().join("tests/data/tiny-deepseek-v4");
+        for mut engine in [load(&model, settings(Dtype::F32, Compute::fixed(1))), in_tensors(&model, Device::Cpu, Dtype::F32)] {
+            let mut sequences = sequences(&goldens(&model)[..4], &engine);
+            for slot in sequences.iter().flat_map(|sequence| &sequence.table) {
+                (0..engine.layout().layers.into()).for_each(|page| engine.slab().write(slot.0 as usize, page).fill(0xff));
+            }
+            run(&mut engine, &mut sequences, 64);
+            sequences.iter().for_each(|sequence| check(sequence, "in blocks of NaN"));
+        }
     }
 }

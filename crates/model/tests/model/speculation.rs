@@ -162,19 +162,6 @@ fn sparse_models_do_not_speculate() {
     assert_eq!((answer.len(), stats.drafts), (30, 0));
 }
 
-#[test]
-fn a_draft_model_that_does_not_fit_is_refused() {
-    let gpt2 = published("gpt2");
-    for (model, draft, reason) in [
-        (&repository().join("tests/data/tiny-deepseek-v32"), &small(), "the served model has sparse attention"),
-        (&small(), &gpt2, "its vocabulary has 50257 tokens"),
-        (&published("smollm2-135m-instruct"), &gpt2, "its tokenizer is not the served model's"),
-    ] {
-        let error = open(model, Dtype::F32, &["--draft-model", draft.to_str().unwrap()]).err().unwrap().to_string();
-        assert!(error.contains("--draft-model") && error.contains(reason), "{error}");
-    }
-}
-
 mod slow {
     use super::*;
 
@@ -193,6 +180,19 @@ line: "{\"id\": " /[0-9]{1,2}/ ", \"tool\": \"read_file\", \"status\": \"" /fail
             let ((want, _), (got, stats)) = (run(&mut plain, &request), run(&mut fast, &request));
             assert_eq!(got, want);
             assert!(stats.accepted_tokens >= 20 && stats.draft_tokens > stats.accepted_tokens, "{stats:?}");
+        }
+    }
+
+    #[test]
+    fn a_draft_model_that_does_not_fit_is_refused() {
+        let gpt2 = published("gpt2");
+        for (model, draft, reason) in [
+            (&repository().join("tests/data/tiny-deepseek-v32"), &small(), "the served model has sparse attention"),
+            (&small(), &gpt2, "its vocabulary has 50257 tokens"),
+            (&published("smollm2-135m-instruct"), &gpt2, "its tokenizer is not the served model's"),
+        ] {
+            let error = open(model, Dtype::F32, &["--draft-model", draft.to_str().unwrap()]).err().unwrap().to_string();
+            assert!(error.contains("--draft-model") && error.contains(reason), "{error}");
         }
     }
 }

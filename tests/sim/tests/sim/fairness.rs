@@ -7,11 +7,6 @@ fn holds(scenario: Scenario, seeds: u64) {
 }
 
 #[test]
-fn quick_backlogged_tenants_get_service_within_a_tenth_of_their_weights() {
-    holds(fairness::weights, 4);
-}
-
-#[test]
 fn quick_a_flood_at_most_doubles_a_light_tenants_ttft() {
     holds(fairness::light_tenant, 6);
 }
@@ -37,11 +32,6 @@ fn quick_serving_late_refuses_nothing() {
     holds(deadlines::serving_late, 1);
 }
 
-#[test]
-fn quick_weights_hold_under_an_slo() {
-    holds(deadlines::weights, 2);
-}
-
 mod slow {
     use super::*;
 
@@ -59,5 +49,15 @@ mod slow {
     #[test]
     fn one_tenants_sessions_do_not_keep_anothers_out() {
         holds(fairness::sessions_of_two_tenants, 2);
+    }
+
+    #[test]
+    fn weights_hold_under_an_slo() {
+        holds(deadlines::weights, 2);
+    }
+
+    #[test]
+    fn backlogged_tenants_get_service_within_a_tenth_of_their_weights() {
+        holds(fairness::weights, 4);
     }
 }

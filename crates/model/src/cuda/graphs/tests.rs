@@ -143,18 +143,6 @@ fn a_gated_convolution_goes_segment_by_segment_where_rows_share_a_block() {
 }
 
 #[test]
-fn a_cancelled_padded_step_is_undone_also_after_deferred_ones() {
-    let _lock = mocks::ops();
-    let mut pair = Pair::new("tiny-qwen3-5", 4, FastPaths::ALL_ON_MOCK_DRIVER);
-    pair.step(&[(0, 3)], true);
-    let mut cancelled = StepInput::new(pair.rows(&[(0, 1)]));
-    cancelled.repeatable = true;
-    assert!(pair.engines[0].execute(cancelled, &mut |_| ControlFlow::Break(())).is_err());
-    pair.computed[0] -= 1;
-    pair.step(&[(0, 1)], true);
-}
-
-#[test]
 fn a_prepared_step_uploads_a_block_that_was_written_meanwhile() {
     let _lock = mocks::ops();
     let mut pair = Pair::new("tiny-gpt-oss", 4, FastPaths::ALL_ON_MOCK_DRIVER);
@@ -260,5 +248,17 @@ mod slow {
             pair.step(&[(2, 1)], false);
             assert_eq!(UNPREPARED.get() - before, 4, "{model}");
         }
+    }
+
+    #[test]
+    fn a_cancelled_padded_step_is_undone_also_after_deferred_ones() {
+        let _lock = mocks::ops();
+        let mut pair = Pair::new("tiny-qwen3-5", 4, FastPaths::ALL_ON_MOCK_DRIVER);
+        pair.step(&[(0, 3)], true);
+        let mut cancelled = StepInput::new(pair.rows(&[(0, 1)]));
+        cancelled.repeatable = true;
+        assert!(pair.engines[0].execute(cancelled, &mut |_| ControlFlow::Break(())).is_err());
+        pair.computed[0] -= 1;
+        pair.step(&[(0, 1)], true);
     }
 }

@@ -96,15 +96,6 @@ fn rejected_drafts_leave_no_trace_on_the_cpu_and_on_the_plain_path() {
     }
 }
 
-#[test]
-fn a_device_holds_twice_the_tokens_of_its_whole_blocks() {
-    let mut pair = Pair::new(&mocks::tiny(KINDS[0]), 16, cuda(6, FastPaths::ALL));
-    pair.step(&[(1, 3), (2, 5)]);
-    (0..BLOCKS).for_each(|_| pair.step(&[(0, pair.block)]));
-    pair.step(&[(1, 1), (2, 1)]);
-    pair.compare_random_steps(150);
-}
-
 mod slow {
     use super::*;
 
@@ -151,5 +142,14 @@ mod slow {
             pair.step(&[(1, 5), (2, 65), (3, 1), (0, if block_tokens > 16 { 200 } else { 90 })]);
             pair.step(&[(0, 1), (1, 1), (2, 1)]);
         }
+    }
+
+    #[test]
+    fn a_device_holds_twice_the_tokens_of_its_whole_blocks() {
+        let mut pair = Pair::new(&mocks::tiny(KINDS[0]), 16, cuda(6, FastPaths::ALL));
+        pair.step(&[(1, 3), (2, 5)]);
+        (0..BLOCKS).for_each(|_| pair.step(&[(0, pair.block)]));
+        pair.step(&[(1, 1), (2, 1)]);
+        pair.compare_random_steps(150);
     }
 }

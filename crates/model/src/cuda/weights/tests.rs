@@ -147,26 +147,6 @@ fn activations_are_scaled_by_row_or_by_128_columns() {
     }
 }
 
-#[test]
-fn experts_in_different_formats_are_dequantised() {
-    let _driver = mocks::ops();
-    let (_, target) = loader(None, Dtype::F32);
-    let matrices = [wide_fp8(128), wide_fp8(128), wide_fp8(1152)];
-    let linear =
-        |matrix| Linear { parts: vec![Matrix::Packed(Packed::of_codes(matrix, &target).unwrap())], bias: None, key: 0, inputs: 0 };
-    let mut stacked = Stacked::empty(3, &linear(&matrices[0])).unwrap();
-    for (index, matrix) in (0..).zip(&matrices) {
-        stacked.set((index, 3), &linear(matrix)).unwrap();
-        assert_eq!(stacked.is_packed(), index < 2);
-    }
-    let x = noise(&[3, 1152], 5).to_kind(Kind::Float);
-    let got = stacked.apply(&x, &Tensor::from_slice(&[0i64, 1, 2]), &Matmul::Each(vec![1, 2, 3])).unwrap();
-    for (row, matrix) in (0..).zip(&matrices) {
-        let weight = Tensor::from_data_size(&matrix.to_f32_bytes(), &[16, 1152], Kind::Float);
-        assert_matmul(&got.narrow(0, row, 1), &x.narrow(0, row, 1), &weight, (1e-5, "experts"));
-    }
-}
-
 mod slow {
     use super::*;
 
@@ -218,6 +198,30 @@ mod slow {
                     assert!(packed.bytes() < 3 * weight.elements() / 2, "{what}: {}", packed.bytes());
                 }
             }
+        }
+    }
+
+    #[test]
+    fn experts_in_different_formats_are_dequantised() {
+        let _driver = mocks::ops();
+        let (_, target) = loader(None, Dtype::F32);
+        let matrices = [wide_fp8(128), wide_fp8(128), wide_fp8(1152)];
+        let linear = |matrix| Linear {
+            parts: vec![Matrix::Packed(Packed::of_codes(matrix, &target).unwrap())],
+            bias: None,
+            key: 0,
+            inputs: 0,
+        };
+        let mut stacked = Stacked::empty(3, &linear(&matrices[0])).unwrap();
+        for (index, matrix) in (0..).zip(&matrices) {
+            stacked.set((index, 3), &linear(matrix)).unwrap();
+            assert_eq!(stacked.is_packed(), index < 2);
+        }
+        let x = noise(&[3, 1152], 5).to_kind(Kind::Float);
+        let got = stacked.apply(&x, &Tensor::from_slice(&[0i64, 1, 2]), &Matmul::Each(vec![1, 2, 3])).unwrap();
+        for (row, matrix) in (0..).zip(&matrices) {
+            let weight = Tensor::from_data_size(&matrix.to_f32_bytes(), &[16, 1152], Kind::Float);
+            assert_matmul(&got.narrow(0, row, 1), &x.narrow(0, row, 1), &weight, (1e-5, "experts"));
         }
     }
 }

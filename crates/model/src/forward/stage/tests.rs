@@ -302,28 +302,6 @@ fn a_stage_may_be_only_an_mlp() {
 }
 
 #[test]
-fn quantised_weights_on_the_cpu() {
-    check_folder("quantized", 14, CPU);
-    check_folder("converted", 3, CPU);
-}
-
-/// In bf16 the CPU attends to chunks with its own kernel. A head in the wrong place is off by about 1.
-#[test]
-fn other_dtypes_and_matmuls() {
-    let plain = Compute { threads: 1, switch: Switch::Never, ..Compute::default() };
-    let int8 = Compute { kv_dtype: Some(KvDtype::Int8), ..plain };
-    let q8_0 = Compute { weights: crate::compute::Weights::Q8_0, ..plain };
-    let libtorch = Compute { switch: Switch::Above(1), ..plain };
-    let cases = [(CPU, Dtype::Bf16, plain), (CPU, Dtype::Bf16, int8), (CPU, Dtype::Bf16, q8_0), (CUDA, Dtype::Bf16, plain)];
-    for checkpoint in &["tiny-llama-mha", "tiny-llama-heads-128", "tiny-qwen3-5", "tiny-gpt2"].map(open) {
-        for (backend, dtype, compute) in cases {
-            Case { checkpoint, backend, dtype, compute }.check(&layouts(checkpoint), 0.08);
-        }
-        Case { compute: libtorch, ..Case::f32(checkpoint, CPU) }.check(&layouts(checkpoint), 1e-4);
-    }
-}
-
-#[test]
 fn a_rank_holds_its_share_of_the_weights_and_the_estimate_says_so() {
     for (model, expert) in [("tiny-llama-mha", false), ("tiny-mixtral", false), ("tiny-mixtral", true)] {
         let (checkpoint, parallel) = (open(model), Parallel::new(2, 1, expert));
@@ -404,5 +382,27 @@ mod slow {
     fn quantised_weights_on_the_cuda_backend() {
         check_folder("quantized", 14, CUDA);
         check_folder("converted", 3, CUDA);
+    }
+
+    /// In bf16 the CPU attends to chunks with its own kernel. A head in the wrong place is off by about 1.
+    #[test]
+    fn other_dtypes_and_matmuls() {
+        let plain = Compute { threads: 1, switch: Switch::Never, ..Compute::default() };
+        let int8 = Compute { kv_dtype: Some(KvDtype::Int8), ..plain };
+        let q8_0 = Compute { weights: crate::compute::Weights::Q8_0, ..plain };
+        let libtorch = Compute { switch: Switch::Above(1), ..plain };
+        let cases = [(CPU, Dtype::Bf16, plain), (CPU, Dtype::Bf16, int8), (CPU, Dtype::Bf16, q8_0), (CUDA, Dtype::Bf16, plain)];
+        for checkpoint in &["tiny-llama-mha", "tiny-llama-heads-128", "tiny-qwen3-5", "tiny-gpt2"].map(open) {
+            for (backend, dtype, compute) in cases {
+                Case { checkpoint, backend, dtype, compute }.check(&layouts(checkpoint), 0.08);
+            }
+            Case { compute: libtorch, ..Case::f32(checkpoint, CPU) }.check(&layouts(checkpoint), 1e-4);
+        }
+    }
+
+    #[test]
+    fn quantised_weights_on_the_cpu() {
+        check_folder("quantized", 14, CPU);
+        check_folder("converted", 3, CPU);
     }
 }

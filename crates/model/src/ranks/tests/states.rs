@@ -82,32 +82,6 @@ fn a_state_reaches_the_host_only_when_its_block_fills_or_may_be_evicted() {
 }
 
 #[test]
-fn random_steps_with_evictions_and_cancelled_steps_lose_no_state() {
-    for layout in LAYOUTS {
-        let (mut pair, mut dice) = (Pair::new(layout), 0);
-        let mut roll = |below: usize| {
-            dice += 1;
-            mix(dice) as usize % below
-        };
-        for _ in 0..80 {
-            let (first, distance, block) = (roll(SEQUENCES), 1 + roll(SEQUENCES - 1), pair.block);
-            let mut rows = vec![(first, [1, 1, 1, block / 3][roll(4)]), ((first + distance) % SEQUENCES, 1)];
-            rows.truncate(1 + roll(2));
-            for &(sequence, tokens) in &rows {
-                pair.computed[sequence] *= usize::from(pair.computed[sequence] + tokens <= 2 * block);
-            }
-            if roll(8) == 0 {
-                let mut cancelled = pair.input(&rows, true);
-                cancelled.repeatable = true;
-                assert!(pair.nodes[0].engine.execute(cancelled, &mut |_| ControlFlow::Break(())).is_err());
-            }
-            pair.step(&rows, roll(6) > 0);
-        }
-        assert!(pair.nodes[0].engine.device_report().unwrap().host_hit_tokens > 0, "nothing was evicted");
-    }
-}
-
-#[test]
 fn rejected_drafts_leave_no_trace_on_any_rank() {
     for (layout, device) in LAYOUTS.into_iter().flat_map(|layout| [(layout, None), (layout, Some(6))]) {
         let flags = if device.is_some() { format!("{layout} --libtorch-decoder --kv-host-size 8MiB") } else { layout.into() };
@@ -142,4 +116,34 @@ fn a_long_sequence_takes_memory_from_the_states_of_others_and_none_is_lost() {
         pair.step(&[(3, 1)], true);
     }
     pair.step(&[(0, 1), (1, 1), (2, 1), (3, 1)], true);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn random_steps_with_evictions_and_cancelled_steps_lose_no_state() {
+        for layout in LAYOUTS {
+            let (mut pair, mut dice) = (Pair::new(layout), 0);
+            let mut roll = |below: usize| {
+                dice += 1;
+                mix(dice) as usize % below
+            };
+            for _ in 0..80 {
+                let (first, distance, block) = (roll(SEQUENCES), 1 + roll(SEQUENCES - 1), pair.block);
+                let mut rows = vec![(first, [1, 1, 1, block / 3][roll(4)]), ((first + distance) % SEQUENCES, 1)];
+                rows.truncate(1 + roll(2));
+                for &(sequence, tokens) in &rows {
+                    pair.computed[sequence] *= usize::from(pair.computed[sequence] + tokens <= 2 * block);
+                }
+                if roll(8) == 0 {
+                    let mut cancelled = pair.input(&rows, true);
+                    cancelled.repeatable = true;
+                    assert!(pair.nodes[0].engine.execute(cancelled, &mut |_| ControlFlow::Break(())).is_err());
+                }
+                pair.step(&rows, roll(6) > 0);
+            }
+            assert!(pair.nodes[0].engine.device_report().unwrap().host_hit_tokens > 0, "nothing was evicted");
+        }
+    }
 }
