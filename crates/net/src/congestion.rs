@@ -32,6 +32,8 @@ const FULL_MARGIN_DIVISOR: u32 = 10;
 /// Round trips from a loss at a full queue to backing off. A large packet is lost sooner than other flows' small ones. If this flow
 /// backed off at once, the queue would drain before they lost any, and only this flow would yield.
 const BACK_OFF_RTTS: u32 = 2;
+/// A full queue within so many round trips of backing off means that the window is still too large, so there is no wait.
+const SETTLE_RTTS: u32 = 8;
 
 /// Makes a [`LossTolerant`] for each connection.
 pub(crate) struct Factory;
@@ -144,7 +146,10 @@ impl LossTolerant {
     }
 
     fn back_off(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        (self.has_backed_off, self.back_off_at, self.last_back_off) = (true, None, now);
+        (self.has_backed_off, self.back_off_at) = (true, None);
+        if sent > self.last_back_off {
+            self.last_back_off = now;
+        }
         self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
     }
 }
@@ -178,7 +183,7 @@ impl Controller for LossTolerant {
         self.loss = (self.loss + lost_bytes.div_ceil(mtu) as f64 / LOSS_PACKETS).min(2.0 * LOSS_MAX);
         let is_random = self.is_long && self.queue < if self.has_backed_off { self.full_queue() } else { self.min_rtt / 16 };
         self.counts.losses += u64::from(!is_marked && (is_random || self.window() <= SMALL_WINDOW_PACKETS * mtu));
-        let may_wait = self.is_long && self.has_backed_off;
+        let may_wait = self.is_long && self.has_backed_off && now >= self.last_back_off + self.min_rtt * SETTLE_RTTS;
         if is_marked || is_persistent || self.loss > LOSS_MAX || (self.has_queue() && !may_wait) {
             self.back_off(now, sent, is_persistent, lost_bytes);
         } else if self.has_queue() && sent > self.last_back_off {
