@@ -161,12 +161,13 @@ test-oldest-python: test-programs #- run `make test`'s scripts with Python 3.8 (
 	python3 -B docs/generate_cli.py --check && $(unittest) discover -s tests -p test_run.py
 
 # The published models that are too large for `make test`, at the commits of their reference answers.
-WEIGHTS ?= granite-4.0-350m olmo-2-0425-1b-instruct smollm3-3b
+WEIGHTS ?= granite-4.0-350m granite-3.1-1b-a400m-instruct olmo-2-0425-1b-instruct smollm3-3b
 hub_granite-4.0-350m := ibm-granite/granite-4.0-350m@bd8a1497065c0d6ba1ef19af6b0d2b14bacf71c2
+hub_granite-3.1-1b-a400m-instruct := ibm-granite/granite-3.1-1b-a400m-instruct@0da7a48b0276d500ce5922fd2b33944091fc6c09
 hub_olmo-2-0425-1b-instruct := allenai/OLMo-2-0425-1B-Instruct@48d788eca847d4d7548f375ad03d3c9312f6139e
 hub_smollm3-3b := HuggingFaceTB/SmolLM3-3B@fcdab600285a1a9288ed2b08a38e2499bb9cca79
 
-test-weights: build-tests #- compare Granite 4.0, OLMo 2 and SmolLM3 with transformers (fetches 10 GB once; WEIGHTS=)
+test-weights: build-tests #- compare Granite 3.1 and 4.0, OLMo 2 and SmolLM3 with transformers (fetches 13 GB once; WEIGHTS=)
 	$(foreach name,$(WEIGHTS),\
 	"$(built)/millctl" model pull '$(hub_$(name))' --dir '$(cache)/models/$(name)' && \
 	MILLRACE_WEIGHTS=$(name) $(cargo_test) --test model -- --ignored a_larger_model &&) true

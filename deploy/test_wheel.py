@@ -70,7 +70,8 @@ class Pip(Installed):
         """Verifies an installed unit. Returns the command that it would run with these settings."""
         [source] = self.dir.glob(f"venv/lib/*/site-packages/millrace_llm/share/systemd/millrace-{name}.service")
         unit = self.dir / source.name
-        unit.write_text(source.read_text().replace("/usr/local/bin/millctl", str(millctl)))
+        unit.write_text(source.read_text())
+        settings["MILLCTL"] = str(millctl)
         # It exits with 0 after most warnings.
         self.assertEqual(self.command(shutil.which("systemd-analyze"), "verify", unit), "")
         [start] = re.findall("^ExecStart=(.*)", unit.read_text(), re.MULTILINE)

@@ -19,6 +19,7 @@ mod tenants;
 mod view;
 mod zones;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -34,6 +35,7 @@ use serde_json::{Value, json};
 use self::health::Refusals;
 use crate::config::ReplicaConfig;
 use crate::dispatch::{DEFAULT_TENANT, Dispatcher};
+use crate::http::ResponseStore;
 use crate::models::Checkpoints;
 use crate::propose::{NoAnswer, Proposer};
 
@@ -72,6 +74,13 @@ enum Query {
     /// The requests that another replica refuses.
     Quarantine {
         requests: Vec<Quarantined>,
+    },
+    /// Ends the quarantine of a request, by the id of its response.
+    LiftQuarantine {
+        id: String,
+        /// Only on the replica that is asked.
+        #[serde(default)]
+        here: bool,
     },
     RouteExplain(Text),
     RouteDecisions(route::Which),
@@ -130,6 +139,7 @@ pub struct Admin {
     checkpoints: Checkpoints,
     /// Where our gateway listens.
     http: String,
+    responses: Option<Arc<ResponseStore>>,
     saves: snapshot::Saves,
     refusals: Refusals,
 }
@@ -159,7 +169,11 @@ impl Admin {
         http: String,
     ) -> Self {
         let (saves, refusals) = (snapshot::Saves::default(), Refusals::default());
-        Self { config, proposer, dispatcher, checkpoints, http, saves, refusals }
+        Self { config, proposer, dispatcher, checkpoints, http, responses: None, saves, refusals }
+    }
+
+    pub(crate) fn with_responses(self, responses: Option<Arc<ResponseStore>>) -> Self {
+        Self { responses, ..self }
     }
 
     /// Answers a query.
@@ -186,6 +200,7 @@ impl Admin {
                 self.dispatcher.gateway().routing.quarantine.learn(Instant::now(), requests);
                 Value::Null
             }
+            Query::LiftQuarantine { id, here } => self.lift_quarantine(&id, here).await?,
             Query::RouteExplain(text) => self.route_explain(&text)?,
             Query::RouteDecisions(which) => self.route_decisions(&which).await?,
             Query::Requests(which) => self.requests(&which).await?,

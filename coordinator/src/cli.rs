@@ -103,6 +103,9 @@ pub struct Flags {
     /// Require an API key, and accept this file's keys (one per line) for the default tenant; reloaded when it changes
     #[arg(long, value_name = "FILE")]
     pub api_key_file: Option<PathBuf>,
+    /// Require a tenant's API key from the start, whatever the setting auth.required says
+    #[arg(long)]
+    pub require_api_key: bool,
     /// Keys (one per line) that open the live page at /ui from any address; reloaded when it changes
     #[arg(long, value_name = "FILE", env = "MILLRACE_ADMIN_KEY_FILE")]
     pub admin_key_file: Option<PathBuf>,

@@ -59,6 +59,7 @@ struct Opened {
     endpoint: Endpoint,
     listener: TcpListener,
     http: SocketAddr,
+    responses: Option<Arc<http::ResponseStore>>,
 }
 
 /// Runs a replica until shutdown.
@@ -71,9 +72,12 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
     let keys = OptionFuture::from(config.flags.api_key_file.as_deref().map(|path| KeyFile::load_as("--api-key-file", path)))
         .await
         .transpose()?;
+    let keys = keys.or_else(|| config.flags.require_api_key.then(KeyFile::empty));
+    let notes = millrace_api::environment::check(keys.is_some(), config.flags.server.tls_cert.is_some())?;
+    notes.iter().for_each(|note| millrace_net::telemetry::tell(note));
     let admin_keys = config.flags.admin_key_file.as_deref().map(|path| KeyFile::load_as("--admin-key-file", path));
     let admin_keys = OptionFuture::from(admin_keys).await.transpose()?;
-    let responses = http::ResponseStore::open(&config.flags.api.responses)?;
+
     let opened = open(&config).await?;
     let (http, quic) = (opened.http, opened.endpoint.local_addr()?);
     let checkpoints = opened.checkpoints.clone();
@@ -84,7 +88,7 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
     let over = Shutdown::new();
     let (app, admin, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
     let ui = Ui { admin, cluster: app.cluster.clone(), admin_keys, api_keys: keys.clone() };
-    let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.flags.api.clone(), responses };
+    let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.flags.api.clone() };
     let mut gateway = tokio::spawn(http::serve(app.clone(), checkpoints, port, &health));
     let name = &app.config.flags.name;
     let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "health": health.address(), "pid": std::process::id()});
@@ -127,6 +131,7 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
 /// Opens everything that can be refused.
 async fn open(config: &ReplicaConfig) -> Result<Opened> {
     let args = &config.flags;
+    let responses = http::ResponseStore::open(&args.api.responses)?;
     let identity = Identity::load(&args.certs).with_context(|| format!("certificates in {}", args.certs.display()))?;
     let identity = identity.named(&args.name)?;
     let me = &identity.me;
@@ -138,7 +143,7 @@ async fn open(config: &ReplicaConfig) -> Result<Opened> {
     let http = listener.local_addr()?;
     let flags = args.clone();
     let (models, checkpoints) = tokio::task::spawn_blocking(move || flags.models.open(&flags)).await??;
-    Ok(Opened { checkpoints, models, endpoint, listener, http })
+    Ok(Opened { checkpoints, models, endpoint, listener, http, responses })
 }
 
 /// Starts the log and every task.
@@ -147,7 +152,7 @@ fn start(
     opened: Opened,
     (shutdown, over): (Shutdown, Shutdown),
 ) -> Result<(Arc<App>, Arc<Admin>, Endpoint, TcpListener)> {
-    let Opened { checkpoints, models, endpoint, listener, http } = opened;
+    let Opened { checkpoints, models, endpoint, listener, http, responses } = opened;
     let http = if config.flags.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
     let (cluster, nodes, replicas) = (SharedCluster::default(), Arc::new(Nodes::default()), Arc::new(Replicas::default()));
     negotiate::version_max().map_err(anyhow::Error::msg)?;
@@ -161,7 +166,7 @@ fn start(
     config.flags.scale_to_zero().into_iter().for_each(|settings| dispatcher.gateway().scale_to_zero(settings));
     config.flags.cross_zone_bytes_per_s.into_iter().for_each(|cap| dispatcher.gateway().routing.zones.cap(cap));
     let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), checkpoints, http.to_string());
-    let admin = Arc::new(admin);
+    let admin = Arc::new(admin.with_responses(responses.clone()));
     let (reports, inbox) = mpsc::channel(REPORTS_MAX);
     dispatcher.lifecycle().catch_up(raft.clone(), config.flags.auto_join);
     let instance = rand::random();
@@ -189,7 +194,7 @@ fn start(
         tokio::spawn(auto_join::become_voter(config.clone(), proposer.clone(), shutdown.clone()));
     }
     tokio::spawn(links.accept(endpoint.clone()));
-    let app = App { config, dispatcher, cluster, nodes, raft, shutdown };
+    let app = App { config, dispatcher, cluster, nodes, raft, responses, shutdown };
     Ok((Arc::new(app), admin, endpoint, listener))
 }
 

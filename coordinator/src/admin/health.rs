@@ -70,6 +70,7 @@ impl Admin {
         let raft = self.proposer.raft.status();
         let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let models = self.models_view();
+        let auth_required = self.proposer.cluster.read().config().auth_required();
         json!({
             "version": env!("CARGO_PKG_VERSION"),
             "protocol": negotiate::version_max().ok().map(negotiate::alpn),
@@ -84,6 +85,9 @@ impl Admin {
             "traffic": self.dispatcher.traffic().figures(),
             "refusals": self.refusals.view(Instant::now()),
             "quarantined": self.quarantined(),
+            "troubles": self.dispatcher.gateway().troubles(Instant::now()),
+            "response_store": self.response_store(),
+            "auth_required": auth_required,
             "route": self.config.flags.route.word(),
             "usable_nodes": self.epochs(|node| self.proposer.nodes.is_usable(Instant::now(), node)),
             "indexing_nodes": self.epochs(|node| self.proposer.nodes.is_indexing(&node.name, node.epoch)),
@@ -95,6 +99,11 @@ impl Admin {
         let list = self.dispatcher.gateway().routing.quarantine.list(Instant::now());
         let view = |each: Quarantined| json!({"request": each.request, "tenant": each.tenant, "model": each.model, "nodes": each.nodes, "left_ms": each.left_ms});
         list.into_iter().map(view).collect()
+    }
+
+    fn response_store(&self) -> Option<Value> {
+        let store = self.responses.as_ref()?;
+        Some(json!({"fault": store.fault(), "tenants_at_quota": store.tenants_at_quota(&self.proposer.cluster)}))
     }
 
     /// The epoch of each node that is `wanted`, by name.

@@ -1,5 +1,7 @@
 //! Questions about recent requests. Each gateway knows its own, so the one that is asked collects the others' answers.
 
+use std::time::Instant;
+
 use millrace_core::identity::Owner;
 use millrace_core::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -69,6 +71,22 @@ impl Admin {
         requests.drain(..requests.len().saturating_sub(limit));
         let history = which.history.then(|| json!({"history": history}));
         Ok(with(json!({"missing": missing, "requests": requests}), history.unwrap_or_default()))
+    }
+
+    /// Every gateway keeps its own quarantine; `missing` names those that did not answer.
+    pub(super) async fn lift_quarantine(&self, id: &str, here: bool) -> Result<Value, String> {
+        let mut lifted = self.dispatcher.gateway().routing.quarantine.lift(Instant::now(), request_id(id)?);
+        let mut missing = Vec::new();
+        if !here {
+            for (replica, answer) in self.ask_others(json!({"q": "lift_quarantine", "id": id, "here": true})).await {
+                lifted |= answer.as_ref().is_some_and(|answer| answer["lifted"] == true);
+                missing.extend(answer.is_none().then(|| self.config.replica_name(replica)));
+            }
+        }
+        if !lifted && !here {
+            return Err(format!("not found: request {id:?} is not in quarantine; `millctl doctor` lists those that are"));
+        }
+        Ok(json!({"id": id, "lifted": lifted, "missing": missing}))
     }
 
     fn own_requests(&self, which: &Which, limit: usize) -> Result<Vec<Value>, String> {

@@ -1,5 +1,7 @@
 //! Tenants, for operators. API keys are made by the operator's tool: only their digests come here.
 
+use std::time::Duration;
+
 use data_encoding::HEXLOWER_PERMISSIVE;
 use millrace_control::types::PRIORITY_MAX;
 use millrace_core::cluster::{
@@ -12,6 +14,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Admin;
+use super::view::with;
+use crate::dispatch::DEFAULT_TENANT;
+use crate::http::ResponseSpace;
 
 /// A question or change. Its JSON has `"op"`: the variant in snake case.
 #[derive(Debug, Deserialize)]
@@ -41,6 +46,11 @@ pub(super) enum TenantQuery {
     },
     Delete {
         name: String,
+    },
+    /// Counts its stored responses, after removing the conversations that have been unused for so long.
+    Responses {
+        name: String,
+        unused_for_s: Option<u64>,
     },
 }
 
@@ -72,10 +82,22 @@ impl Admin {
                 let cluster = self.proposer.cluster.read();
                 let shown = |(name, tenant): (&str, &Tenant)| tenant_json(&cluster, name, tenant, &Wanted::default());
                 let tenants: Vec<Value> = cluster.policy().tenants().map(shown).collect();
-                let auth_required = cluster.config().auth_required() || self.config.flags.api_key_file.is_some();
+                let auth_required = cluster.config().auth_required()
+                    || self.config.flags.api_key_file.is_some()
+                    || self.config.flags.require_api_key;
                 Ok(json!({"tenants": tenants, "auth_required": auth_required}))
             }
-            TenantQuery::Show { name } => self.finish(&name, &self.known_tenant(&name)?, &Wanted::default(), &[]).await,
+            TenantQuery::Show { name } => {
+                let tenant = self.known_tenant(&name)?;
+                let stored = self
+                    .responses
+                    .as_ref()
+                    .map(|store| json!({"bytes": store.bytes_of(tenant.key.owner()), "quota_bytes": store.quota_bytes()}));
+                Ok(with(self.finish(&name, &tenant, &Wanted::default(), &[]).await?, json!({"stored_responses": stored})))
+            }
+            TenantQuery::Responses { name, unused_for_s } => {
+                self.stored_responses(name, unused_for_s.map(Duration::from_secs)).await
+            }
             TenantQuery::Create { name, api_key, limits: wanted } => {
                 let api_key = api_key.as_deref().map(digest).transpose()?;
                 let entries = self.entries(&name, &wanted)?;
@@ -98,6 +120,18 @@ impl Admin {
             }
             TenantQuery::Delete { name } => self.delete_tenant(name).await,
         }
+    }
+
+    /// The work goes on if the operator stops waiting.
+    async fn stored_responses(&self, name: String, unused_for: Option<Duration>) -> Result<Value, String> {
+        let store = self.responses.clone().ok_or("conflict: this coordinator has no --response-store")?;
+        let space = ResponseSpace {
+            cluster: self.known_tenant(DEFAULT_TENANT)?.key.owner(),
+            tenant: self.known_tenant(&name)?.key.owner(),
+        };
+        let counts =
+            tokio::spawn(async move { store.inspect(space, unused_for).await }).await.map_err(|error| error.to_string())?;
+        Ok(with(json!({"name": name}), counts.map_err(|error| format!("unavailable: the response store: {error:#}"))?))
     }
 
     /// Deletes a tenant, and asks the nodes to drop its blocks, which nobody can name any more: what they do not drop ages out.

@@ -189,6 +189,7 @@ fn flags(Cli { args, peers, options }: Cli) -> Flags {
     let model = Some(model).filter(|model| !model.as_os_str().is_empty());
     Flags {
         serve_late: false,
+        require_api_key: false,
         scale_from_zero_timeout: 0,
         scale_to_zero_after: None,
         cross_zone_bytes_per_s: None,

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use millrace_api::adapters::Api;
 use millrace_api::fields::Object;
-use millrace_control::types::{Output, RequestSpec};
+use millrace_control::types::{Admission, Output, RequestSpec};
 use millrace_core::ids::TokenId;
 use millrace_core::message::Scores;
 use millrace_core::sampling::Sampling;
@@ -93,6 +93,7 @@ impl Gateway {
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 1, eos: Vec::new(), ignore_eos: true };
         let mut shared = caller.request(Vec::new(), sampling);
         (shared.priority, shared.cache_salt) = (batch.priority, batch.cache_salt.to_vec());
+        shared.admission = Some(Admission::default());
         target.apply(&mut shared.options, &mut shared.cache_salt);
         Ok(Runner { shared, places, running, meter, permit })
     }

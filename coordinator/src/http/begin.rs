@@ -7,7 +7,7 @@ use millrace_api::adapters::{Api, Head, Writer};
 use millrace_api::generation::{Accepted, Generation};
 use millrace_api::transcript::{Counts, Transcript};
 use millrace_checkpoint::Checkpoint;
-use millrace_control::types::RequestSpec;
+use millrace_control::types::{Admission, RequestSpec};
 use millrace_core::message::Scores;
 
 use super::answer::{Choice, Run};
@@ -116,6 +116,7 @@ impl Begin {
         let (mut open, mut total, mut beside) = (Vec::new(), Counts::default(), Vec::new());
         let (mut answer, places) = (carried.then_some(head.id), Places::new(dispatcher));
         let (mut sent_bytes, paced_until) = (0, Instant::now() + PACING_MAX);
+        let admission = (parts.len() > 1).then(Admission::default);
         for (index, (mut transcript, given)) in parts.into_iter().enumerate() {
             let first = index % generation.n == 0;
             if first {
@@ -131,6 +132,7 @@ impl Begin {
                 sent_bytes += generation.option_bytes() + tokens * size_of::<u32>();
                 let mut spec = spec(&generation, index, client, given);
                 (spec.answer, spec.trace, spec.beside, spec.session) = (answer, trace, beside.clone(), session);
+                spec.admission.clone_from(&admission);
                 let Some(place) = places.try_take() else {
                     open.push((index, Run::Waiting(Box::new(spec), places.clone()), transcript));
                     continue;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use millrace_api::adapters::Api;
+use millrace_control::health::Trouble;
 use millrace_control::queue::QueueStats;
 use millrace_control::roles::Pools;
 use millrace_core::cluster::{Cluster, Node};
@@ -76,6 +77,16 @@ const NODE_RESIDENT: Metric = ("millrace.node.resident_bytes_max", "Peak residen
 const NODE_IMBALANCE: Metric = ("millrace.node.expert_imbalance_percent", "Tokens of a group's busiest experts; 100 is even");
 
 const NODE_ROLE_CHANGES: Metric = ("millrace.node.role_changes", "Times that a node has changed its role");
+const NODE_STALLED: Metric =
+    ("millrace.node.engine_stalled_seconds", "How long a step has made no progress, if that is far too long");
+const NODE_SLOW: Metric =
+    ("millrace.node.engine_slowdown", "How many times slower than similar nodes a node is, if that is far too slow");
+const NODE_UNREACHED: Metric =
+    ("millrace.node.unreached_receivers", "Sound nodes that a node cannot send KV to, if there are several");
+const SLO_UNMEETABLE: Metric = ("millrace.model.slo_unmeetable", "1 for an SLO setting that even an idle node would miss");
+const STORE_UP: Metric = ("millrace.responses.store_up", "0 while the response store is full, hangs or fails");
+const TENANTS_AT_QUOTA: Metric =
+    ("millrace.responses.tenants_at_quota", "Tenants whose responses are not stored because of their quota");
 const POOL_NODES: Metric = ("millrace.pool.nodes", "Usable nodes that have a role now");
 const POOL_RECOMMENDED: Metric = ("millrace.pool.recommended_nodes", "Nodes that a role needs for the present load");
 
@@ -290,6 +301,11 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     gauge(POOL_RECOMMENDED, |app| of_pools(app, |pools, role| pools.recommended(role).into()));
     counter(NODE_ROLE_CHANGES, role_changes);
     gauge(NODE_USABLE, usable);
+    [NODE_STALLED, NODE_SLOW, NODE_UNREACHED, SLO_UNMEETABLE].into_iter().for_each(|metric| trouble_gauge(meter, app, metric));
+    gauge(STORE_UP, |app| app.responses.iter().flat_map(|store| one(store.fault().is_none().into())).collect());
+    gauge(TENANTS_AT_QUOTA, |app| {
+        app.responses.iter().flat_map(|store| one(store.tenants_at_quota(&app.cluster).len() as u64)).collect()
+    });
     gauge(NODE_QUEUED, |app| of_nodes(app, |load| load.queued_tokens));
     gauge(NODE_WAITING, |app| of_nodes(app, |load| load.waiting.into()));
     gauge(NODE_RUNNING, |app| of_nodes(app, |load| load.running.into()));
@@ -313,6 +329,30 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(SESSION_TURNS, |app| of_queues(app, |queue| queue.sessions.turns));
     counter(SESSIONS_EVICTED, |app| of_queues(app, |queue| queue.sessions.evicted));
     counter(SESSIONS_DELAYED, |app| of_queues(app, |queue| queue.sessions.delayed));
+}
+
+/// It has a series only for as long as the trouble lasts.
+fn trouble_gauge(meter: &Meter, app: &Arc<App>, metric: Metric) {
+    let app = Arc::downgrade(app);
+    let observe = move |observer: &dyn AsyncInstrument<u64>| {
+        let troubles = app.upgrade().map(|app| app.dispatcher.gateway().troubles(Instant::now())).unwrap_or_default();
+        let series = troubles.into_iter().filter_map(series_of).filter(|(own, ..)| *own == metric);
+        series.for_each(|(_, value, labels)| observer.observe(value, &labels));
+    };
+    meter.u64_observable_gauge(metric.0).with_description(metric.1).with_callback(observe).build();
+}
+
+fn series_of(trouble: Trouble) -> Option<(Metric, u64, Vec<KeyValue>)> {
+    let of = |node: String| vec![KeyValue::new("node", node)];
+    Some(match trouble {
+        Trouble::EngineStalled { node, seconds } => (NODE_STALLED, seconds.into(), of(node)),
+        Trouble::EngineSlow { node, took_us, expected_us, .. } => (NODE_SLOW, took_us / expected_us, of(node)),
+        Trouble::CannotSend { node, receivers } => (NODE_UNREACHED, receivers.len() as u64, of(node)),
+        Trouble::SloUnmeetable { model, setting, .. } => {
+            (SLO_UNMEETABLE, 1, vec![KeyValue::new("model", model), KeyValue::new("setting", setting)])
+        }
+        _ => return None,
+    })
 }
 
 fn of_queues(app: &App, read: fn(&QueueStats) -> u64) -> Values {

@@ -63,8 +63,8 @@ use self::parsing::{Parsing, Turns, Work};
 use self::request::Rules;
 use self::respond::Count;
 use self::standby::Wait;
-pub(crate) use self::stored::Store as ResponseStore;
 use self::stored::{Keeper, Stateful};
+pub(crate) use self::stored::{Space as ResponseSpace, Store as ResponseStore};
 use crate::app::App;
 use crate::dispatch::{REQUEST_BUDGET, SubmitError};
 use crate::journal::Call;
@@ -114,7 +114,6 @@ pub(crate) struct Port {
     pub(crate) keys: Option<KeyFile>,
     pub(crate) api: ApiArgs,
     pub(crate) ui: Ui,
-    pub(crate) responses: Option<Arc<ResponseStore>>,
 }
 
 /// Serves until `app.shutdown` begins, then ends the open connections.
@@ -126,13 +125,13 @@ pub(crate) fn serve(
 ) -> impl Future<Output = ()> + use<> {
     let (shutdown, metrics) = (app.shutdown.clone(), Metrics::new(&app));
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    if let Some(store) = &port.responses {
+    if let Some(store) = &app.responses {
         tokio::spawn(stored::maintain(store.clone(), app.clone()));
     }
     let gateway = Gateway {
         embeddings: embeddings::configs(&checkpoints),
         scorers: scores::scorers(&checkpoints),
-        responses: port.responses,
+        responses: app.responses.clone(),
         app,
         checkpoints,
         metrics,

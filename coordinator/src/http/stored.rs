@@ -21,15 +21,15 @@ use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+
 use millrace_api::adapters::stored::{self, Finished, Item, Page, Request, ResponseId};
 use millrace_api::adapters::{Event, Writer};
 use millrace_api::body::BODY_BYTES_MAX;
 use millrace_control::types::DEFAULT_TENANT;
 
 use self::record::Links;
-pub(crate) use self::store::Store;
-use self::store::{Access, READS_MAX, Space};
+use self::store::Access;
+pub(crate) use self::store::{Space, Store};
 pub(super) use self::sweep::maintain;
 use super::Gateway;
 use super::error::ApiError;
@@ -147,8 +147,8 @@ impl Gateway {
 /// Gives each reference its item. Returns the items of the chain that the request continues, and its response's place in that chain.
 async fn resolve(access: &Access, request: &mut Request) -> Result<(Vec<Bytes>, Option<Links>), ApiError> {
     let ids: Vec<String> = request.items.iter().filter_map(|item| item.reference.clone()).collect();
-    let read = |id: String| async move { access.item(&id).await?.ok_or_else(|| stored::no_item("input", &id)) };
-    let found: Vec<Bytes> = stream::iter(ids).map(read).buffered(READS_MAX).boxed().try_collect().await?;
+    let found = access.items(ids.clone()).await?.into_iter().zip(&ids);
+    let found: Vec<Bytes> = found.map(|(item, id)| item.ok_or_else(|| stored::no_item("input", id))).collect::<Result<_, _>>()?;
     request.items.iter_mut().filter(|item| item.reference.is_some()).zip(found).for_each(|(item, json)| item.json = json);
     let Some(previous) = request.previous else { return Ok((Vec::new(), None)) };
     let missing = |id: ResponseId| stored::no_previous(&id.to_string());
@@ -170,7 +170,8 @@ pub(super) async fn retrieve(
     let (access, id) = gateway.stored(&headers, path).await?;
     stored::check_retrieval(&query.unwrap_or_default())?;
     let record = access.record(id).await?.ok_or_else(|| stored::no_response(&id.to_string()))?;
-    Ok(json_response(access.keep_for(record.response)))
+    let response = access.response(&record).await?;
+    Ok(json_response(access.keep_for(response)))
 }
 
 pub(super) async fn delete(State(gateway): State<Gateway>, headers: HeaderMap, path: IdPath) -> Result<Response, ApiError> {

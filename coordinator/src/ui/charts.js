@@ -79,7 +79,8 @@ function plot(chart, slices) {
   );
   const labels = (kind, texts) => html("div", { class: kind }, texts.map((text) => span("", text)));
   const ticks = most > 0 || chart.top ? [chart.format(top), chart.format(top / 2), "0"] : ["", "", "0"];
-  return html("div", { class: "chart" }, labels("y", ticks), area, labels("x", ["−15 min", "−7.5 min", "now"]));
+  const key = lines.length > 1 && html("div", { class: "key" }, lines.toReversed().map(([name]) => span(name, name)));
+  return html("div", { class: "chart" }, labels("y", ticks), area, labels("x", ["−15 min", "−7.5 min", "now"]), key);
 }
 
 export function drawCharts({ now_ms: now, history }) {

@@ -96,7 +96,7 @@ function drawPool(kind, nodes, severalModels) {
 
 function zoneLink({ from, to, bytes_per_s: rate, rtt_us: rtt, state }) {
   const facts = [rate ? `${size(rate)}/s` : "not measured", rtt !== null && `${(rtt / 1e3).toFixed(1)} ms round trip`];
-  const name = html("b", {}, `${from ?? "no zone"} → ${to ?? "no zone"}`);
+  const name = html("b", {}, `${from ?? "nodes without a zone"} → ${to ?? "nodes without a zone"}`);
   return html("div", { "data-state": state }, name, span("muted", facts.filter(Boolean).join(", ")), state !== "open" && span("warn", state));
 }
 

@@ -8,6 +8,8 @@ use crate::error::ApiError;
 
 /// JSON values that a body may hold beside prompts of token ids. A parsed value takes up to 200 bytes, and 2 in the text.
 const VALUES_MAX: usize = 1 << 18;
+/// Objects in one list. A chat has fewer messages than this, even where several items make one.
+const OBJECTS_MAX: usize = 4 * millrace_checkpoint::MESSAGES_MAX;
 /// A value in a list that has just doubled its capacity.
 const VALUE_BYTES: u64 = 2 * size_of::<Value>() as u64;
 
@@ -30,6 +32,13 @@ pub fn parse(bytes: &[u8], context_max: usize) -> Result<Object, ApiError> {
     })
 }
 
+/// A list or object that [`check_size`] is in.
+#[derive(Default)]
+struct Open {
+    items: usize,
+    objects: usize,
+}
+
 /// Counts the separators outside strings, in all and in each open list or object.
 fn check_size(bytes: &[u8], context_max: usize) -> Result<(), ApiError> {
     let (list_max, total_max) = (context_max.max(VALUES_MAX), VALUES_MAX + context_max * crate::request::PROMPTS_MAX);
@@ -41,12 +50,21 @@ fn check_size(bytes: &[u8], context_max: usize) -> Result<(), ApiError> {
         match byte {
             b'"' => skip_string(&mut bytes),
             // A container costs about as much memory as four numbers.
-            b'[' | b'{' => (_, total) = (open.push(0), total + 4),
+            b'[' | b'{' => {
+                open.last_mut().into_iter().for_each(|outer: &mut Open| outer.objects += usize::from(*byte == b'{'));
+                if open.len() == 2 && open[1].objects > OBJECTS_MAX {
+                    return Err(ApiError::invalid(
+                        None,
+                        format!("a list in the body has over {OBJECTS_MAX} objects, which is the limit"),
+                    ));
+                }
+                (_, total) = (open.push(Open::default()), total + 4);
+            }
             b']' | b'}' => _ = open.pop(),
-            b',' | b':' => (_, total) = (open.last_mut().map(|items| *items += 1), total + 1),
+            b',' | b':' => (_, total) = (open.last_mut().map(|list| list.items += 1), total + 1),
             _ => continue,
         }
-        if open.last().is_some_and(|items| *items > list_max) {
+        if open.last().is_some_and(|list| list.items > list_max) {
             let message =
                 format!("a list in the body has over {list_max} items; the maximum context length is {context_max} tokens");
             return Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid(None, message) });

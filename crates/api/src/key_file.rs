@@ -23,6 +23,12 @@ impl KeyFile {
         reload::watch(format!("{flag} {}", path.display()), [path.into()], |[bytes]| parse(bytes)).await.map(Self)
     }
 
+    /// Has no key, so only those of tenants are accepted.
+    #[must_use]
+    pub fn empty() -> Self {
+        Self(watch::channel(BTreeSet::new()).1)
+    }
+
     /// Compares digests, so the time taken reveals nothing about a key.
     pub(crate) fn contains(&self, key: &ApiKeyDigest) -> bool {
         self.0.borrow().contains(key)

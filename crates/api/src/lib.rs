@@ -16,6 +16,8 @@ mod connection;
 #[doc(hidden)]
 pub mod defaults;
 #[doc(hidden)]
+pub mod environment;
+#[doc(hidden)]
 pub mod error;
 #[doc(hidden)]
 pub mod fields;

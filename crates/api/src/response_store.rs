@@ -21,7 +21,7 @@ pub struct ResponseStoreArgs {
     /// Store no responses
     #[arg(long, conflicts_with_all = ["response_store", "response_ttl", "response_quota", "response_store_instance_credentials"])]
     pub no_response_store: bool,
-    /// How long a response stays stored, such as 90s, 15m, 12h or 7d [default: 30d]
+    /// How long a conversation stays stored after its last response, such as 90s, 15m, 12h or 7d [default: 30d]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     response_ttl: Option<Duration>,
     /// Stored responses of each tenant, such as 10GiB; beyond it, responses are served but not stored [default: 1GiB]
@@ -103,7 +103,12 @@ impl fmt::Display for Location {
     }
 }
 
-fn parse_time(text: &str) -> Result<Duration, &'static str> {
+/// A time such as `90s`, `15m`, `12h` or `7d`.
+///
+/// # Errors
+/// It is none, or zero.
+#[doc(hidden)]
+pub fn parse_time(text: &str) -> Result<Duration, &'static str> {
     let of_unit = |(unit, seconds): (char, u64)| Some(u64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * seconds);
     let seconds = [('s', 1), ('m', 60), ('h', 3600), ('d', 24 * 3600)].into_iter().find_map(of_unit);
     let seconds = seconds.filter(|seconds| (1..=u64::from(u32::MAX)).contains(seconds));

@@ -83,6 +83,7 @@ pub(crate) fn open(
         apply_flag(&mut settings.closing, &files.settings["add_eos_token"], eos);
     }
     settings.sanitize = files.settings["sanitize_control_tokens"].as_bool().or(tekken_version.as_ref().map(|_| true));
+    settings.class = files.settings["tokenizer_class"].as_str().map(str::to_owned);
     settings.control_tokens =
         files.settings["chat_control_tokens"].as_array().map(|list| list.iter().filter_map(content).collect());
     tokenizer.set_encode_special_tokens(files.settings["split_special_tokens"] == true);

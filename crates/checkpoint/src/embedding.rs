@@ -102,9 +102,13 @@ pub(crate) fn is_embedding_model(directory: &Path) -> bool {
 }
 
 /// For the error that refuses an architecture.
-pub(crate) fn encoder_hint(architecture: &str) -> &'static str {
+pub(crate) fn encoder_hint(architecture: &str) -> Option<String> {
     let is_encoder = ENCODERS.iter().any(|part| architecture.to_ascii_lowercase().contains(part));
-    if is_encoder { "; it is an encoder-only model, and embeddings need a decoder such as Qwen3-Embedding" } else { "" }
+    let is_reranker = architecture.ends_with("ForSequenceClassification");
+    let decoder =
+        if is_reranker { "reranking, such as Qwen/Qwen3-Reranker-0.6B" } else { "embeddings, such as Qwen/Qwen3-Embedding-0.6B" };
+    is_encoder
+        .then(|| format!(": an encoder-only model has no KV cache, which is what Millrace serves; use a decoder for {decoder}"))
 }
 
 /// The numbers are those of llama.cpp's `llama_pooling_type`. Its server normalises.

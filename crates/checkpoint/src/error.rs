@@ -26,7 +26,7 @@ pub enum CheckpointError {
         reason: String,
     },
     /// A well-formed model of an architecture that is not served.
-    #[error("{}: architecture {architecture:?} is not supported (supported: {}){}", file.display(), crate::Architecture::SUPPORTED.iter().map(|a| a.name()).collect::<Vec<_>>().join(", "), crate::embedding::encoder_hint(architecture))]
+    #[error("{}: architecture {architecture:?} is not supported{}", file.display(), alternatives(architecture))]
     Architecture {
         /// The file that names it.
         file: PathBuf,
@@ -170,4 +170,10 @@ pub enum TextError {
         /// What it said.
         reason: String,
     },
+}
+
+fn alternatives(architecture: &str) -> String {
+    crate::embedding::encoder_hint(architecture).unwrap_or_else(|| {
+        format!(" (supported: {})", crate::Architecture::SUPPORTED.iter().map(|a| a.name()).collect::<Vec<_>>().join(", "))
+    })
 }

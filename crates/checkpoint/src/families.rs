@@ -18,6 +18,7 @@ mod glm_moe_dsa;
 mod gpt2;
 mod gpt_oss;
 mod granite;
+mod granitemoe;
 mod granitemoehybrid;
 mod lfm2;
 mod lfm2_moe;
@@ -120,6 +121,7 @@ families! {
     Lfm2 => lfm2: "LFM2, LFM2.5",
     Lfm2Moe => lfm2_moe: "LFM2 MoE, LFM2.5 MoE",
     Mistral4 => mistral4: "Mistral Small 4",
+    GraniteMoe => granitemoe: "Granite 3 MoE",
     #[cfg(test)]
     Example => example: "",
 }
@@ -278,6 +280,7 @@ mod tests {
             (Architecture::Llama, "SmolLM2-135M and 1.7B"),
             (Architecture::Gpt2, "GPT-2 124M"),
             (Architecture::GraniteMoeHybrid, "granite-4.0-350m, which has neither Mamba nor experts"),
+            (Architecture::GraniteMoe, "granite-3.1-1b-a400m-instruct"),
             (Architecture::Olmo2, "OLMo-2-0425-1B-Instruct"),
             (Architecture::SmolLm3, "SmolLM3-3B"),
         ];

@@ -13,6 +13,8 @@ mod partial;
 pub mod peers;
 mod requirements;
 mod retry;
+mod shared_blobs;
+mod space;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -232,7 +234,7 @@ impl Hub {
             return Ok(model.join(PULL_MARKER).exists().then(|| only_gguf(model)).flatten().unwrap_or_else(|| model.into()));
         };
         self.snapshot(&id, files, progress).and_then(|dir| id.path_in(&dir)).map_err(|error| match error.kind {
-            HubErrorKind::Unsupported | HubErrorKind::Mismatch => error,
+            HubErrorKind::Unsupported | HubErrorKind::Mismatch | HubErrorKind::NoSpace => error,
             _ => error.within("no such file or directory, and as a Hugging Face id"),
         })
     }
@@ -297,6 +299,8 @@ pub enum HubErrorKind {
     Mismatch,
     /// Another process is downloading the files.
     Busy,
+    /// The weights are larger than the free disk space or the memory.
+    NoSpace,
 }
 
 impl HubError {

@@ -64,9 +64,12 @@ fn normalize(fields: &mut Fields, place: &str, legacy_id: Option<&str>) -> Resul
         Value::Null if !matches!(role.as_str(), "assistant" | "function") => {
             return Err(wrong(format!("{place}.content"), "is required"));
         }
-        Value::Null => fields["content"] = fields.get("refusal").and_then(Value::as_str).unwrap_or_default().into(),
+        Value::Null => fields["content"] = "".into(),
         Value::Array(parts) => fields["content"] = text_parts(place, parts)?,
         _ => return Err(wrong(format!("{place}.content"), "is neither a string nor a list of parts")),
+    }
+    if let Some(refusal) = fields.get("refusal").filter(|refusal| refusal.is_string() && fields["content"] == "") {
+        fields["content"] = refusal.clone();
     }
     match (role.as_str(), legacy_id) {
         ("developer", _) => fields["role"] = "system".into(),

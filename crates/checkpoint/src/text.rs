@@ -39,6 +39,8 @@ pub(crate) struct TextSettings {
     pub(crate) sanitize: Option<bool>,
     /// The added tokens that are control tokens without being special; `None` for those in the templates.
     pub(crate) control_tokens: Option<Vec<String>>,
+    /// `tokenizer_class`.
+    pub(crate) class: Option<String>,
 }
 
 impl TextSettings {
@@ -186,6 +188,18 @@ impl TextCodec {
             return added.content.clone().into_bytes();
         }
         self.tokenizer.id_to_token(id).map_or_else(Vec::new, |token| stream::token_bytes(&self.tokenizer, &token))
+    }
+
+    /// A token as the vocabulary spells it, such as `Ġis`.
+    #[doc(hidden)]
+    pub fn piece(&self, id: u32) -> Option<String> {
+        self.tokenizer.id_to_token(id)
+    }
+
+    /// The class that transformers would read the tokenizer with.
+    #[doc(hidden)]
+    pub fn class(&self) -> &str {
+        self.settings.class.as_deref().unwrap_or("PreTrainedTokenizerFast")
     }
 
     /// Whether this is a special token, which decoding leaves out unless told otherwise.

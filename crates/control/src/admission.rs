@@ -66,7 +66,9 @@ impl Gateway {
             Err(_) if request.is_queued() => Ok(()),
             Err(_) if request.ended() => Err(SubmitError::NoCapacity),
             Err(error @ NotPlaced::NoTenant(_)) => Err(SubmitError::NotReady(error.to_string())),
-            Err(error @ (NotPlaced::NoPlace(NoPlace::NoNodes) | NotPlaced::Unsent)) if self.any_heard(now) => {
+            Err(error @ (NotPlaced::NoPlace(NoPlace::NoNodes) | NotPlaced::Unsent))
+                if self.any_heard(now) || request.hold_max.is_some() =>
+            {
                 request.unplaced(now, false, error.to_string());
                 Ok(())
             }

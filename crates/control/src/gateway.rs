@@ -53,8 +53,13 @@ impl Gateway {
         if let NodeEvent::Token(scored) = event {
             self.routing.queues.token(now, &scored.token);
         }
-        if matches!(event, NodeEvent::Failed(failed) if failed.kind == FailKind::PeerLost) {
-            self.note_peer_lost(now, event.attempt());
+        match event {
+            NodeEvent::Failed(failed) if failed.kind == FailKind::PeerLost => {
+                self.note_peer_lost(now, failed.attempt);
+                self.note_failed_transfer(now, failed.attempt);
+            }
+            NodeEvent::Transferred(stats) => self.note_transfer(now, from, &stats.node),
+            _ => {}
         }
         matches!(event, NodeEvent::Transferred(_))
     }

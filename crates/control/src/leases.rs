@@ -80,7 +80,9 @@ impl Leases {
         if let Answer::Renewed { expired, stale } = answer {
             self.tell_stale(&renewal.nodes, stale);
             if !expired.is_empty() {
-                warn!(target: LOG, nodes = ?expired, "leases ended");
+                let cluster = self.cluster.read();
+                let name = |id: &NodeId| cluster.node(*id).map_or_else(|| id.to_string(), |node| node.name.clone());
+                warn!(target: LOG, nodes = Vec::from_iter(expired.iter().map(name)).join(","), "leases ended: these nodes are dead");
             }
         }
     }

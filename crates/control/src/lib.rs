@@ -25,6 +25,8 @@ pub mod forget;
 #[doc(hidden)]
 pub mod gateway;
 #[doc(hidden)]
+pub mod health;
+#[doc(hidden)]
 pub mod join;
 #[doc(hidden)]
 pub mod leases;
@@ -51,6 +53,7 @@ pub mod request;
 pub mod roles;
 #[doc(hidden)]
 pub mod routing;
+mod senders;
 mod sessions;
 #[doc(hidden)]
 pub mod standby;

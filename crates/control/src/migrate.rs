@@ -4,17 +4,20 @@
 
 use std::time::Instant;
 
-use millrace_core::cluster::{Node, NodeState};
+use millrace_core::cluster::{Cluster, Node, NodeState};
 use millrace_core::message::{Load, Peer, Source};
-use millrace_core::route::{NoPlace, Speed};
+use millrace_core::planted::{ScheduleBug, planted_schedule};
+use millrace_core::route::{Candidate, NoPlace, Speed};
 use tracing::{debug, info};
 
 #[allow(deprecated)]
 pub use crate::compat::take;
 use crate::gateway::Gateway;
+use crate::nodes::Seen;
 use crate::place::NotPlaced;
 use crate::request::moving::Stage;
 use crate::request::{RequestState, Running};
+use crate::standby::Availability;
 use crate::types::{FailureKind, SLO_MISSED_PREFIX};
 
 /// The log target that operators filter by.
@@ -77,7 +80,10 @@ impl Gateway {
 
     fn begin_move(&self, now: Instant, request: &mut RequestState) {
         let Some(peer) = request.decoding().filter(|_| request.moving.may_begin(now)) else { return };
-        let is_drain = self.to_be_emptied(now, peer, request.spec().tokens.len() + request.delivered() as usize);
+        if planted_schedule(ScheduleBug::StoppedWithoutTarget) && self.is_draining(peer) {
+            return request.drained(now);
+        }
+        let is_drain = self.to_be_emptied(now, peer, request.context_tokens());
         if !is_drain && !self.should_relieve(now, peer, request) {
             return;
         }
@@ -88,8 +94,7 @@ impl Gateway {
 
     fn continue_move(&self, now: Instant, request: &mut RequestState) {
         let Some(source) = request.decoding() else { return };
-        let state = self.cluster.read().current(source.node, source.epoch).map(|node| node.state);
-        if request.moving.is_drain && state != Some(NodeState::Draining) {
+        if request.moving.is_drain && !self.is_draining(source) {
             return request.withdraw(now);
         }
         match &request.moving.stage {
@@ -102,7 +107,7 @@ impl Gateway {
 
     /// The sequence's turn has come. Those before it may have taken the room that there was.
     fn choose_target(&self, now: Instant, request: &mut RequestState) {
-        let tokens = request.spec().tokens.len() + request.delivered() as usize;
+        let tokens = request.context_tokens();
         let has_place = !request.moving.is_drain || request.decoding().is_some_and(|peer| self.to_be_emptied(now, peer, tokens));
         let target = has_place.then(|| self.migration_target(now, request)).flatten();
         match target.and_then(|peer| Some(Source::new(peer.clone(), self.cluster.read().node(peer.node)?.role))) {
@@ -112,6 +117,34 @@ impl Gateway {
             None if has_place && request.moving.is_drain => request.drained(now),
             None => request.withdraw(now),
         }
+    }
+
+    /// Leaves out the nodes on which a sequence that moves would have to wait, unless it would on all.
+    pub(crate) fn keep_those_with_room(&self, now: Instant, cluster: &Cluster, request: &RequestState, nodes: &mut [Candidate]) {
+        let is_holder = |node: &Candidate| request.holder() == Some(node.view.node);
+        let takes = |node: &Candidate| {
+            let has_room = |listed: &Node| self.may_decode(listed) && self.has_room(now, listed, request.context_tokens());
+            node.view.usable && !is_holder(node) && cluster.node(node.view.node).is_some_and(has_room)
+        };
+        let taking: Vec<bool> = nodes.iter().map(takes).collect();
+        if taking.contains(&true) {
+            nodes.iter_mut().zip(taking).for_each(|(node, takes)| node.view.usable &= takes || is_holder(node));
+        }
+    }
+
+    /// With scale from zero, a request whose nodes are gone waits for the next one as long as a new request does.
+    pub(crate) fn hold_for_first_node(&self, now: Instant, request: &mut RequestState) {
+        request.hold_max = match self.availability(now, &self.served) {
+            Availability::Held(timeout) => Some(timeout),
+            Availability::Routed => None,
+        };
+        if request.hold_max.is_some() {
+            self.served.note_request(now);
+        }
+    }
+
+    fn is_draining(&self, peer: &Peer) -> bool {
+        self.cluster.read().current(peer.node, peer.epoch).is_some_and(|node| node.state == NodeState::Draining)
     }
 
     fn migrates_live(&self, peer: &Peer) -> bool {
@@ -137,19 +170,18 @@ impl Gateway {
     /// Whether a sequence of so many tokens that decodes there is to go on elsewhere: the node is drained, and another has room for it, beside
     /// those that left before it and that the other's load cannot show yet.
     pub fn to_be_emptied(&self, now: Instant, peer: &Peer, tokens: usize) -> bool {
-        let cluster = self.cluster.read();
-        if cluster.current(peer.node, peer.epoch).is_none_or(|node| node.state != NodeState::Draining) {
-            return false;
-        }
         let takes = |node: &Node| self.nodes.is_usable(now, node) && self.has_room(now, node, tokens);
-        self.pool(&cluster).any(|node| self.may_decode(node) && takes(node))
+        self.is_draining(peer) && self.pool(&self.cluster.read()).any(|node| self.may_decode(node) && takes(node))
     }
 
-    /// Whether a node has blocks for a sequence of so many tokens, beside those that this gateway sent since its last heartbeat.
+    /// Whether a node has a row and blocks for a sequence of so many tokens, beside those that this gateway sent since its last heartbeat.
     pub(crate) fn has_room(&self, now: Instant, node: &Node, tokens: usize) -> bool {
-        let Some(seen) = self.nodes.seen(now, &node.name, node.epoch) else { return false };
-        let left = (seen.load.free_blocks as usize + seen.load.evictable_blocks as usize).checked_sub(self.blocks(tokens));
-        seen.load.total_blocks == 0 || left.is_some_and(|left| left >= self.registry.blocks_sent(node.node, now - seen.load_age))
+        let Some(Seen { load, load_age, .. }) = self.nodes.seen(now, &node.name, node.epoch) else { return false };
+        let sent = self.registry.sent(node.node, now - load_age);
+        let has_blocks = load.free_blocks as usize + load.evictable_blocks as usize >= self.blocks(tokens) + sent.blocks;
+        let sequences = (load.running + load.waiting).max(self.nodes.work(node).map_or(0, |work| work.sequences));
+        let rows = self.nodes.role_report(&node.name, node.epoch).map(|report| report.sequences_max);
+        load.total_blocks == 0 || has_blocks && rows.is_none_or(|rows| sequences + sent.sequences < rows)
     }
 }
 

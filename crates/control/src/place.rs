@@ -185,6 +185,8 @@ impl Gateway {
             policy = if split.is_none() { Policy::Split } else { policy };
             if let Some(target) = request.moving.target {
                 nodes.iter_mut().for_each(|node| node.view.usable &= [holder, target].contains(&node.view.node));
+            } else {
+                self.keep_those_with_room(now, &cluster, request, &mut nodes);
             }
         } else if request.deaths.needs_one_node() {
             policy = Policy::Whole;
@@ -206,7 +208,7 @@ impl Gateway {
                 Route { reads: ReadPlan::of(&nodes, &ask, &outlook.decision), decision: outlook.decision, fallback: None }
             }
             None => {
-                let slo = slo.filter(|_| policy != Policy::Auto || !self.serves_late(request));
+                let slo = slo.filter(|_| !spec.is_admitted() && (policy != Policy::Auto || !self.serves_late(request)));
                 self.decide(cluster.config(), &mut nodes, names, Ask { seed, slo, ..ask }, policy)?
             }
         };
@@ -246,6 +248,7 @@ impl Gateway {
             None if decode.is_some() => self.served.fallbacks.lock().recovered(),
             None => {}
         }
+        request.spec().admit();
         request.fallback = route.fallback;
         request.placed(leaves, prefill, decode);
         Ok(())
@@ -407,6 +410,7 @@ impl Gateway {
         self.routing.correct(now, &mut views);
         nodes.iter_mut().zip(views).for_each(|(node, view)| node.view = view);
         self.locate(now, &members, &mut nodes);
+        self.routing.senders.close_off(now, &mut nodes);
         self.registry.add_unreported(now, &mut nodes, self.model.layout.block_bytes() as u64);
         let split = self.assign_roles(cluster.config(), &mut nodes);
         route::groups::link(&mut nodes);

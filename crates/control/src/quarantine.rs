@@ -26,6 +26,8 @@ pub const QUARANTINE_TIME: Duration = Duration::from_secs(600);
 const ENTRIES_MAX: usize = 256;
 /// How long a verdict waits for the log to declare the nodes dead. That covers a lease and a change of leader.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The log is stalled when it has applied nothing for this long: leases are renewed every second.
+const STALLED_AFTER: Duration = Duration::from_secs(3);
 /// A node that was last heard this long before an attempt was placed never got it.
 const UNHEARD_MAX: Duration = Duration::from_millis(500);
 /// How long it is remembered that a suspect has passed, for the requests that were held behind it.
@@ -70,7 +72,26 @@ struct Table {
     entries: BTreeMap<BlockHash, Entry>,
     suspects: BTreeMap<BlockHash, Suspect>,
     next_share: Option<Instant>,
+    /// Responses whose quarantine an operator has lifted, and until when another gateway may still list it.
+    lifted: BTreeMap<String, Instant>,
+    log: LogProgress,
     counts: QuarantineCounts,
+}
+
+/// Leases end only while the log advances. Without a quorum it confirms no death, and that says nothing about the node.
+#[derive(Clone, Copy, Default)]
+struct LogProgress {
+    /// The last applied entry, and when it was first seen.
+    applied: Option<(u64, Instant)>,
+    is_stalled: bool,
+    last_stalled: Option<Instant>,
+}
+
+impl LogProgress {
+    /// Whether the log has advanced for long enough since `noticed` to have ended a lease.
+    fn has_had_time(&self, now: Instant, noticed: Instant) -> bool {
+        now >= self.last_stalled.map_or(noticed, |stalled| stalled.max(noticed)) + VERDICT_TIMEOUT
+    }
 }
 
 struct Entry {
@@ -104,15 +125,38 @@ impl Quarantine {
     pub fn learn(&self, now: Instant, list: Vec<Quarantined>) {
         let mut table = self.0.lock();
         for about in list.into_iter().filter(|about| u128::from(about.left_ms) > SHARE_INTERVAL.as_millis()) {
+            if table.lifted.contains_key(&about.request) {
+                continue;
+            }
             let until = now + Duration::from_millis(about.left_ms).min(QUARANTINE_TIME);
             table.insert(Entry { about, until, is_shared: true });
         }
+    }
+
+    /// Ends the quarantine that began with the response `request`, and ignores other gateways that still list it. Returns whether
+    /// there was one.
+    pub fn lift(&self, now: Instant, request: RequestId) -> bool {
+        let (mut table, request) = (self.0.lock(), request.to_string());
+        let was_listed = table.entries.extract_if(.., |_, entry| entry.about.request == request).count() > 0;
+        if was_listed || table.lifted.len() < ENTRIES_MAX {
+            table.lifted.insert(request, now + QUARANTINE_TIME);
+        }
+        was_listed
+    }
+
+    /// Takes the number of the log's last applied entry, several times a second.
+    pub(crate) fn watch_log(&self, now: Instant, applied: u64) {
+        let log = &mut self.0.lock().log;
+        let since = log.applied.filter(|(known, _)| *known == applied).map_or(now, |(_, since)| since);
+        (log.applied, log.is_stalled) = (Some((applied, since)), now >= since + STALLED_AFTER);
+        log.last_stalled = log.is_stalled.then_some(now).or(log.last_stalled);
     }
 
     /// Forgets what has expired, and returns the list if the other gateways are to be told now.
     pub(crate) fn due(&self, now: Instant) -> Option<Vec<Quarantined>> {
         let mut table = self.0.lock();
         table.entries.retain(|_, entry| now < entry.until);
+        table.lifted.retain(|_, until| now < *until);
         table.suspects.retain(|_, suspect| {
             suspect.tried.is_some() || now < suspect.changed + if suspect.deaths.is_empty() { PASSED_TIME } else { QUARANTINE_TIME }
         });
@@ -211,6 +255,17 @@ impl Gateway {
     pub(crate) fn may_place(&self, now: Instant, request: &mut RequestState) -> bool {
         let quarantine = &self.routing.quarantine;
         request.deaths.list.retain(|death| !self.is_excused(now, death));
+        request.deaths.earlier.retain(|death| !self.is_excused(now, death));
+        if request.is_spent() && !request.deaths.is_guilty() {
+            // The newest node may only have paused.
+            let is_settled = request.deaths.list.iter().all(|death| self.is_confirmed(now, death));
+            if is_settled {
+                request.give_up()
+            } else {
+                request.hold(now)
+            }
+            return false;
+        }
         for death in &mut request.deaths.list {
             death.is_in_group |= self.nodes.data_parallel(&death.node.name, death.node.epoch).is_some();
         }
@@ -219,7 +274,7 @@ impl Gateway {
             return true;
         }
         let Some(key) = self.key_of(request) else { return true };
-        let are_dead = request.deaths.is_guilty() && request.deaths.list.iter().all(|death| self.is_confirmed(death));
+        let are_dead = request.deaths.is_guilty() && request.deaths.list.iter().all(|death| self.is_confirmed(now, death));
         let mut table = quarantine.0.lock();
         if are_dead && table.entry(now, key).is_none() {
             table.counts.quarantined += 1;
@@ -250,6 +305,7 @@ impl Gateway {
 
     /// Whether the node gave notice, was dead before it got the request, or has not died at all.
     fn is_excused(&self, now: Instant, death: &Death) -> bool {
+        let log = self.routing.quarantine.0.lock().log;
         let (cluster, node) = (self.cluster.read(), &death.node);
         let state = cluster.node(node.node).filter(|listed| listed.epoch == node.epoch).map(|listed| listed.state);
         if death.is_reported {
@@ -260,13 +316,17 @@ impl Gateway {
         // A peer may report a death while the node's link here still looks alive.
         let is_back = seen.linked && seen.silent <= FRESH && seen.silent < now.saturating_duration_since(death.noticed);
         let was_dead = seen.silent > now.saturating_duration_since(death.placed) + UNHEARD_MAX;
-        let is_unconfirmed = state.is_some_and(NodeState::alive) && now >= death.noticed + VERDICT_TIMEOUT;
+        let is_unconfirmed = state.is_some_and(NodeState::alive) && log.has_had_time(now, death.noticed);
         matches!(state, Some(NodeState::Draining | NodeState::Left)) || is_back || was_dead || is_unconfirmed
     }
 
-    /// Whether the node is known to be dead, and not only cut off from this gateway.
-    fn is_confirmed(&self, death: &Death) -> bool {
-        death.is_reported || self.cluster.read().current(death.node.node, death.node.epoch).is_none()
+    /// Whether the node is known to be dead, and not only cut off from this gateway. Without a quorum nobody knows better than a
+    /// gateway that has missed it for long and still hears other nodes.
+    fn is_confirmed(&self, now: Instant, death: &Death) -> bool {
+        let is_undecidable = self.routing.quarantine.0.lock().log.is_stalled && now >= death.noticed + VERDICT_TIMEOUT;
+        death.is_reported
+            || self.cluster.read().current(death.node.node, death.node.epoch).is_none()
+            || is_undecidable && !self.nodes.live(now, FRESH).is_empty()
     }
 
     /// `None` if the tenant is gone. The seed and the output limit are left out, since a retry may have others.

@@ -164,6 +164,9 @@ impl Gateway {
             return;
         }
         self.update_capacity(now);
+        if request.is_queued() && request.spec().is_admitted() {
+            request.wait(QUEUE_WAIT_MAX, None);
+        }
         if self.awaits_adapter(request) {
             self.routing.queues.change(self.served.name(), |queue| queue.parked(now, request.id()));
         }

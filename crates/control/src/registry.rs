@@ -46,6 +46,13 @@ impl Entry {
     }
 }
 
+/// What a node was sent and has not reported yet.
+#[derive(Default)]
+pub(crate) struct Sent {
+    pub sequences: u32,
+    pub blocks: usize,
+}
+
 /// The table.
 #[derive(Default)]
 pub struct Registry {
@@ -218,9 +225,14 @@ impl Registry {
 
     /// Blocks of the sequences that were sent to be decoded at `node` from `since` on. O(requests).
     pub fn blocks_sent(&self, node: NodeId, since: Instant) -> usize {
+        self.sent(node, since).blocks
+    }
+
+    /// Those sequences and their blocks.
+    pub(crate) fn sent(&self, node: NodeId, since: Instant) -> Sent {
         let entries = self.entries.lock();
         let sent = entries.values().filter_map(Entry::running).filter(|watch| watch.plan.decode.0 == node && watch.placed >= since);
-        sent.map(Watch::blocks).sum()
+        sent.fold(Sent::default(), |all, watch| Sent { sequences: all.sequences + 1, blocks: all.blocks + watch.blocks() })
     }
 
     /// How many requests still need each node: the one that decodes, and the one that computes the prompt until that is done.

@@ -108,6 +108,8 @@ pub struct RequestState {
     pub(crate) deaths: deaths::Deaths,
     /// The longest context of the nodes that could serve it at its last placement; 0 if that does not matter.
     pub(crate) context_max: u32,
+    /// How long it may wait for its model's first node, while the model scales from zero.
+    pub(crate) hold_max: Option<Duration>,
     /// A node that is to be emptied and has the KV: the next attempt reads it there.
     holder: Option<NodeId>,
     /// The node that was left last in this way. One that comes back to it for want of another stays.
@@ -148,6 +150,7 @@ impl RequestState {
             avoid: BTreeSet::new(),
             deaths: deaths::Deaths::default(),
             context_max: 0,
+            hold_max: None,
             holder: None,
             left: None,
             moving: moving::Moving::default(),
@@ -185,6 +188,11 @@ impl RequestState {
     /// Tokens delivered.
     pub fn delivered(&self) -> u32 {
         self.answer.len() as u32
+    }
+
+    /// Tokens of the prompt and the output so far.
+    pub(crate) fn context_tokens(&self) -> usize {
+        self.spec.tokens.len() + self.answer.len()
     }
 
     /// Whether nobody has looked for a place for it before, here or at another gateway.
@@ -328,9 +336,11 @@ impl RequestState {
 
     /// There is no place now.
     pub fn unplaced(&mut self, now: Instant, full: bool, detail: String) {
-        let (since, wait_max, kind) = match full {
-            true => (&mut self.pause.no_room_since, ROOM_WAIT_MAX, FailureKind::NoCapacity),
-            false => (&mut self.pause.no_nodes_since, NODES_WAIT_MAX, FailureKind::NoNodes),
+        let (since, wait_max, kind) = match (full, self.hold_max.filter(|hold_max| *hold_max > NODES_WAIT_MAX)) {
+            (true, _) => (&mut self.pause.no_room_since, ROOM_WAIT_MAX, FailureKind::NoCapacity),
+            // After a 503 the proxy would have each other gateway hold it too.
+            (false, Some(hold_max)) => (&mut self.pause.no_nodes_since, hold_max, FailureKind::Deadline),
+            (false, None) => (&mut self.pause.no_nodes_since, NODES_WAIT_MAX, FailureKind::NoNodes),
         };
         if now.saturating_duration_since(*since.get_or_insert(now)) >= wait_max {
             return self.fail(kind, detail);

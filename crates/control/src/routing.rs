@@ -53,6 +53,7 @@ pub struct Routing {
     /// Requests that have ended nodes.
     pub quarantine: Quarantine,
     pub zones: super::zones::Zones,
+    pub(crate) senders: super::senders::Senders,
 }
 
 /// The hot prefix of a prompt, and where it is being computed.
@@ -76,6 +77,7 @@ impl Routing {
             queues: Queues::default(),
             quarantine: Quarantine::default(),
             zones: super::zones::Zones::default(),
+            senders: super::senders::Senders::default(),
             policy: OnceLock::new(),
             serves_late: AtomicBool::new(false),
             scale_to_zero: OnceLock::new(),

@@ -1,5 +1,7 @@
 //! What the gateway asks of the dispatcher and what it gets back.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use millrace_core::cluster::Cluster;
@@ -18,7 +20,8 @@ pub use crate::compat::{Delivered, Event, Explanation, Prompt};
 pub const REQUESTS_MAX: usize = 4096;
 /// Time to the first token of an answer, unless it is predicted to take more than a quarter of that.
 pub const REQUEST_BUDGET: Duration = Duration::from_secs(600);
-/// Failed attempts of one request before it fails; a refusal for lack of room does not count, it costs time.
+/// Attempts of one request that fail without progress in between, or nodes that die under it, before it fails;
+/// a refusal for lack of room does not count, it costs time.
 pub const ATTEMPTS_MAX: u16 = 4;
 /// Begins the detail of a request that waited at the gateway and is refused for its SLO.
 #[doc(hidden)]
@@ -64,9 +67,24 @@ pub struct RequestSpec {
     pub timings: bool,
     /// Hash of the session id that the client sent, or 0.
     pub session: u64,
+    /// Shared by the inputs or choices of one client's request.
+    pub admission: Option<Admission>,
 }
 
+/// Admits the parts of one client's request together. Once one of them has a place, no other is refused for an SLO.
+#[derive(Clone, Debug, Default)]
+pub struct Admission(Arc<AtomicBool>);
+
 impl RequestSpec {
+    /// Whether a part of the same client's request has had a place.
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.admission.as_ref().is_some_and(|admission| admission.0.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn admit(&self) {
+        self.admission.iter().for_each(|admission| admission.0.store(true, Ordering::Relaxed));
+    }
+
     /// Its tenant's secret; `None` if that tenant was deleted.
     pub(crate) fn key_in(&self, cluster: &Cluster) -> Option<TenantKey> {
         cluster.tenant(&self.tenant).copied().filter(|key| self.tenant_key.is_none_or(|own| own == *key))
@@ -92,6 +110,7 @@ impl RequestSpec {
             cached_tokens: 0,
             timings: false,
             session: 0,
+            admission: None,
         }
     }
 }

@@ -161,6 +161,8 @@ pub struct Batch {
     loads: bool,
     misses: VecDeque<Rank>,
     holds: BTreeMap<AttemptId, windows::Claim>,
+    /// The holds for sequences that migrate here. Each takes a row for as long as it is among `holds`.
+    precopies: Vec<AttemptId>,
     outputs: VecDeque<SchedulerOutput>,
     /// Steps that have not been polled. They come after all other outputs.
     planned: VecDeque<StepInput>,
@@ -201,6 +203,7 @@ impl Batch {
             loads: false,
             misses: VecDeque::new(),
             holds: BTreeMap::new(),
+            precopies: Vec::new(),
             outputs: VecDeque::new(),
             planned: VecDeque::new(),
             released: Released::default(),

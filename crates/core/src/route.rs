@@ -119,6 +119,8 @@ pub struct Candidate {
     pub other_ranks: groups::OtherRanks,
     /// Where it is.
     pub zone: zones::Zone,
+    /// Whether it may send KV to another node.
+    pub can_send: bool,
 }
 
 impl Candidate {
@@ -130,6 +132,7 @@ impl Candidate {
         Self {
             view,
             zone,
+            can_send: true,
             tiers: None,
             reach: None,
             report: None,
@@ -383,7 +386,7 @@ impl Options {
             let decodes = best_of(decodes, Terms::as_decode_us);
             options.plans.reserve(prefills.len() * decodes.len());
             for prefill in prefills {
-                let reached = decodes.iter().filter(|decode| prefill.zone.reaches(&decode.zone));
+                let reached = decodes.iter().filter(|decode| prefill.reaches(decode));
                 reached.for_each(|decode| options.add(prefill, Some(decode), ask, spread));
             }
         }

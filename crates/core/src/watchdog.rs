@@ -11,6 +11,9 @@ use crate::route::pairs;
 
 /// The deadline in predicted step times. Before any step has been measured, it is this many timeouts.
 const SLACK: u64 = 20;
+/// A step counts as stalled, for operators, after so many predicted step times and at least so long.
+const STALLED_SLACK: u64 = 5;
+const STALLED_MIN_US: u64 = 3_000_000;
 /// How often the watchdog reads the clock during a step, and the most that one reading counts.
 const TICK_US: u64 = 250_000;
 /// Attention pairs that count as much as one token.
@@ -96,6 +99,13 @@ impl Watchdog {
         }
         self.timeout_us = 0;
         Some(Stall { tokens: self.steps.iter().map(|step| step.tokens).sum(), waited_us })
+    }
+
+    /// How long the steps in flight have made no progress, if that is far beyond their prediction.
+    pub(crate) fn stalled_us(&self) -> Option<u64> {
+        let waited_us = self.clock_us - self.progress_us;
+        let is_late = || waited_us >= self.predicted_us().saturating_mul(STALLED_SLACK);
+        (!self.steps.is_empty() && !self.took_us.is_empty() && waited_us >= STALLED_MIN_US && is_late()).then_some(waited_us)
     }
 
     fn is_armed(&self) -> bool {
@@ -200,5 +210,15 @@ mod tests {
         let mut off = Watchdog::new(0);
         begin(&mut off, 0, 16);
         assert_eq!((off.deadline(), off.take_stall()), (None, None));
+    }
+
+    #[test]
+    fn a_step_counts_as_stalled_long_before_its_deadline() {
+        let mut watchdog = measured(1);
+        begin(&mut watchdog, 0, 16);
+        assert_eq!((run(&mut watchdog, 4), watchdog.stalled_us()), (None, None));
+        assert_eq!((run(&mut watchdog, 2), watchdog.stalled_us()), (None, Some(6 * SECOND)));
+        watchdog.progressed();
+        assert_eq!(watchdog.stalled_us(), None);
     }
 }

@@ -3,9 +3,12 @@
 //! A failed allocation aborts the process and a full cgroup gets it killed, so code asks here before it allocates a size that a client
 //! has chosen. Limits and usage are read from the kernel each time, because both change while the process runs.
 
+mod allocator;
 mod budget;
 mod cgroup;
 mod limit;
 
+#[doc(hidden)]
+pub use allocator::fit_allocator_to_limits;
 pub use budget::{Budget, Hold, Reservation};
 pub use limit::{Limit, SHORTAGE_PREFIX, Shortage, check, check_margin};

@@ -58,8 +58,18 @@ impl Limit {
     /// The limit that leaves the least now, less a margin. Reads several small files.
     #[must_use]
     pub fn tightest() -> Self {
-        let all =
-            [Self::machine(), Self::cgroup()].into_iter().chain(resource_limits(&proc("self/limits"), || proc("self/status")));
+        let limit = Self::measure();
+        if limit.free_bytes < limit.bytes / 4 && crate::allocator::trim() { Self::measure() } else { limit }
+    }
+
+    /// The tighter of `RLIMIT_DATA` and `RLIMIT_AS`, if one is set.
+    #[must_use]
+    pub fn resource() -> Option<Self> {
+        resource_limits(&proc("self/limits"), || proc("self/status")).into_iter().flatten().min_by_key(|limit| limit.free_bytes)
+    }
+
+    fn measure() -> Self {
+        let all = [Self::machine(), Self::cgroup(), Self::resource()].into_iter();
         all.flatten().min_by_key(|limit| limit.free_bytes).unwrap_or(Self::new("no limit", u64::MAX / 4)).less(MARGIN_BYTES)
     }
 

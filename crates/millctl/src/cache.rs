@@ -295,7 +295,8 @@ const PREFIXES: &[Column] = &[
 ];
 
 fn top_prefixes(answer: &Value) -> Page {
-    let head = format!("recent requests on {} gateways", text(&answer["gateways"]));
+    let head =
+        format!("recent requests on {} gateway{}", text(&answer["gateways"]), if answer["gateways"] == 1 { "" } else { "s" });
     Page::new().line(head).objects("prefix", "prefix", PREFIXES, &answer["prefixes"])
 }
 

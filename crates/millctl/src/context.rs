@@ -131,6 +131,9 @@ impl Which {
 fn named(name: &str) -> Result<Reach> {
     if name == LOCAL {
         let dir = running::newest().ok_or_else(|| {
+            if let Some(node) = crate::local::join::describe() {
+                return Exit::NotFound.hinted(node, "run this command on the first machine, or name a cluster with --context");
+            }
             Exit::NotFound
                 .hinted("no local cluster runs", "start one with `millctl serve MODEL`, or name one with --dir or --context")
         })?;

@@ -57,6 +57,19 @@ pub use millrace_proxy as front;
 use self::exit::Exit;
 use self::local::summaries;
 
+/// Commands that other programs have, and ours for them.
+const OTHER_NAMES: [(&str, &str); 9] = [
+    ("status", "`millctl cluster status`"),
+    ("stop", "`millctl local down`"),
+    ("ps", "`millctl local status`"),
+    ("list", "`millctl model list` or `millctl nodes list`"),
+    ("pull", "`millctl model pull`"),
+    ("rm", "`millctl model remove`"),
+    ("show", "`millctl model show`"),
+    ("start", "`millctl serve MODEL`"),
+    ("run", "`millctl serve MODEL`, and then `millctl chat`"),
+];
+
 /// Run, inspect and operate Millrace clusters.
 ///
 /// Exit codes: 0 ok, 1 failed, 2 usage, 3 degraded, 4 unreachable or no quorum, 5 not found, 6 conflict, 7 timeout, 8 denied.
@@ -72,6 +85,10 @@ impl Cli {
     #[must_use]
     pub fn from_env() -> Self {
         let words: Vec<_> = std::env::args_os().collect();
+        if let Some((word, ours)) = OTHER_NAMES.iter().find(|(word, _)| words.get(1).is_some_and(|first| first == word)) {
+            let message = format!("unrecognized subcommand '{word}'\n\n  tip: use {ours}\n");
+            clap::Error::raw(clap::error::ErrorKind::InvalidSubcommand, message).exit();
+        }
         if local::config_file::config_path(&words).is_none() {
             return millrace_net::flags::parse_from(words);
         }

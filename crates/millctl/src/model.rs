@@ -165,10 +165,11 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
 
 fn page(model: &Value) -> Page {
     let of = |field: &str| text(&model[field]);
-    let millions = model["parameters"].as_f64().unwrap_or(0.0) / 1e6;
+    let count = model["parameters"].as_f64().unwrap_or(0.0);
+    let (count, unit) = if count < 1e9 { (count / 1e6, "million") } else { (count / 1e9, "billion") };
     let (layers, hidden, vocabulary, context) = (of("layers"), of("hidden_size"), of("vocab_size"), of("context_tokens"));
     let mut page = Page::new()
-        .line(format_args!("{}: {}, {millions:.1} million parameters", of("name"), of("architecture")))
+        .line(format_args!("{}: {}, {count:.1} {unit} parameters", of("name"), of("architecture")))
         .line(format_args!("layers {layers}   hidden {hidden}   vocabulary {vocabulary}   context {context}"))
         .line(format_args!("attention {}   heads {}   positions {}", of("attention"), of("heads"), of("positions")));
     if let Some(window) = model["window_tokens"].as_u64() {

@@ -235,7 +235,8 @@ pub(super) fn node_columns(nodes: &Value) -> Vec<Column> {
     let changed = list(nodes).iter().any(|node| node["role"].is_string() && node["role"] != node["kind"]);
     let role = if changed { column("ROLE", "role") } else { wide("ROLE", "role") };
     let revoked = list(nodes).iter().any(|node| node["revoked"] == true).then(|| column("REVOKED", "revoked").by(yes_no));
-    let more = [model, wide("FINGERPRINT", "model.fingerprint"), role, wide("PINNED", "role_pinned").by(yes_no)];
+    let more =
+        [model, wide("FINGERPRINT", "model.fingerprint"), role, wide("PINNED", "role_pinned").by(yes_no), wide("ZONE", "zone")];
     [NODES, &more, revoked.as_slice()].concat()
 }
 

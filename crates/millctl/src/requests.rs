@@ -4,7 +4,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::output::{Ask, seconds};
+use super::output::{Ask, Change, seconds};
 use super::prompt::OfModel;
 use super::route::{PLANS, clock, ms};
 use super::table::{Cell, Column, Page, cell, column, list, text, warning, wide, word};
@@ -42,6 +42,14 @@ pub enum Requests {
         #[command(flatten)]
         ask: Ask,
     },
+    /// Accept a quarantined request again
+    #[command(after_help = "Example:\n  millctl requests unquarantine ID")]
+    Unquarantine {
+        /// The id that `millctl doctor` shows
+        id: String,
+        #[command(flatten)]
+        change: Change,
+    },
 }
 
 pub async fn run(command: Requests) -> Result<()> {
@@ -53,7 +61,16 @@ pub async fn run(command: Requests) -> Result<()> {
             ask.show(model.select(query), listed).await
         }
         Requests::Show { id, ask } => ask.show(json!({"q": "requests", "id": id.trim_start_matches("request/")}), shown).await,
+        Requests::Unquarantine { id, change } => {
+            change.apply(&format!("lift the quarantine of {id}"), json!({"q": "lift_quarantine", "id": id}), lifted).await
+        }
     }
+}
+
+fn lifted(answer: &Value) -> Page {
+    let page = Page::new().line(format_args!("request {} is accepted again", text(&answer["id"])));
+    let refuses = |page: Page, gateway| page.line(format_args!("{} did not answer, and may still refuse it", text(gateway)));
+    list(&answer["missing"]).iter().fold(page, refuses)
 }
 
 const REQUESTS: &[Column] = &[

@@ -2,6 +2,8 @@
 //!
 //! API keys are made here, from the system's randomness, and shown once: only a digest leaves this process.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
@@ -13,6 +15,7 @@ use super::exit::Exit;
 use super::output::{Ask, Change, Line};
 use super::table::{Cell, Column, Page, cell, column, list, text};
 use millrace_api::auth::API_KEY_PREFIX;
+use millrace_api::response_store::parse_time;
 
 #[derive(Subcommand, Debug)]
 pub enum Tenants {
@@ -58,6 +61,28 @@ pub enum Tenants {
         /// Keep the old keys; up to four are valid at a time
         #[arg(long)]
         keep: bool,
+        #[command(flatten)]
+        change: Change,
+    },
+    /// Count a tenant's stored responses
+    #[command(after_help = "Example:\n  millctl tenants responses acme")]
+    Responses {
+        /// The tenant's name
+        name: String,
+        #[command(flatten)]
+        ask: Ask,
+    },
+    /// Delete a tenant's stored responses, by whole conversations
+    #[command(after_help = "Example:\n  millctl tenants prune-responses acme --older-than 7d")]
+    PruneResponses {
+        /// The tenant's name
+        name: String,
+        /// Those whose last response is older than this, such as 12h or 7d
+        #[arg(long, value_name = "TIME", value_parser = parse_time, required_unless_present = "all")]
+        older_than: Option<Duration>,
+        /// All of them
+        #[arg(long, conflicts_with = "older_than")]
+        all: bool,
         #[command(flatten)]
         change: Change,
     },
@@ -122,6 +147,12 @@ pub async fn run(command: Tenants) -> Result<()> {
             let query = json!({"q": "tenants", "op": "rotate_key", "name": name, "keep": keep});
             keyed(&change, &format!("make a new key for {name}"), query, true).await
         }
+        Tenants::Responses { name, ask } => ask.show(json!({"q": "tenants", "op": "responses", "name": name}), responses).await,
+        Tenants::PruneResponses { name, older_than, change, .. } => {
+            let query =
+                json!({"q": "tenants", "op": "responses", "name": name, "unused_for_s": older_than.unwrap_or_default().as_secs()});
+            change.apply(&format!("delete stored responses of {name}"), query, responses).await
+        }
         Tenants::Delete { name, yes, change } => {
             if !yes && !change.dry_run {
                 let hint = format!("millctl tenants delete {name} --yes");
@@ -178,7 +209,22 @@ fn tenants(answer: &Value) -> Page {
 }
 
 fn tenant(answer: &Value) -> Page {
-    Page::new().table(COLUMNS, [answer]).named("tenant", "name", [answer])
+    let page = Page::new().table(COLUMNS, [answer]).named("tenant", "name", [answer]);
+    match &answer["stored_responses"] {
+        Value::Null => page,
+        stored => page.line(format_args!("stored responses: {}", share_of_quota(stored))),
+    }
+}
+
+fn responses(answer: &Value) -> Page {
+    let (name, count, removed) = (text(&answer["name"]), text(&answer["responses"]), text(&answer["removed"]));
+    let line = format!("stored responses of {name}: {count}, {}; {removed} removed now", share_of_quota(answer));
+    Page::new().line(line).named("tenant", "name", [answer])
+}
+
+fn share_of_quota(stored: &Value) -> String {
+    let [bytes, quota] = ["bytes", "quota_bytes"].map(|field| ByteSize(stored[field].as_u64().unwrap_or(0)));
+    format!("{bytes} of {quota}")
 }
 
 /// A tenant that was made or got a key, and the key.

@@ -90,6 +90,13 @@ pub fn is_switch(command: &Command, name: &str) -> bool {
     }
 }
 
+/// Whether `--name` is a flag of `command`, or one of vLLM's that is listed.
+#[doc(hidden)]
+#[must_use]
+pub fn is_known(command: &Command, name: &str) -> bool {
+    line::own(command, vllm::renamed(name)).is_some() || vllm::verdict(name).is_some()
+}
+
 fn usage(problems: &[String]) -> clap::Error {
     let message = match problems {
         [one] => one.clone(),

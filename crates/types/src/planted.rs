@@ -243,6 +243,8 @@ bugs! {
     DeadlineBeforeWeight,
     /// A request goes to a node although its sequence would miss the TPOT SLO there.
     DecodeOverfilled,
+    /// A sequence on a draining node stops although no other node has a row for it.
+    StoppedWithoutTarget,
 }
 
 /// Whether `bug` is planted: never in the product.

@@ -64,6 +64,8 @@ pub struct Weather {
     pub swap_one_in: u64,
     /// Whether all packets between ports for KV are lost, as behind a wall that lets only links through.
     pub lanes_lost: bool,
+    /// The same for one process alone.
+    pub lanes_lost_of: Option<usize>,
 }
 
 /// Who sends and who receives; `None` for somebody who is no part of the cluster.
@@ -173,6 +175,7 @@ impl Weather {
     fn loses(&self, hub: &Hub, ends: Ends) -> bool {
         let cut = |end: Option<usize>| end.is_some_and(|end| self.cut.contains(&end));
         (self.lanes_lost && ends.lane)
+            || (ends.lane && self.lanes_lost_of.is_some() && ends.from == self.lanes_lost_of)
             || cut(ends.from)
             || cut(ends.to)
             || hub.way(ends).is_some_and(|way| self.lost.contains(&way))

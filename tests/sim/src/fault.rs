@@ -28,6 +28,7 @@ impl World {
         }
         let after_us = self.random.below(2 * gap_us);
         self.schedule(after_us, Event::Fault);
+        self.stalls.disturb(self.now);
         let host = self.random.below(self.hosts.len() as u64) as Host;
         if let Some(storage) = &mut self.storage {
             storage.rot(host, &mut self.random);

@@ -32,6 +32,9 @@ struct Arguments {
     /// Run the worlds with a request that ends its nodes, and those with a run of lost nodes.
     #[arg(long)]
     poison: bool,
+    /// Run the worlds that lose their quorum.
+    #[arg(long)]
+    no_quorum: bool,
     /// Run the worlds with live migration: scripted ones, and one with random faults.
     #[arg(long)]
     migration: bool,
@@ -65,15 +68,17 @@ fn main() -> ExitCode {
     if let Some(corruptions) = arguments.corruptions {
         return corrupt(arguments.seed, corruptions);
     }
-    let Arguments { seed, steps, seeds, trace, tiers, fairness, poison, migration, nodes, seconds, .. } = arguments;
+    let Arguments { seed, steps, seeds, trace, tiers, fairness, poison, no_quorum, migration, nodes, seconds, .. } = arguments;
     for seed in seed..seed.saturating_add(seeds) {
         let world = || match nodes {
             Some(nodes) => run_large(seed, nodes.into(), seconds).to_string(),
             None if tiers => format!("seed {seed}: {:?}", millrace_sim::tiers::run(seed, steps)),
             None if poison => {
                 millrace_sim::poison::run_losses(seed);
-                format!("seed {seed}: {:?}", millrace_sim::poison::run(seed))
+                let outcomes = [millrace_sim::poison::run(seed), millrace_sim::poison::run_without_quorum(seed)];
+                format!("seed {seed}: {outcomes:?}")
             }
+            None if no_quorum => format!("seed {seed}: {} requests served without a quorum", millrace_sim::quorum::run(seed)),
             None if migration => migrate(seed, steps),
             None if fairness => {
                 let all = SCENARIOS.iter().chain(&deadlines::SCENARIOS);
@@ -96,6 +101,7 @@ fn migrate(seed: u64, steps: u64) -> String {
     [Party::Source, Party::Target].into_iter().for_each(|party| migration::run_released(seed, party));
     migration::run_relief(seed);
     migration::run_deadline(seed);
+    _ = migration::run_full_target(seed);
     format!("seed {seed}: {tokens} tokens during a copy; {paused} sequences paused among faults")
 }
 

@@ -173,6 +173,24 @@ pub fn run_deadline(seed: u64) {
     }
 }
 
+/// Drains a node under five long answers while the other has rows for two. Returns the longest stall.
+///
+/// # Panics
+/// When a stream stands still, or an invariant does not hold.
+#[must_use]
+pub fn run_full_target(seed: u64) -> String {
+    let _repeat = Repeat(format!("--migration --seed {seed}"));
+    let (mut world, [source, target]) = (World::quiet(seed, false, None), DECODE_HOSTS);
+    let mut clients = world.ask_for_on(target, &[20; 6], 380);
+    clients.extend(world.ask_for_on(source, &[20; 5], 380));
+    world.stalls.stall_max_us = Some(500_000);
+    world.set_state(source, NodeState::Draining);
+    world.finish(&clients);
+    assert!(!world.migrations().clients(Stage::Received).is_empty(), "I20: no sequence took a free row");
+    assert!(world.stalls.longest_us <= 500_000, "I21: a stream stood still for {} us", world.stalls.longest_us);
+    format!("the longest stall took {} us", world.stalls.longest_us)
+}
+
 /// Runs an ordinary world with all its faults and releases, with longer answers and frequent drains. Returns how many sequences paused.
 ///
 /// # Panics
@@ -240,12 +258,16 @@ impl World {
 
     /// Sends prompts of these lengths while the other decode node is cordoned, and waits until all decode.
     fn ask_on(&mut self, host: Host, lengths: &[usize]) -> Vec<Client> {
+        self.ask_for_on(host, lengths, ANSWER_TOKENS)
+    }
+
+    fn ask_for_on(&mut self, host: Host, lengths: &[usize], answer_tokens: u32) -> Vec<Client> {
         self.set_state(other(host), NodeState::Cordoned);
         self.run_for(500_000);
         let ask = |length: &usize| {
             let (mut spec, fresh) = (self.draw_request(), u64::from(self.plan.vocab - RESERVED_TOKENS));
             spec.tokens = (0..*length).map(|_| RESERVED_TOKENS + self.random.below(fresh) as TokenId).collect();
-            (spec.sampling.max_new, spec.sampling.ignore_eos) = (ANSWER_TOKENS, true);
+            (spec.sampling.max_new, spec.sampling.ignore_eos) = (answer_tokens, true);
             self.send_request(spec, BUDGET_US)
         };
         let clients: Vec<Client> = lengths.iter().map(ask).collect();

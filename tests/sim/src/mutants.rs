@@ -120,6 +120,7 @@ impl Mutant {
             Self::Role(_) => &["I17"],
             Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
             Self::Queue(_) => &["I14"],
+            Self::Schedule(ScheduleBug::StoppedWithoutTarget) => &["I21"],
             Self::Schedule(_) => &["I19"],
         }
     }
@@ -142,6 +143,9 @@ impl Mutant {
             Self::Schedule(ScheduleBug::LateRefused) => ("serving late", Some(deadlines::serving_late)),
             Self::Schedule(ScheduleBug::DeadlineBeforeWeight) => ("weights under an SLO", Some(deadlines::weights)),
             Self::Schedule(ScheduleBug::DecodeOverfilled) => ("a burst of sequences", Some(deadlines::burst)),
+            Self::Schedule(ScheduleBug::StoppedWithoutTarget) => {
+                ("a drain into a full node", Some(crate::migration::run_full_target))
+            }
             Self::Schedule(_) => ("token deadlines", Some(deadlines::tokens)),
         }
     }

@@ -49,8 +49,26 @@ pub struct PoisonOutcome {
 /// When an invariant does not hold.
 #[must_use]
 pub fn run(seed: u64) -> PoisonOutcome {
+    run_in(seed, true)
+}
+
+/// The same after two of the three replicas have crashed, so that the log confirms no death.
+///
+/// # Panics
+/// When an invariant does not hold.
+#[must_use]
+pub fn run_without_quorum(seed: u64) -> PoisonOutcome {
+    run_in(seed, false)
+}
+
+fn run_in(seed: u64, has_quorum: bool) -> PoisonOutcome {
     let _repeat = Repeat(format!("--poison --seed {seed}"));
     let (mut world, blocks, decodes) = (World::busy(seed), seed % 2 == 1, seed / 2 % 2 == 1);
+    if !has_quorum {
+        world.plan.request_gap_us = (0, 200_000);
+        world.lose_quorum(seed as Host % REPLICAS);
+        world.run_for(WARM_UP_US);
+    }
     let client = world.ask_long();
     let position = world.gateway.requests[&client].spec().tokens.len() as u32 + if decodes { 2 } else { 0 };
     world.poison = Some(Poison { client, position, blocks, victims: Vec::new() });
@@ -60,7 +78,7 @@ pub fn run(seed: u64) -> PoisonOutcome {
     let victims = world.poison.as_ref().map_or(0, |poison| poison.victims.len());
     assert_eq!(world.gateway.requests[&client].end, Some(End::Quarantined), "I18: it has ended {victims} nodes");
     assert_eq!(victims, if decodes && !blocks { 3 } else { 2 }, "I18: nodes that it has ended");
-    (0..REPLICAS).for_each(|host| world.check_refusal(client, host));
+    (0..REPLICAS).filter(|host| !world.held_down.contains(host)).for_each(|host| world.check_refusal(client, host));
     world.become_calm();
     world.check_others(Some(client));
     PoisonOutcome { victims, bystanders: world.gateway.requests.values().filter(|request| request.faults() > 0).count() - 1 }

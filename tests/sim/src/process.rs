@@ -495,6 +495,7 @@ impl World {
         if self.hosts[host].process.take().is_none() {
             return;
         }
+        self.stalls.disturb(self.now);
         self.lose_links(host);
         self.end_group(host);
         if host < REPLICAS {

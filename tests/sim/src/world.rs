@@ -149,6 +149,9 @@ pub struct World {
     /// The highest cluster version that the first releases of the replicas allowed.
     began_at: Version,
     pub(crate) calm: bool,
+    /// Replicas that do not start again before the faults end.
+    pub(crate) held_down: Vec<Host>,
+    pub(crate) stalls: crate::stalls::Stalls,
     pub(crate) poison: Option<crate::poison::Poison>,
     /// Only in the worlds of [`crate::migration`].
     pub(crate) migrations: Option<crate::migration::Migrations>,
@@ -269,6 +272,8 @@ impl World {
             base: Instant::now(),
             truth: BTreeMap::new(),
             calm: false,
+            held_down: Vec::new(),
+            stalls: crate::stalls::Stalls::default(),
             poison: None,
             migrations: None,
             drift_planted: 0,
@@ -315,6 +320,7 @@ impl World {
         self.trace.record(time, &event);
         self.handle(event);
         self.look();
+        self.look_for_stalls();
         for act in std::mem::take(&mut self.gateway.acts) {
             match act {
                 gateway::Act::Send(link, message) => {
@@ -380,6 +386,7 @@ impl World {
             Event::Fault => self.fault(),
             Event::Room(host) => self.hosts[host].disk.free(),
             Event::SetState(host, state) => self.set_state(host, state),
+            Event::Start(host) if self.held_down.contains(&host) && !self.calm => {}
             Event::Start(host) => self.start(host),
             Event::Exit(host, life) if self.lives((host, life)) => self.crash(host),
             Event::Exit(..) => {}

@@ -1,4 +1,5 @@
-//! The earlier turns of the chains that are in use, so that continuing one reads only its last response.
+//! The earlier turns of the chains that are in use, so that continuing one reads only its last response, and the items that requests
+//! refer to.
 //!
 //! A record never changes. Its deletion leaves a tombstone in the store, which outlives every entry here.
 
@@ -22,7 +23,8 @@ const TURN_BYTES_MAX: usize = 1 << 20;
 /// Memory of an entry beside its items.
 const ENTRY_BYTES: usize = 768;
 
-type Key = (Owner, ResponseId);
+/// With the id of an item, the entry's turn has that item alone.
+pub(super) type Key = (Owner, ResponseId, Option<String>);
 
 #[derive(Clone)]
 pub(super) struct Entry {
@@ -40,10 +42,10 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    pub(super) fn get(&mut self, key: Key) -> Option<Entry> {
-        let entry = self.young.get(&key).cloned().or_else(|| {
-            let entry = self.old.remove(&key)?;
-            self.insert(key, entry.clone());
+    pub(super) fn get(&mut self, key: &Key) -> Option<Entry> {
+        let entry = self.young.get(key).cloned().or_else(|| {
+            let entry = self.old.remove(key)?;
+            self.insert(key.clone(), entry.clone());
             Some(entry)
         });
         entry.filter(|entry| entry.read.elapsed() < LIFETIME)

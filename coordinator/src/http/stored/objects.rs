@@ -1,6 +1,7 @@
 //! The directory or bucket. Every call ends in time, and a write that succeeds is durable.
 //!
-//! After a failure, a probe finds out whether the store takes writes. While it does not, they fail at once, so no response waits for it.
+//! After a failure, and now and then without one, a probe finds out whether the store takes writes. While it does not, they fail at
+//! once, so no response waits for it.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -8,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail, ensure};
 use axum::http::StatusCode;
@@ -20,6 +21,7 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tracing::{debug, info, warn};
 
@@ -29,6 +31,11 @@ use crate::http::error::ApiError;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const WRITE_BYTES_PER_S: usize = 8 << 20;
 const RETRIES_MAX: usize = 2;
+/// Between probes while nothing fails.
+const PROBE_INTERVAL: Duration = Duration::from_secs(20);
+/// A failure is reported for this long, unless a response is written meanwhile.
+const FAULT_MEMORY: Duration = Duration::from_secs(60);
+const TIMED_OUT: &str = "the store did not answer in time";
 /// Calls that have not returned, also after their timeout. Each may block a thread on a file system that hangs.
 const CALLS_MAX: usize = 128;
 
@@ -39,6 +46,31 @@ pub(super) struct Objects {
     calls: Arc<Semaphore>,
     needs_probe: AtomicBool,
     is_down: AtomicBool,
+    probed: Mutex<Option<Instant>>,
+    last_fault: Mutex<Option<(Instant, Fault)>>,
+}
+
+/// What is wrong with the store, for operators.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+pub(crate) struct Fault {
+    /// `full`, `hanging`, `failing` or `not_deleting`.
+    pub(crate) state: &'static str,
+    error: String,
+}
+
+impl Fault {
+    fn of(error: &anyhow::Error) -> Self {
+        let error = format!("{error:#}");
+        let is_full = ["No space left", "uota exceeded", "StorageFull"].iter().any(|words| error.contains(words));
+        let state = if is_full {
+            "full"
+        } else if error.contains(TIMED_OUT) {
+            "hanging"
+        } else {
+            "failing"
+        };
+        Self { state, error }
+    }
 }
 
 /// What clients are told. The cause names paths and hosts, so it is only logged.
@@ -48,7 +80,7 @@ pub(super) fn unavailable() -> ApiError {
 }
 
 /// When an object was written, by the store's clock.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Written(SystemTime);
 
 impl Written {
@@ -56,8 +88,16 @@ impl Written {
         Self(UNIX_EPOCH + Duration::from_millis(meta.last_modified.timestamp_millis().try_into().unwrap_or(0)))
     }
 
+    pub(super) fn now() -> Self {
+        Self(SystemTime::now())
+    }
+
+    pub(super) fn age(self) -> Duration {
+        self.0.elapsed().unwrap_or_default()
+    }
+
     pub(super) fn is_older(self, age: Duration) -> bool {
-        self.0.elapsed().is_ok_and(|elapsed| elapsed >= age)
+        self.age() >= age
     }
 }
 
@@ -94,7 +134,15 @@ impl Objects {
             }
             _ => bail!("this kind of store is not supported"),
         };
-        Ok(Self { store, directory, calls: Arc::new(Semaphore::new(CALLS_MAX)), needs_probe: true.into(), is_down: false.into() })
+        Ok(Self {
+            store,
+            directory,
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            needs_probe: true.into(),
+            is_down: false.into(),
+            probed: Mutex::default(),
+            last_fault: Mutex::default(),
+        })
     }
 
     /// Waits for `turn` to write. The calls ahead may all hang, so it fails after a call's timeout, or at once if the store is down.
@@ -105,8 +153,31 @@ impl Objects {
         tokio::time::timeout(TIMEOUT, turn).await.map_err(|_| unavailable())
     }
 
+    /// One timeout covers the wait for `turn` and the `call`.
+    pub(super) async fn in_turn<T>(
+        &self,
+        turn: impl Future,
+        call: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        let both = async {
+            let _turn = turn.await;
+            call.await
+        };
+        tokio::time::timeout(TIMEOUT, both).await.context(TIMED_OUT).map_err(|error| self.failed(&error))?
+    }
+
     pub(super) async fn put(&self, path: Path, bytes: Bytes) -> Result<(), ApiError> {
         self.write(path, bytes).await.map_err(|error| self.failed(&error))
+    }
+
+    /// The last failure, unless the store has worked since.
+    pub(super) fn fault(&self) -> Option<Fault> {
+        self.last_fault.lock().clone().filter(|(at, _)| at.elapsed() < FAULT_MEMORY).map(|(_, fault)| fault)
+    }
+
+    /// A whole response was written, which says more about free space than a probe does.
+    pub(super) fn note_stored(&self) {
+        self.last_fault.lock().take_if(|(_, fault)| fault.state != "not_deleting");
     }
 
     /// The object, or at most its first `bytes_max`. `admit` is asked for the memory before they are read.
@@ -132,14 +203,18 @@ impl Objects {
     }
 
     /// The names of the objects under `prefix`.
-    pub(super) async fn names(&self, prefix: Path) -> Result<Vec<String>, ApiError> {
+    pub(super) async fn names(&self, prefix: Path) -> Result<Vec<(String, Written)>, ApiError> {
         let store = self.store.clone();
-        let name = |meta: ObjectMeta| meta.location.filename().unwrap_or_default().to_owned();
+        let name = |meta: ObjectMeta| (meta.location.filename().unwrap_or_default().to_owned(), Written::of(&meta));
         let list = async move { Ok(store.list(Some(&prefix)).map_ok(name).try_collect().await?) };
         self.call(TIMEOUT, list).await.map_err(|error| self.failed(&error))
     }
 
     pub(super) async fn delete(&self, path: Path) -> Result<(), ApiError> {
+        self.remove(path).await.map_err(|error| self.failed(&error))
+    }
+
+    async fn remove(&self, path: Path) -> anyhow::Result<()> {
         let (store, directory) = (self.store.clone(), self.directory.clone());
         let delete = async move {
             match store.delete(&path).await {
@@ -147,16 +222,23 @@ impl Objects {
                 Err(error) => Err(error.into()),
             }
         };
-        self.call(TIMEOUT, delete).await.map_err(|error| self.failed(&error))
+        self.call(TIMEOUT, delete).await
     }
 
-    /// Writes to `path` if a call has failed since the last probe that succeeded.
+    /// Writes and deletes `path`, if a call has failed since the last probe that succeeded, or that was a while ago.
     pub(super) async fn probe(&self, path: Path) {
-        if !self.needs_probe.swap(false, Relaxed) {
+        if !self.needs_probe.swap(false, Relaxed) && self.probed.lock().is_some_and(|at| at.elapsed() < PROBE_INTERVAL) {
             return;
         }
-        let probed = self.write(path, "probe\n".into()).await;
+        *self.probed.lock() = Some(Instant::now());
+        let probed = self.write(path.clone(), "probe\n".into()).await;
         self.needs_probe.fetch_or(probed.is_err(), Relaxed);
+        let fault = match &probed {
+            Ok(()) => self.remove(path).await.err().map(|error| Fault { state: "not_deleting", ..Fault::of(&error) }),
+            Err(error) => Some(Fault::of(error)),
+        };
+        let mut last = self.last_fault.lock();
+        *last = fault.map(|fault| (Instant::now(), fault)).or(last.take().filter(|(_, fault)| fault.state == "full"));
         match (self.is_down.swap(probed.is_err(), Relaxed), probed) {
             (false, Err(error)) => {
                 warn!(error = format!("{error:#}"), "the response store takes no writes; responses are not stored")
@@ -185,11 +267,12 @@ impl Objects {
             let permit = self.calls.clone().acquire_owned().await?;
             tokio::spawn(async move { (call.await, permit).0 }).await?
         };
-        tokio::time::timeout(timeout, run).await.context("the store did not answer in time")?
+        tokio::time::timeout(timeout, run).await.context(TIMED_OUT)?
     }
 
     /// Warns at most once for each probe.
     fn failed(&self, error: &anyhow::Error) -> ApiError {
+        *self.last_fault.lock() = Some((Instant::now(), Fault::of(error)));
         if self.needs_probe.swap(true, Relaxed) || self.is_down.load(Relaxed) {
             debug!(error = format!("{error:#}"), "a call to the response store failed");
         } else {

@@ -3,13 +3,15 @@
 //! Gateways share only the store. Each adds its own writes to its last count, and counts again after it has written an eighth of the
 //! quota, so together they overshoot by about that much each.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use millrace_core::identity::Owner;
 
 /// The least that an object counts, which bounds their number.
 const OBJECT_BYTES_MIN: u64 = 4096;
+/// A tenant counts as at its quota for this long after a refusal, unless space is freed.
+const REFUSAL_MEMORY: Duration = Duration::from_secs(300);
 const RECOUNT_SHARE: u64 = 8;
 /// A tenant's next sweep waits so many times as long as its last one took.
 const REST_FACTOR: u32 = 20;
@@ -27,10 +29,24 @@ struct Usage {
     /// By this gateway, since its last sweep began.
     written_bytes: u64,
     was_refused: bool,
+    /// When a write was last refused, and the bytes that it would have taken.
+    last_refusal: Option<(Instant, u64)>,
+    /// The hashes of the shared values that `bytes` includes.
+    shared: HashSet<String>,
     /// This gateway has seen the tenant exist, so its absence means that it was deleted.
     was_seen: bool,
     /// When its last sweep ended, and how long it took.
     swept: Option<(Instant, Duration)>,
+}
+
+/// What a sweep has left of a tenant's objects.
+#[derive(Debug, Default)]
+pub(super) struct Counted {
+    pub(super) responses: u64,
+    pub(super) bytes: u64,
+    pub(super) shared: HashSet<String>,
+    /// Responses that it has removed.
+    pub(super) removed: u64,
 }
 
 /// Why a tenant's objects are listed.
@@ -53,16 +69,39 @@ impl Quotas {
     }
 
     /// Counts an object that is about to be written. The error is the quota that it would exceed.
-    pub(super) fn reserve(&mut self, tenant: Owner, bytes: u64) -> Result<(), u64> {
+    pub(super) fn reserve(&mut self, now: Instant, tenant: Owner, bytes: u64) -> Result<(), u64> {
         let usage = self.tenants.entry(tenant).or_default();
         usage.was_seen = true;
         if usage.bytes + cost(bytes) > self.quota_bytes {
-            usage.was_refused = true;
+            (usage.was_refused, usage.last_refusal) = (true, Some((now, cost(bytes))));
             return Err(self.quota_bytes);
         }
         usage.bytes += cost(bytes);
         usage.written_bytes += cost(bytes);
         Ok(())
+    }
+
+    /// [`Self::reserve`] for a shared value, which counts once.
+    pub(super) fn reserve_shared(&mut self, now: Instant, tenant: Owner, hash: &str, bytes: u64) -> Result<(), u64> {
+        if self.tenants.get(&tenant).is_none_or(|usage| !usage.shared.contains(hash)) {
+            self.reserve(now, tenant, bytes)?;
+            self.tenants.entry(tenant).or_default().shared.insert(hash.into());
+        }
+        Ok(())
+    }
+
+    pub(super) const fn quota_bytes(&self) -> u64 {
+        self.quota_bytes
+    }
+
+    pub(super) fn bytes_of(&self, tenant: Owner) -> u64 {
+        self.tenants.get(&tenant).map_or(0, |usage| usage.bytes)
+    }
+
+    /// Whether a write of the tenant was refused lately, and would be again.
+    pub(super) fn is_full(&self, now: Instant, tenant: Owner) -> bool {
+        let refusal = self.tenants.get(&tenant).and_then(|usage| usage.last_refusal);
+        refusal.is_some_and(|(at, bytes)| now < at + REFUSAL_MEMORY && self.bytes_of(tenant) + bytes > self.quota_bytes)
     }
 
     /// An object was deleted, or could not be written.
@@ -97,11 +136,12 @@ impl Quotas {
     }
 
     /// `counted` is what a sweep of that span left, unless it failed. What was written meanwhile may count twice until the next.
-    pub(super) fn end_sweep(&mut self, tenant: Owner, span: std::ops::Range<Instant>, counted: Option<u64>) {
+    pub(super) fn end_sweep(&mut self, tenant: Owner, span: std::ops::Range<Instant>, counted: Option<Counted>) {
         let Some(usage) = self.tenants.get_mut(&tenant) else { return };
         usage.swept = Some((span.end, span.end - span.start));
-        usage.bytes = counted.map_or(usage.bytes, |counted| counted + usage.written_bytes);
-        if counted.is_some() && usage.bytes == 0 {
+        let Some(counted) = counted else { return };
+        (usage.bytes, usage.shared) = (counted.bytes + usage.written_bytes, counted.shared);
+        if usage.bytes == 0 {
             self.tenants.remove(&tenant);
         }
     }

@@ -2,6 +2,9 @@
 //!
 //! Format 1 is lines of JSON: a header, the output items, the input items, and the response object. Output comes first because
 //! references mostly name it, and then need only the object's beginning.
+//!
+//! The response's large `tools` and `instructions` are objects of their own, named by their hashes. The record has `null` in their
+//! place, so a release that knows no such objects can still continue its chain.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -11,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::http::error::ApiError;
 
 const FORMAT: u32 = 1;
+const PLACEHOLDER: &[u8] = b"null";
 /// Earlier responses that a record names. They are read together, so a chain that is not cached takes few round trips.
 const EARLIER_MAX: usize = 32;
 /// Responses of one chain.
@@ -37,8 +41,23 @@ pub(super) struct Turn {
 
 pub(super) struct Record {
     pub(super) turn: Turn,
-    /// The response object, as its client got it.
-    pub(super) response: Bytes,
+    /// The response object, without the values in `shared`.
+    response: Bytes,
+    pub(super) shared: Vec<Shared>,
+}
+
+/// A value that a record leaves to an object of its own.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Shared {
+    /// Where its placeholder begins in the record's last line.
+    at: usize,
+    pub(super) hash: String,
+}
+
+/// A record and the values that it shares, each with its hash.
+pub(super) struct Encoded {
+    pub(super) record: Bytes,
+    pub(super) shared: Vec<(String, Bytes)>,
 }
 
 #[derive(Deserialize)]
@@ -47,11 +66,13 @@ struct Versioned {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Header {
+pub(super) struct Header {
     format: u32,
-    links: Links,
+    pub(super) links: Links,
     output_items: usize,
     input_items: usize,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) shared: Vec<Shared>,
 }
 
 impl Links {
@@ -75,6 +96,21 @@ impl Links {
     }
 }
 
+impl Record {
+    /// The response object as its client got it, given the values of [`Self::shared`].
+    pub(super) fn response(&self, values: &[Bytes]) -> Result<Bytes, ApiError> {
+        let (mut whole, mut copied, damaged) = (Vec::new(), 0, || unreadable("is damaged"));
+        for (shared, value) in self.shared.iter().zip(values) {
+            let before = self.response.get(copied..shared.at).filter(|_| hash(value) == shared.hash).ok_or_else(damaged)?;
+            whole.extend_from_slice(before);
+            whole.extend_from_slice(value);
+            copied = shared.at + PLACEHOLDER.len();
+        }
+        whole.extend_from_slice(self.response.get(copied..).ok_or_else(damaged)?);
+        Ok(whole.into())
+    }
+}
+
 impl Turn {
     /// Memory of its items.
     pub(super) fn bytes(&self) -> usize {
@@ -88,14 +124,27 @@ impl Turn {
     }
 }
 
-/// The record up to its last line, which is the response object.
-pub(super) fn encode(id: ResponseId, links: Links, input: &[Item], output: &[String]) -> Vec<u8> {
-    let header = Header { format: FORMAT, links, output_items: output.len(), input_items: input.len() };
+pub(super) fn encode(id: ResponseId, links: Links, input: &[Item], finished: &Finished) -> Encoded {
+    let (mut response, mut copied, mut shared, mut values) = (Vec::new(), 0, Vec::new(), Vec::new());
+    for range in &finished.repeated {
+        let value = finished.json.slice(range.clone());
+        response.extend_from_slice(&finished.json[copied..range.start]);
+        shared.push(Shared { at: response.len(), hash: hash(&value) });
+        values.push((hash(&value), value));
+        response.extend_from_slice(PLACEHOLDER);
+        copied = range.end;
+    }
+    let header = Header { format: FORMAT, links, output_items: finished.items.len(), input_items: input.len(), shared };
     let mut out = serde_json::to_vec(&header).expect("a header can be written");
     out.push(b'\n');
-    output.iter().for_each(|item| out.extend(item.bytes().chain([b'\n'])));
+    finished.items.iter().for_each(|item| out.extend(item.bytes().chain([b'\n'])));
     input.iter().enumerate().for_each(|(index, item)| item.write(id, index, &mut out));
-    out
+    [&response, &finished.json[copied..], b"\n"].into_iter().for_each(|part| out.extend_from_slice(part));
+    Encoded { record: out.into(), shared: values }
+}
+
+fn hash(value: &[u8]) -> String {
+    blake3::hash(value).to_hex()[..32].into()
 }
 
 /// About the size of a record.
@@ -105,17 +154,17 @@ pub(super) fn size(input: &[Item], finished: &Finished) -> usize {
 
 pub(super) fn decode(bytes: &Bytes) -> Result<Record, ApiError> {
     let mut lines = lines(bytes);
-    let Header { links, output_items, input_items, .. } = header(lines.next())?;
+    let Header { links, output_items, input_items, shared, .. } = header(lines.next())?;
     let (output, input) = (lines.by_ref().take(output_items).collect(), lines.by_ref().take(input_items).collect());
     match (lines.next(), lines.next()) {
-        (Some(response), None) => Ok(Record { turn: Turn { links, input, output }, response }),
+        (Some(response), None) => Ok(Record { turn: Turn { links, input, output }, response, shared }),
         _ => Err(unreadable("is damaged")),
     }
 }
 
-/// The links in the beginning of a record.
-pub(super) fn links(beginning: &Bytes) -> Result<Links, ApiError> {
-    Ok(header(lines(beginning).next())?.links)
+/// The header in the beginning of a record.
+pub(super) fn header_of(beginning: &Bytes) -> Result<Header, ApiError> {
+    header(lines(beginning).next())
 }
 
 /// Looks for an item in a record, or in its beginning.

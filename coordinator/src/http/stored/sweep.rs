@@ -4,24 +4,32 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use millrace_api::adapters::stored::ResponseId;
 use millrace_control::types::DEFAULT_TENANT;
 use millrace_core::identity::Owner;
 use object_store::ObjectMeta;
 use object_store::path::Path;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 use tracing::warn;
 
 use super::cache;
 use super::objects::Written;
-use super::quota::{Standing, cost};
-use super::store::{Space, Store, TOMBSTONES, cluster_folder};
+use super::quota::{Counted, Standing, cost};
+use super::record;
+use super::store::{BEGINNING_BYTES, PRUNED, SHARED, Space, Store, TOMBSTONES, USES, cluster_folder};
 use crate::app::App;
 use crate::tenant::TenantId;
 
 const TICK: Duration = Duration::from_secs(1);
 /// The objects of a tenant that this gateway has never known stay so long: far longer than a replica that serves can lag.
 const UNKNOWN_AGE_MAX: Duration = Duration::from_secs(600);
+/// A shared value is written at most this long before its record.
+const WRITE_TIME_MAX: Duration = Duration::from_secs(60);
 /// Objects in one request to delete.
 const DELETIONS_MAX: usize = 1000;
 
@@ -32,6 +40,7 @@ pub(in crate::http) async fn maintain(store: Arc<Store>, app: Arc<App>) {
             if let Some(cluster) = cluster(&app) {
                 store.objects.probe(format!("{}/probe", cluster_folder(cluster)).into()).await;
             }
+            store.write_tombstones().await;
             sleep(TICK).await;
         }
     };
@@ -79,38 +88,47 @@ impl Store {
             quotas.due(Instant::now(), |tenant| tenants.contains(&tenant))
         };
         for (tenant, standing) in due {
-            let began = Instant::now();
-            self.quotas.lock().begin_sweep(tenant);
-            let counted = self.sweep(Space { cluster, tenant }, standing).await;
-            let counted = counted.inspect_err(|error| warn!(%error, "stored responses could not be swept")).ok();
-            self.quotas.lock().end_sweep(tenant, began..Instant::now(), counted);
+            let lifetime = match standing {
+                Standing::Exists => self.ttl,
+                Standing::Unknown => self.ttl.min(UNKNOWN_AGE_MAX),
+                Standing::Deleted => Duration::ZERO,
+            };
+            if let Err(error) = self.sweep(Space { cluster, tenant }, lifetime, standing).await {
+                warn!(error = format!("{error:#}"), "stored responses could not be swept");
+            }
         }
     }
 
-    /// Returns the bytes that count against the quota. Its memory does not grow with the store.
-    async fn sweep(&self, space: Space, standing: Standing) -> object_store::Result<u64> {
-        let (mut objects, mut doomed, mut bytes) = (self.objects.store.list(Some(&space.folder())), Vec::new(), 0);
-        while let Some(meta) = objects.try_next().await? {
-            let is_tombstone = meta.location.parts().any(|part| part.as_ref() == TOMBSTONES);
-            if self.has_expired(&meta, is_tombstone, standing) {
-                doomed.push(meta.location);
-            } else if !is_tombstone {
-                bytes += cost(meta.size);
-            }
-            if doomed.len() == DELETIONS_MAX {
-                self.remove(std::mem::take(&mut doomed)).await?;
-            }
+    /// Counts a tenant's responses for an operator. With `unused_for`, it first removes the conversations that have had no response for so long.
+    pub(crate) async fn inspect(&self, space: Space, unused_for: Option<Duration>) -> anyhow::Result<Value> {
+        let mut counts = self.sweep(space, unused_for.map_or(self.ttl, |time| time.min(self.ttl)), Standing::Exists).await?;
+        if unused_for.is_some() {
+            self.bury(space.below(format!("{TOMBSTONES}/{PRUNED}"))).await.map_err(|error| anyhow!(error.message))?;
         }
-        self.remove(doomed).await.map(|()| bytes)
+        (counts["quota_bytes"], counts["ttl_s"]) = (self.quota_bytes().into(), self.ttl.as_secs().into());
+        Ok(counts)
     }
 
-    fn has_expired(&self, meta: &ObjectMeta, is_tombstone: bool, standing: Standing) -> bool {
-        let lifetime = if is_tombstone { self.ttl.min(2 * cache::LIFETIME) } else { self.ttl };
-        match standing {
-            Standing::Exists => Written::of(meta).is_older(lifetime),
-            Standing::Unknown => Written::of(meta).is_older(lifetime.min(UNKNOWN_AGE_MAX)),
-            Standing::Deleted => true,
+    pub(super) async fn write_tombstones(&self) {
+        loop {
+            let Some(path) = self.unwritten.lock().first().cloned() else { return };
+            if self.objects.put(path, Bytes::new()).await.is_err() {
+                return;
+            }
+            self.unwritten.lock().swap_remove(0);
         }
+    }
+
+    /// Removes what has been unused for `lifetime`, and tells the quota what is left. Returns the counts.
+    async fn sweep(&self, space: Space, lifetime: Duration, standing: Standing) -> anyhow::Result<Value> {
+        let began = Instant::now();
+        self.quotas.lock().begin_sweep(space.tenant);
+        let tombstone_lifetime = if standing == Standing::Exists { self.ttl } else { lifetime }.min(2 * cache::LIFETIME);
+        let mut sweep = Sweep { store: self, space, lifetime, doomed: Vec::new(), counted: Counted::default() };
+        let swept = sweep.run(tombstone_lifetime).await;
+        let Counted { responses, bytes, removed, .. } = sweep.counted;
+        self.quotas.lock().end_sweep(space.tenant, began..Instant::now(), swept.is_ok().then_some(sweep.counted));
+        swept.map(|()| json!({"responses": responses, "bytes": bytes, "removed": removed}))
     }
 
     /// Another gateway may have been faster.
@@ -122,5 +140,95 @@ impl Store {
             }
         }
         Ok(())
+    }
+}
+
+/// One pass over a tenant's objects. Its memory grows only with the chains that are in use and the shared values.
+struct Sweep<'a> {
+    store: &'a Store,
+    space: Space,
+    lifetime: Duration,
+    doomed: Vec<Path>,
+    counted: Counted,
+}
+
+/// What the records that stay need of the shared values.
+#[derive(Default)]
+struct Needs {
+    /// Those of the records that outlive their own time.
+    hashes: HashSet<String>,
+    oldest: Option<Written>,
+}
+
+impl Sweep<'_> {
+    async fn run(&mut self, tombstone_lifetime: Duration) -> anyhow::Result<()> {
+        let (mut objects, mut roots) = (self.list(Some(USES)), HashSet::new());
+        while let Some(meta) = objects.try_next().await? {
+            if Written::of(&meta).is_older(self.lifetime) {
+                self.doom(meta.location).await?;
+            } else {
+                roots.extend(meta.location.filename().and_then(ResponseId::parse));
+            }
+        }
+        let needs = self.records(&roots, tombstone_lifetime).await?;
+        self.shared_values(&needs).await?;
+        Ok(self.store.remove(std::mem::take(&mut self.doomed)).await?)
+    }
+
+    /// `roots` are those of the chains that are in use.
+    async fn records(&mut self, roots: &HashSet<ResponseId>, tombstone_lifetime: Duration) -> anyhow::Result<Needs> {
+        let (mut objects, mut needs) = (self.list(None), Needs::default());
+        while let Some(meta) = objects.try_next().await? {
+            let (written, is_in) = (Written::of(&meta), |folder| meta.location.parts().any(|part| part.as_ref() == folder));
+            if is_in(TOMBSTONES) && written.is_older(tombstone_lifetime) {
+                self.doom(meta.location).await?;
+            } else if [TOMBSTONES, USES, SHARED].into_iter().any(is_in) {
+                continue;
+            } else if !written.is_older(self.lifetime) || self.is_in_use(&meta, roots, &mut needs).await? {
+                needs.oldest = Some(needs.oldest.map_or(written, |oldest| oldest.min(written)));
+                self.counted.responses += 1;
+                self.counted.bytes += cost(meta.size);
+            } else {
+                self.counted.removed += 1;
+                self.doom(meta.location).await?;
+            }
+        }
+        Ok(needs)
+    }
+
+    async fn is_in_use(&self, meta: &ObjectMeta, roots: &HashSet<ResponseId>, needs: &mut Needs) -> anyhow::Result<bool> {
+        if roots.is_empty() {
+            return Ok(false);
+        }
+        let beginning = self.store.objects.get(meta.location.clone(), Some(BEGINNING_BYTES), |_| Ok(())).await;
+        let header = beginning.map_err(|error| anyhow!(error.message))?.and_then(|(_, bytes)| record::header_of(&bytes).ok());
+        let Some(header) = header.filter(|header| roots.contains(&header.links.root)) else { return Ok(false) };
+        needs.hashes.extend(header.shared.into_iter().map(|shared| shared.hash));
+        Ok(true)
+    }
+
+    /// A value is written just before each record that has it. So it is not needed if all records are newer, or have expired.
+    async fn shared_values(&mut self, needs: &Needs) -> anyhow::Result<()> {
+        let (mut objects, margin) = (self.list(Some(SHARED)), WRITE_TIME_MAX.min(self.lifetime));
+        while let Some(meta) = objects.try_next().await? {
+            let (hash, age) = (meta.location.filename().unwrap_or_default().to_owned(), Written::of(&meta).age());
+            let oldest = needs.oldest.map_or(Duration::ZERO, Written::age).min(self.lifetime);
+            if age < oldest + margin || needs.hashes.contains(&hash) {
+                self.counted.bytes += cost(meta.size);
+                self.counted.shared.insert(hash);
+            } else {
+                self.doom(meta.location).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn list(&self, folder: Option<&str>) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
+        self.store.objects.store.list(Some(&folder.map_or_else(|| self.space.folder(), |folder| self.space.below(folder))))
+    }
+
+    async fn doom(&mut self, path: Path) -> object_store::Result<()> {
+        self.doomed.push(path);
+        if self.doomed.len() < DELETIONS_MAX { Ok(()) } else { self.store.remove(std::mem::take(&mut self.doomed)).await }
     }
 }

@@ -14,7 +14,7 @@ use object_store::aws::AmazonS3Builder;
 use serde_json::{Value, json};
 
 use super::objects::check_credentials;
-use super::quota::{Quotas, Standing};
+use super::quota::{Counted, Quotas, Standing};
 use super::record::Links;
 use super::resolve;
 use super::store::{Access, Space, Store};
@@ -63,7 +63,7 @@ async fn answer(access: Access, id: u128, body: Value) -> Result<Vec<String>, Ap
     request.body(&history, &mut whole);
     let output = json!({"role": "assistant", "content": [{"text": format!("a{id}")}], "id": format!("msg_{id:032x}00000000")});
     let links = links.unwrap_or(Links::first(ResponseId(id)));
-    access.put(ResponseId(id), links, request.items, &Finished::new(json!({"output": [output]}))).await?;
+    access.put(ResponseId(id), links, request.items, &Finished::new(json!({"output": [output], "tools": body["tools"]}))).await?;
     let whole: Value = serde_json::from_slice(&whole).unwrap();
     Ok(whole["input"].as_array().unwrap().iter().map(|item| item["content"][0]["text"].as_str().unwrap().into()).collect())
 }
@@ -176,13 +176,13 @@ async fn a_response_does_not_wait_for_its_tenants_calls_that_hang() {
 fn a_tenant_is_counted_again_when_much_was_written_but_not_at_once() {
     let (mut quotas, start) = (Quotas::new(80 << 10, DAY), Instant::now());
     let at = |seconds| start + Duration::from_secs(seconds);
-    quotas.reserve(TENANT, 1).unwrap();
+    quotas.reserve(start, TENANT, 1).unwrap();
     quotas.begin_sweep(TENANT);
-    quotas.end_sweep(TENANT, at(0)..at(1), Some(60 << 10));
+    quotas.end_sweep(TENANT, at(0)..at(1), Some(Counted { bytes: 60 << 10, ..Counted::default() }));
     assert_eq!(quotas.due(at(100), |_| true), []);
-    quotas.reserve(TENANT, 11 << 10).unwrap();
+    quotas.reserve(start, TENANT, 11 << 10).unwrap();
     assert_eq!((quotas.due(at(20), |_| true), quotas.due(at(21), |_| true)), (vec![], vec![(TENANT, Standing::Exists)]));
-    assert_eq!(quotas.reserve(TENANT, 10 << 10), Err(80 << 10));
+    assert_eq!(quotas.reserve(start, TENANT, 10 << 10), Err(80 << 10));
 }
 
 /// Looks only at the settings; no client is built.
@@ -195,4 +195,110 @@ fn s3_needs_keys_or_the_operators_word() {
     }
     assert!(check_credentials(&with("a", "b"), false).is_ok());
     assert!(Store::open(&Line::parse_from(["x", "--response-ttl=1d"]).store).is_err(), "a limit without a store");
+}
+
+const SPACE: Space = Space { cluster: CLUSTER, tenant: TENANT };
+
+impl Shared {
+    /// Makes every object of the tenant older.
+    fn pass(&self, time: Duration) {
+        let mut open = vec![self.0.path().to_owned()];
+        while let Some(path) = open.pop() {
+            match std::fs::read_dir(&path) {
+                Ok(entries) => open.extend(entries.map(|entry| entry.unwrap().path())),
+                Err(_) => {
+                    let file = std::fs::File::open(path).unwrap();
+                    file.set_modified(file.metadata().unwrap().modified().unwrap() - time).unwrap();
+                }
+            }
+        }
+    }
+}
+
+async fn retrieve(store: &Arc<Store>, id: u128) -> Option<Value> {
+    let access = access(store, TENANT);
+    let record = access.record(ResponseId(id)).await.unwrap()?;
+    Some(serde_json::from_slice(&access.response(&record).await.unwrap()).unwrap())
+}
+
+#[tokio::test]
+async fn a_chain_and_its_tools_stay_for_as_long_as_its_last_response() {
+    let (shared, tools) = (Shared::new(), json!([{"description": "x".repeat(5000)}]));
+    let store = shared.gateway(&[]);
+    answer(access(&store, TENANT), 1, json!({"input": "q1", "tools": tools})).await.unwrap();
+    answer(access(&store, TENANT), 100, json!({"input": "alone"})).await.unwrap();
+    for id in 2..=4 {
+        shared.pass(20 * DAY);
+        store.inspect(SPACE, None).await.unwrap();
+        assert_eq!(turn(&shared.gateway(&[]), id).await.unwrap().len() as u128, 2 * id - 1);
+    }
+    assert_eq!(retrieve(&store, 1).await.unwrap()["tools"], tools);
+    assert_eq!(retrieve(&store, 100).await, None);
+    shared.pass(31 * DAY);
+    assert_eq!(turn(&store, 5).await.unwrap_err().code, "previous_response_not_found");
+    let counts = store.inspect(SPACE, None).await.unwrap();
+    assert_eq!((&counts["removed"], &counts["bytes"]), (&json!(4), &json!(0)));
+    assert!(!shared.file(TENANT, 1).parent().unwrap().exists(), "nothing is left");
+}
+
+#[tokio::test]
+async fn repeated_tools_are_stored_and_counted_once() {
+    let (shared, tools) = (Shared::new(), json!([{"description": "磨".repeat(7000)}]));
+    let store = shared.gateway(&["--response-quota=64KiB"]);
+    for id in 1..=10 {
+        answer(access(&store, TENANT), id, json!({"input": "q", "tools": tools})).await.unwrap();
+        assert!(std::fs::metadata(shared.file(TENANT, id)).unwrap().len() < 1000);
+        assert_eq!(retrieve(&store, id).await.unwrap()["tools"], tools);
+    }
+    assert!(!store.is_at_quota(TENANT));
+    assert_eq!(answer(access(&store, TENANT), 11, json!({"input": "q"})).await.unwrap_err().code, "store_quota_exceeded");
+    assert!(store.is_at_quota(TENANT));
+    assert_eq!(store.inspect(SPACE, None).await.unwrap()["bytes"], 10 * 4096 + tools.to_string().len());
+    assert_eq!(store.inspect(SPACE, Some(DAY)).await.unwrap()["removed"], 0);
+    assert_eq!(store.inspect(SPACE, Some(Duration::ZERO)).await.unwrap()["removed"], 10);
+    assert_eq!((store.is_at_quota(TENANT), store.bytes_of(TENANT)), (false, 0));
+}
+
+#[tokio::test]
+async fn a_referenced_item_is_cached_until_it_is_deleted_or_pruned() {
+    let shared = Shared::new();
+    let [reader, other] = [shared.gateway(&[]), shared.gateway(&[])];
+    let item = async |id: u128| access(&reader, TENANT).items(vec![format!("msg_{id:032x}00000000")]).await.unwrap().remove(0);
+    for id in 1..=2 {
+        answer(access(&other, TENANT), id, json!({"input": "q"})).await.unwrap();
+        assert!(item(id).await.is_some());
+    }
+    std::fs::write(shared.file(TENANT, 2), "not read again").unwrap();
+    assert!(access(&other, TENANT).delete(ResponseId(1)).await.unwrap());
+    assert!(item(1).await.is_none() && item(2).await.is_some());
+    other.inspect(SPACE, Some(Duration::ZERO)).await.unwrap();
+    assert!(item(2).await.is_none());
+}
+
+#[tokio::test]
+async fn a_response_is_deleted_although_its_tombstone_cannot_be_written_yet() {
+    let shared = Shared::new();
+    let [first, second] = [shared.gateway(&[]), shared.gateway(&[])];
+    for id in 1..=3 {
+        turn(&first, id).await.unwrap();
+        turn(&second, id).await.unwrap();
+    }
+    let obstacle = shared.file(TENANT, 1).with_file_name("deleted");
+    std::fs::write(&obstacle, "").unwrap();
+    assert!(access(&first, TENANT).delete(ResponseId(1)).await.unwrap() && !shared.file(TENANT, 1).exists());
+    assert!(first.fault().is_some());
+    std::fs::remove_file(obstacle).unwrap();
+    assert_eq!(turn(&first, 4).await.unwrap_err().code, "previous_response_not_found");
+    first.write_tombstones().await;
+    assert_eq!(turn(&second, 4).await.unwrap_err().code, "previous_response_not_found");
+}
+
+#[tokio::test]
+async fn one_timeout_covers_a_read_and_its_wait_for_a_turn() {
+    let shared = Shared::new();
+    let store = shared.gateway(&[]);
+    let access = access(&store, TENANT);
+    let _hanging: Vec<_> = std::iter::from_fn(|| access.turns.fetch().now_or_never()).collect();
+    assert_eq!(access.record(ResponseId(1)).await.err().unwrap().code, "store_unavailable");
+    assert_eq!(store.fault().unwrap().state, "hanging");
 }

@@ -17,7 +17,7 @@ use crate::generation::{Accepted, Context, Generation};
 use crate::transcript::{Counts, End, Token};
 
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
-    fields.refuse(&["functions", "moderation", "web_search_options", "audio"])?;
+    fields.refuse(&["functions", "moderation", "web_search_options", "audio", "return_prompt_text"])?;
     fields.object("prompt_cache_options")?.map_or(Ok(()), |options| options.refuse(&["prewarm"]))?;
     if fields.strings("modalities")?.is_some_and(|kinds| kinds.iter().any(|kind| kind != "text")) {
         return Err(ApiError::unsupported("modalities"));

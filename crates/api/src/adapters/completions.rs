@@ -15,7 +15,7 @@ use crate::request::COMPLETION_TOKENS_DEFAULT;
 use crate::transcript::{Counts, End, Finish, Token};
 
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
-    fields.refuse(&["suffix"])?;
+    fields.refuse(&["suffix", "return_prompt_text"])?;
     let items = prompt::items(fields.required("prompt", Fields::value)?)?;
     let format = fields.object("response_format")?.map(|format| (format, "response_format"));
     let grammar = constraint(fields, format)?.map(|(constraint, param)| constraint.lark(param)).transpose()?;
@@ -40,7 +40,8 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
     let generation = Generation::read(context, fields, Prompts::raw(encoding, items, grammar)?, dialect)?;
     let text = |(item, tokens): (&Value, &Vec<u32>)| match (item.as_str(), &context.checkpoint().text) {
         (Some(text), _) if !encoding.truncates() => Ok(text.to_owned()),
-        (_, Some(codec)) => codec.decode(tokens, false),
+        (Some(_), Some(codec)) => codec.decode(encoding.without_added(codec, tokens), false),
+        (None, Some(codec)) => codec.decode(tokens, false),
         (_, None) => Ok(String::new()),
     };
     let echo = if echo { items.iter().zip(&generation.prompts).map(text).collect::<Result<_, _>>()? } else { Vec::new() };
@@ -68,8 +69,7 @@ impl CompletionWriter {
         let deltas = tokens.iter().flat_map(|token| &token.deltas).chain(end.into_iter().flat_map(|end| &end.deltas));
         choice["text"] = (first.and(echo).cloned().unwrap_or_default() + &content(deltas)).into();
         if let Some(top) = self.top.filter(|_| first.is_some() || !tokens.is_empty()) {
-            let mut positions =
-                first.filter(|_| echo.is_some()).map(|first| self.prompt_positions(prompt, first)).unwrap_or_default();
+            let mut positions = first.zip(echo).map(|(first, text)| self.prompt_positions(prompt, text, first)).unwrap_or_default();
             let before = echo.map_or(0, |text| text.chars().count());
             for token in tokens {
                 positions.push(Position { token: token.id, logprobs: token.scores.token.as_ref(), offset: before + token.offset });
@@ -85,13 +85,10 @@ impl CompletionWriter {
         choice
     }
 
-    fn prompt_positions<'a>(&self, prompt: &[u32], first: &'a Token) -> Vec<Position<'a>> {
-        let (mut positions, mut offset) = (Vec::new(), 0);
-        for (at, &token) in prompt.iter().enumerate() {
-            positions.push(Position { token, logprobs: at.checked_sub(1).and_then(|at| first.scores.prompt.get(at)), offset });
-            offset += self.choices.names.text(token).chars().count();
-        }
-        positions
+    fn prompt_positions<'a>(&self, prompt: &[u32], text: &str, first: &'a Token) -> Vec<Position<'a>> {
+        let logprobs = [None].into_iter().chain(first.scores.prompt.iter().map(Some)).chain(std::iter::repeat(None));
+        let placed = prompt.iter().zip(self.choices.names.offsets(prompt, text)).zip(logprobs);
+        placed.map(|((&token, offset), logprobs)| Position { token, logprobs, offset }).collect()
     }
 }
 

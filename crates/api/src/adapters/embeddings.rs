@@ -46,6 +46,9 @@ impl Embeddings {
     pub fn read(context: &Context, config: EmbeddingConfig, body: &Object) -> Result<Self, ApiError> {
         let (fields, width) = (Fields::new(body), context.checkpoint().config.hidden_size);
         fields.refuse(&["stream"])?;
+        if fields.get("padding").is_some_and(|padding| padding != false && padding != "do_not_pad") {
+            return Err(fields.unsupported("padding", ""));
+        }
         let only = |name, allowed: &[&str]| match fields.string(name)? {
             Some(other) if !allowed.contains(&other) => Err(fields.invalid(name, format!("must be {}", allowed.join(" or ")))),
             given => Ok(given),

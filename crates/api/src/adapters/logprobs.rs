@@ -14,6 +14,7 @@ use crate::transcript::Token;
 
 /// Stands for minus infinity, which JSON lacks.
 const FLOOR: f32 = -9999.0;
+const REPLACEMENT: &[u8] = "\u{fffd}".as_bytes();
 
 /// A field that counts alternatives.
 pub(super) fn top(fields: Fields, name: &'static str) -> Result<Option<u8>, ApiError> {
@@ -52,8 +53,31 @@ impl Names {
     }
 
     /// A token's text; U+FFFD stands for part of a character.
-    pub(super) fn text(&self, token: TokenId) -> String {
+    fn text(&self, token: TokenId) -> String {
         String::from_utf8_lossy(&self.bytes(token)).into_owned()
+    }
+
+    /// Where each token of `prompt` begins in `text`, in characters. A token that the text lacks has no width, and all fragments
+    /// of a character are at that character.
+    pub(super) fn offsets(&self, prompt: &[TokenId], text: &str) -> Vec<usize> {
+        let starts: Vec<usize> = text.char_indices().map(|(at, _)| at).chain([text.len()]).collect();
+        let (text, mut at) = (text.as_bytes(), 0);
+        let offset = |&token: &TokenId| {
+            let (bytes, start, rest) = (self.bytes(token), at, &text[at..]);
+            // SentencePiece puts a space before a text.
+            let spelled =
+                [&bytes[..], bytes.strip_prefix(b" ").unwrap_or(&bytes)].into_iter().find(|bytes| rest.starts_with(bytes));
+            let is_special = || self.codec.as_ref().is_some_and(|codec| codec.is_special(token));
+            at += match spelled {
+                Some(bytes) => bytes.len(),
+                None if is_special() => 0,
+                // A normalizer has changed it, or it is the rest of a character that was cut.
+                None if rest.starts_with(REPLACEMENT) => REPLACEMENT.len(),
+                None => bytes.len().min(rest.len()),
+            };
+            starts.partition_point(|first| *first <= start) - 1
+        };
+        prompt.iter().map(offset).collect()
     }
 
     fn name(&self, token: TokenId) -> String {
@@ -78,9 +102,11 @@ impl Names {
         let alternatives = |position: &Position| {
             let logprobs = position.logprobs?;
             let mut all = Map::new();
-            for &(token, logprob) in logprobs.top.iter().take(top.into()).chain([&(position.token, logprobs.logprob)]) {
+            for &(token, logprob) in logprobs.top.iter().take(top.into()) {
                 all.entry(self.name(token)).or_insert(number(logprob));
             }
+            // Fragments of characters share a name.
+            all.insert(self.name(position.token), number(logprobs.logprob));
             Some(all)
         };
         json!({

@@ -4,7 +4,6 @@ use millrace_checkpoint::Checkpoint;
 use serde_json::{Value, json};
 
 use super::chat;
-use super::logprobs::Names;
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
 use crate::generation::Context;
@@ -22,8 +21,8 @@ pub fn tokenize(context: &Context, body: &Object) -> Result<Value, ApiError> {
             .remove(0),
         None => Encoding::read(checkpoint, fields, "prompt")?.for_counting().text(fields.required("prompt", Fields::string)?)?,
     };
-    let names = Names::read(context, fields)?;
-    let texts = fields.flag("return_token_strs")?.then(|| tokens.iter().map(|&token| names.text(token)).collect::<Value>());
+    let codec = codec(checkpoint, "model")?;
+    let texts = fields.flag("return_token_strs")?.then(|| tokens.iter().map(|&token| codec.piece(token)).collect::<Value>());
     Ok(json!({"count": tokens.len(), "max_model_len": checkpoint.config.max_positions, "tokens": tokens, "token_strs": texts}))
 }
 
@@ -46,6 +45,6 @@ pub fn tokenizer_info(checkpoint: &Checkpoint) -> Result<Value, ApiError> {
     let codec = codec(checkpoint, "model")?;
     let text = |token: Option<&u32>| token.map(|&token| codec.decode(&[token], false)).transpose();
     Ok(
-        json!({"eos_token": text(checkpoint.config.eos.first())?, "bos_token": text(codec.added_around().0.first())?, "chat_template": codec.template_traits(false).ok().map(|traits| &traits.source)}),
+        json!({"tokenizer_class": codec.class(), "eos_token": text(checkpoint.config.eos.first())?, "bos_token": text(codec.added_around().0.first())?, "chat_template": codec.template_traits(false).ok().map(|traits| &traits.source)}),
     )
 }

@@ -1,5 +1,6 @@
 //! JSON schemas as llguidance's `%json` expressions.
 
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use serde_json::{Value, json};
 
 /// Deepest nesting of a schema, counted in JSON objects and arrays.
@@ -10,6 +11,38 @@ const REAL_DATE: &str = concat!(
     "^(([1-9][0-9]{3}|0[1-9][0-9]{2}|00[1-9][0-9]|000[1-9])-((0[13-9]|1[0-2])-[0-9]{2}|02-([01][0-9]|2[0-8]))",
     "|([0-9]{2}(0[48]|[2468][048]|[13579][26])|(0[48]|[2468][048]|[13579][26])00)-02-29)([Tt][0-9]{2}:[0-9]{2}:[0-5].*)?$",
 );
+
+/// What a URI's fragment may not hold, beside all that is not ASCII.
+const NOT_IN_FRAGMENT: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'%')
+    .add(b'<')
+    .add(b'>')
+    .add(b'[')
+    .add(b'\\')
+    .add(b']')
+    .add(b'^')
+    .add(b'`')
+    .add(b'{')
+    .add(b'|')
+    .add(b'}');
+
+/// What a local `$ref` names. Generators write it with or without percent-encoding.
+pub(super) fn resolve<'a>(root: &'a Value, reference: &str) -> Option<&'a Value> {
+    let pointer = reference.strip_prefix('#')?;
+    root.pointer(&percent_decode_str(pointer).decode_utf8_lossy()).or_else(|| root.pointer(pointer))
+}
+
+/// llguidance takes only a valid URI.
+fn encode_reference(node: &mut Value) {
+    if let Some(Value::String(reference)) = node.get_mut("$ref")
+        && let Some(pointer) = reference.strip_prefix('#')
+    {
+        *reference = format!("#{}", utf8_percent_encode(&percent_decode_str(pointer).decode_utf8_lossy(), NOT_IN_FRAGMENT));
+    }
+}
 
 pub(super) fn depth(value: &Value) -> usize {
     match value {
@@ -38,6 +71,7 @@ pub(super) fn expression(schema: &Value, lenient: bool) -> String {
                 !(key == "propertyNames" && *rule == json!({"type": "string"}) || key == "uniqueItems" && *rule == false)
             });
         }
+        encode_reference(node);
         if lenient {
             drop_unsupported_patterns(node);
         }

@@ -128,6 +128,13 @@ impl<'a> Encoding<'a> {
         self.truncation.is_some()
     }
 
+    /// The tokens of the text itself, of those that [`Self::text`] gave.
+    pub(crate) fn without_added<'t>(self, codec: &TextCodec, tokens: &'t [TokenId]) -> &'t [TokenId] {
+        let (opening, closing) = if self.add_special_tokens { codec.added_around() } else { Default::default() };
+        let rest = tokens.strip_prefix(opening).unwrap_or(tokens);
+        rest.strip_suffix(closing).unwrap_or(rest)
+    }
+
     pub(crate) fn text(self, text: &str) -> Result<Vec<TokenId>, ApiError> {
         self.encode(self.codec()?, text)
     }

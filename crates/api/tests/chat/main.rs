@@ -31,14 +31,26 @@ static DEMO: LazyLock<Checkpoint> = LazyLock::new(|| {
 
 /// A model without weights whose tokens are `</s>`, the `special` ones and the bytes.
 fn model_with(template: &str, special: &[&str]) -> Checkpoint {
-    let config = json!({
-        "model_type": "llama", "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1,
-        "max_position_embeddings": 4096, "rms_norm_eps": 1e-5,
-    });
-    model_of(config, Some(template), special)
+    model_of(llama(), Some(template), special)
 }
 
-fn model_of(mut config: Value, template: Option<&str>, special: &[&str]) -> Checkpoint {
+/// The same with a `tokenizer_config.json` and no template.
+fn model_with_settings(special: &[&str], settings: &Value) -> Checkpoint {
+    model_in(llama(), special, &[("tokenizer_config.json", settings.to_string())])
+}
+
+fn llama() -> Value {
+    json!({
+        "model_type": "llama", "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1,
+        "max_position_embeddings": 4096, "rms_norm_eps": 1e-5,
+    })
+}
+
+fn model_of(config: Value, template: Option<&str>, special: &[&str]) -> Checkpoint {
+    model_in(config, special, template.map(|template| ("chat_template.jinja", template.into())).as_slice())
+}
+
+fn model_in(mut config: Value, special: &[&str], files: &[(&str, String)]) -> Checkpoint {
     let directory = tempfile::tempdir().unwrap();
     let write = |name: &str, text: String| std::fs::write(directory.path().join(name), text).unwrap();
     let added = ["</s>"].iter().chain(special).map(|token| (*token).to_owned());
@@ -55,9 +67,7 @@ fn model_of(mut config: Value, template: Option<&str>, special: &[&str]) -> Chec
     (config["vocab_size"], config["eos_token_id"]) = (tokens.len().into(), 0.into());
     write("tokenizer.json", tokenizer.to_string());
     write("config.json", config.to_string());
-    if let Some(template) = template {
-        write("chat_template.jinja", template.into());
-    }
+    files.iter().for_each(|(name, text)| write(name, text.clone()));
     Checkpoint::open_weights_optional(directory.path()).unwrap()
 }
 

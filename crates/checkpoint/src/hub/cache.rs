@@ -39,7 +39,8 @@ impl Hub {
         let dir = store.snapshot(commit.hash());
         commit.each_missing(&dir, files, progress, |download, name| store.fetch(download, commit.hash(), name))?;
         // A read-only cache that already has the snapshot still serves.
-        if let Err(error) = store.record(commit.hash()) {
+        let names = if id.quantization.is_some() { commit.ggufs().record(&dir) } else { Ok(()) };
+        if let Err(error) = store.record(commit.hash()).and(names) {
             progress(&format!("{}@{} is not recorded for offline use: {error}", id.repository, id.revision));
         }
         Ok(dir)

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::commit::has_weights;
 use super::gguf::{GgufModels, files_below, parts};
+use super::shared_blobs::SharedBlob;
 use super::{Hub, HubError, HubErrorKind, ModelId, Result};
 
 /// One commit of a repository in the cache, or one GGUF model of that commit.
@@ -34,6 +35,7 @@ pub struct Removal {
     /// The disk space that this frees.
     pub bytes: u64,
     paths: Vec<PathBuf>,
+    shared: Vec<SharedBlob>,
 }
 
 impl Hub {
@@ -44,7 +46,7 @@ impl Hub {
     pub fn cached_models(&self) -> Result<Vec<CachedModel>> {
         let of_folder = |dir: PathBuf| {
             let repository = dir.file_name()?.to_str()?.strip_prefix("models--")?.replacen("--", "/", 1);
-            Some(models_in(&dir, &repository))
+            Some(with_partial_files(&dir, &repository))
         };
         Ok(entries(&self.root()?).into_iter().filter_map(of_folder).flatten().collect())
     }
@@ -68,16 +70,18 @@ impl Hub {
         if entries(&root.join(".locks").join(id.folder())).iter().any(|lock| is_held(lock)) {
             return Err(HubError::new(HubErrorKind::Busy, "another process is downloading it"));
         }
-        let paths = if kept.is_empty() && (is_all || id.quantization.is_none() || !has_partial_files(&dir)) {
+        let paths = if kept.is_empty() && (is_all || id.quantization.is_none() || partial_files(&dir).is_empty()) {
             vec![dir]
         } else {
             paths_of(&dir, &models, &kept)
         };
-        let files = paths.iter().flat_map(|path| if path.is_dir() { all_files(path) } else { vec![path.clone()] });
-        let bytes =
-            files.filter_map(|file| file.symlink_metadata().ok()).filter(fs::Metadata::is_file).map(|file| file.len()).sum();
+        let files: BTreeSet<PathBuf> =
+            paths.iter().flat_map(|path| if path.is_dir() { all_files(path) } else { vec![path.clone()] }).collect();
+        let shared = SharedBlob::freed_by(&root, &files);
+        let own = files.iter().filter_map(|file| file.symlink_metadata().ok()).filter(fs::Metadata::is_file).map(|file| file.len());
+        let bytes = own.chain(shared.iter().map(SharedBlob::bytes)).sum();
         models.sort_by_key(|model| model.id.name());
-        Ok(Removal { models, bytes, paths })
+        Ok(Removal { models, bytes, paths, shared })
     }
 }
 
@@ -88,7 +92,8 @@ impl Removal {
     /// A file cannot be deleted.
     pub fn apply(&self) -> Result<()> {
         let remove = |path: &Path| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-        self.paths.iter().try_for_each(|path| remove(path).map_err(HubError::io(path)))
+        self.paths.iter().try_for_each(|path| remove(path).map_err(HubError::io(path)))?;
+        self.shared.iter().try_for_each(|blob| blob.remove().map_err(HubError::io(blob.path())))
     }
 }
 
@@ -97,7 +102,7 @@ impl CachedModel {
         let is_commit = id.revision.len() >= 7 && self.id.revision.starts_with(&id.revision);
         let is_selected = |quantization: &String| {
             let snapshot = self.snapshot();
-            GgufModels::in_directory(snapshot).select(quantization).is_ok_and(|name| snapshot.join(name) == self.path)
+            GgufModels::in_cache(snapshot).select(quantization).is_ok_and(|name| snapshot.join(name) == self.path)
         };
         (!one_revision || is_commit || self.refs.contains(&id.revision)) && id.quantization.as_ref().is_none_or(is_selected)
     }
@@ -125,7 +130,7 @@ fn models_in(dir: &Path, repository: &str) -> Vec<CachedModel> {
             path,
             files,
         };
-        let (ggufs, mut rest) = (GgufModels::in_directory(&snapshot), all_files(&snapshot));
+        let (ggufs, mut rest) = (GgufModels::in_cache(&snapshot), all_files(&snapshot));
         for first in ggufs.names() {
             let files: Vec<PathBuf> = parts(first).iter().map(|part| snapshot.join(part)).collect();
             rest.retain(|file| !files.contains(file));
@@ -160,9 +165,23 @@ fn paths_of(dir: &Path, models: &[CachedModel], kept: &[CachedModel]) -> Vec<Pat
     paths.into_iter().chain(&blobs(models) - &blobs(kept)).collect()
 }
 
-/// Whether a download could resume, such as one of another quantization.
-fn has_partial_files(dir: &Path) -> bool {
-    entries(&dir.join("blobs")).iter().any(|blob| blob.extension().is_some_and(|ending| ending == "incomplete"))
+/// Those from which a download could resume.
+fn partial_files(dir: &Path) -> Vec<PathBuf> {
+    entries(&dir.join("blobs")).into_iter().filter(|blob| blob.extension().is_some_and(|ending| ending == "incomplete")).collect()
+}
+
+/// [`models_in`], where interrupted downloads count for a model without weights.
+fn with_partial_files(dir: &Path, repository: &str) -> Vec<CachedModel> {
+    let mut models = models_in(dir, repository);
+    let bytes = partial_files(dir).iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum();
+    if let Some(model) = models.iter_mut().find(|model| !model.has_weights) {
+        model.bytes += bytes;
+    } else if let Some(path) = entries(&dir.join("snapshots")).pop().filter(|_| bytes > 0) {
+        let revision = path.file_name().unwrap_or_default().display().to_string();
+        let id = ModelId { repository: repository.into(), revision, quantization: None };
+        models.push(CachedModel { id, refs: Vec::new(), path, bytes, has_weights: false, files: Vec::new() });
+    }
+    models
 }
 
 fn is_held(lock: &Path) -> bool {

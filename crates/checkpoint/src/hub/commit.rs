@@ -14,12 +14,12 @@ use serde::Deserialize;
 use super::client::Client;
 use super::download::Download;
 use super::gguf::{self, GgufModels};
-use super::{Files, Hub, HubError, ModelId, Progress, Result, is_plain, outside_runtime};
+use super::{Files, Hub, HubError, ModelId, Progress, Result, is_plain, outside_runtime, space};
 
 pub(super) const CONFIG: &str = "config.json";
 const WEIGHTS: &str = "model.safetensors";
 /// The config until the weights are there.
-const PENDING_CONFIG: &str = ".config.json.pending";
+pub(super) const PENDING_CONFIG: &str = ".config.json.pending";
 pub(super) const INDEX: &str = "model.safetensors.index.json";
 const TOKENIZER: &str = "tokenizer.json";
 const OPTIONAL: [&str; 12] = [
@@ -171,6 +171,8 @@ impl Commit {
             // A client has one thread, and may have only one connection.
             let large = |name: &str| save(&Client::new(&self.hub, &self.id, Some(progress))?, name, name);
             let all_large = |names: Vec<&str>| {
+                let files: Vec<&HubFile> = names.iter().filter_map(|name| self.file(name)).collect();
+                space::check(dir, &files, self.hub.requirements.as_ref())?;
                 let missing = names.into_iter().filter(|name| !self.file(name).is_some_and(|file| file.is_at(&dir.join(name))));
                 in_parallel(missing.collect(), |name| large(name).map_err(|error| error.within(name)))
             };
@@ -196,7 +198,7 @@ impl Commit {
         })
     }
 
-    fn ggufs(&self) -> GgufModels {
+    pub(super) fn ggufs(&self) -> GgufModels {
         GgufModels::among(self.files.iter().map(|file| file.name.as_str()))
     }
 

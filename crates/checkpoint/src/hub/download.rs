@@ -125,7 +125,11 @@ fn progress_text(bytes: u64, total_bytes: Option<u64>, bytes_per_s: f64) -> Stri
     let (mib, rate) = (bytes >> 20, format!("{:.1} MiB/s", bytes_per_s / f64::from(1 << 20)));
     let Some(total_bytes) = total_bytes else { return format!("{mib} MiB, {rate}") };
     let left_secs = (total_bytes.saturating_sub(bytes) as f64 / bytes_per_s.max(1.0)).ceil() as u64;
-    format!("{mib} of {} MiB, {rate}, {}:{:02} left", total_bytes >> 20, left_secs / 60, left_secs % 60)
+    let left = match left_secs {
+        ..3600 => format!("{}:{:02}", left_secs / 60, left_secs % 60),
+        _ => format!("{} h {} min", left_secs / 3600, left_secs / 60 % 60),
+    };
+    format!("{mib} of {} MiB, {rate}, {left} left", total_bytes >> 20)
 }
 
 #[cfg(test)]
@@ -135,6 +139,7 @@ mod tests {
     #[test]
     fn a_progress_line_has_the_rate_and_the_remaining_time() {
         assert_eq!(progress_text(10 << 20, Some(260 << 20), 2.0 * f64::from(1 << 20)), "10 of 260 MiB, 2.0 MiB/s, 2:05 left");
+        assert!(progress_text(0, Some(21_438 << 20), f64::from(1 << 20)).ends_with("5 h 57 min left"));
         assert_eq!(progress_text(3 << 20, None, 0.0), "3 MiB, 0.0 MiB/s");
     }
 }

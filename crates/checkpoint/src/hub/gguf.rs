@@ -1,6 +1,7 @@
 //! Which GGUF files of a repository a quantization such as `Q4_K_M` names. A model is one file, or several whose names end in
 //! `-00001-of-00003.gguf` and so on.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::{HubError, HubErrorKind, Result, is_plain};
@@ -9,59 +10,110 @@ const FIRST_PART: &str = "-00001-of-";
 /// Repositories keep split models in a directory for each quantization.
 const DEPTH_MAX: usize = 3;
 
+/// Draft heads and importance matrices begin so.
+const OTHER_PREFIXES: [&str; 4] = ["mtp-", "eagle3-", "dflash-", "imatrix"];
+/// Beside a repository's `snapshots`. It has a file for each commit, with the names of its GGUF models on the Hub.
+const LISTINGS: &str = ".millrace-gguf";
+
 /// The GGUF models among a repository's files, each by the name of its first file.
-pub(super) struct GgufModels(Vec<String>);
+pub(super) struct GgufModels {
+    names: Vec<String>,
+    /// Those that only the Hub has. They decide what a quantization names too.
+    absent: Vec<String>,
+}
 
 impl GgufModels {
-    /// Leaves out vision projectors, and names that are not safe in a path.
+    /// Leaves out vision projectors, draft heads, importance matrices, and names that are not safe in a path.
     pub(super) fn among<'a>(names: impl Iterator<Item = &'a str>) -> Self {
         let is_model = |name: &&str| {
             let is_first = split(name).is_none_or(|(_, part, _)| part == 1);
-            name.ends_with(".gguf") && is_first && name.split('/').all(is_plain) && !name.to_ascii_lowercase().contains("mmproj")
+            let own = stem(name).to_ascii_lowercase();
+            let is_other = OTHER_PREFIXES.iter().any(|prefix| own.starts_with(prefix)) || own.ends_with("imatrix");
+            name.ends_with(".gguf")
+                && is_first
+                && name.split('/').all(is_plain)
+                && !is_other
+                && !name.to_ascii_lowercase().contains("mmproj")
         };
         let mut names: Vec<String> = names.filter(is_model).map(str::to_owned).collect();
         names.sort();
-        Self(names)
+        Self { names, absent: Vec::new() }
     }
 
     /// Those of which `dir` has all files.
     pub(super) fn in_directory(dir: &Path) -> Self {
         let mut models = Self::among(files_below(dir).iter().filter_map(|path| path.strip_prefix(dir).ok()?.to_str()));
-        models.0.retain(|first| parts(first).iter().all(|part| dir.join(part).exists()));
+        models.names.retain(|first| parts(first).iter().all(|part| dir.join(part).exists()));
+        let listed = listing_of(dir).and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
+        models.absent = listed.lines().map(str::to_owned).filter(|name| !models.names.contains(name)).collect();
         models
     }
 
+    /// For naming and deleting. Where another program filled the cache, a `UD-` variant may have a plain one on the Hub.
+    pub(super) fn in_cache(snapshot: &Path) -> Self {
+        let mut models = Self::in_directory(snapshot);
+        if !listing_of(snapshot).is_some_and(|path| path.exists()) {
+            let plain = models.names.iter().map(|name| name.replace("-UD-", "-"));
+            models.absent = plain.filter(|name| !models.names.contains(name)).collect();
+        }
+        models
+    }
+
+    /// Keeps the Hub's names for a snapshot, so that a quantization names the same file offline.
+    pub(super) fn record(&self, snapshot: &Path) -> std::io::Result<()> {
+        let (Some(path), text) = (listing_of(snapshot), self.names.join("\n")) else { return Ok(()) };
+        if fs::read_to_string(&path).is_ok_and(|held| held == text) {
+            return Ok(());
+        }
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let new = super::partial::unique(&path);
+        fs::write(&new, text).and_then(|()| fs::rename(new, path))
+    }
+
     pub(super) fn names(&self) -> &[String] {
-        &self.0
+        &self.names
     }
 
     /// Of `x-Q4_K_M.gguf` and `x-UD-Q4_K_M.gguf`, `Q4_K_M` names the first.
     pub(super) fn select(&self, quantization: &str) -> Result<&str> {
-        let mut found: Vec<(&str, &str)> =
-            self.0.iter().filter_map(|name| Some((before_quantization(name, quantization)?, name.as_str()))).collect();
-        found.sort_by_key(|(prefix, _)| prefix.len());
-        let is_variant = |plain: &str, other: &str| other.len() > plain.len() && other.starts_with(plain);
-        let message = match found.as_slice() {
-            [(plain, name), others @ ..] if others.iter().all(|(other, _)| is_variant(plain, other)) => return Ok(name),
-            [] if self.0.is_empty() => "the repository has no GGUF file".into(),
+        let message = match self.matching(quantization).as_slice() {
+            [name] if self.absent.iter().all(|absent| absent != name) => return Ok(name),
+            [name] => format!("{name} is not downloaded"),
+            [] if self.names.is_empty() => "the repository has no GGUF file".into(),
             [] => format!("the repository has no GGUF file for {quantization}; it has {}", self.labels()),
             all => {
-                let stems: Vec<&str> = all.iter().map(|(_, name)| stem(name)).collect();
-                format!("{quantization} names several GGUF files; give one of {} after the colon", stems.join(", "))
+                let is_shared = |name: &str| all.iter().filter(|other| stem(other) == stem(name)).count() > 1;
+                let choices: Vec<&str> = all.iter().map(|name| if is_shared(name) { folder(name) } else { stem(name) }).collect();
+                format!("{quantization} names several GGUF files; give one of {} after the colon", choices.join(", "))
             }
         };
         Err(HubError::new(HubErrorKind::NotFound, message))
     }
 
+    /// By the end of the file's name, or else of its directory's.
+    fn matching(&self, quantization: &str) -> Vec<&str> {
+        let by = |part: fn(&str) -> &str| -> Vec<(&str, &str)> {
+            let all = self.names.iter().chain(&self.absent);
+            all.filter_map(|name| Some((before_quantization(part(name), quantization)?, name.as_str()))).collect()
+        };
+        let mut found = Some(by(|name| name)).filter(|found| !found.is_empty()).unwrap_or_else(|| by(folder));
+        found.sort_by_key(|(prefix, _)| prefix.len());
+        let is_variant = |plain: &str, other: &str| other.len() > plain.len() && other.starts_with(plain);
+        match found.as_slice() {
+            [(plain, name), others @ ..] if others.iter().all(|(other, _)| is_variant(plain, other)) => vec![name],
+            all => all.iter().map(|(_, name)| *name).collect(),
+        }
+    }
+
     /// The shortest quantization that selects `name`.
     pub(super) fn label<'a>(&self, name: &'a str) -> &'a str {
         let stem = stem(name);
-        let mut endings = stem.rmatch_indices(['-', '.']).map(|(at, _)| &stem[at + 1..]);
-        endings.find(|ending| self.select(ending).is_ok_and(|found| found == name)).unwrap_or(stem)
+        let endings = stem.rmatch_indices(['-', '.']).map(|(at, _)| &stem[at + 1..]);
+        endings.chain([folder(name)]).find(|label| !label.is_empty() && self.matching(label) == [name]).unwrap_or(stem)
     }
 
     pub(super) fn labels(&self) -> String {
-        self.0.iter().map(|name| self.label(name)).collect::<Vec<_>>().join(", ")
+        self.names.iter().map(|name| self.label(name)).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -84,7 +136,7 @@ pub(super) fn before_quantization<'a>(name: &'a str, quantization: &str) -> Opti
 pub(super) fn files_below(dir: &Path) -> Vec<PathBuf> {
     let (mut files, mut open) = (Vec::new(), vec![(dir.to_owned(), 1)]);
     while let Some((dir, depth)) = open.pop() {
-        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             match entry.file_type() {
                 Ok(kind) if kind.is_dir() => open.extend((depth < DEPTH_MAX).then(|| (entry.path(), depth + 1))),
                 _ => files.push(entry.path()),
@@ -92,6 +144,16 @@ pub(super) fn files_below(dir: &Path) -> Vec<PathBuf> {
         }
     }
     files
+}
+
+fn listing_of(snapshot: &Path) -> Option<PathBuf> {
+    let snapshots = snapshot.parent().filter(|parent| parent.ends_with("snapshots"))?;
+    Some(snapshots.with_file_name(LISTINGS).join(snapshot.file_name()?))
+}
+
+/// The directory that a file is in; empty at the top.
+fn folder(name: &str) -> &str {
+    name.rsplit('/').nth(1).unwrap_or_default()
 }
 
 /// Without the directory, the part's number and the ending.
@@ -123,5 +185,32 @@ mod tests {
         assert_eq!(parts(&select("Q8_0")), ["Q8_0/m-Q8_0-00001-of-00002.gguf", "Q8_0/m-Q8_0-00002-of-00002.gguf"]);
         assert!(select("Q2").contains("several GGUF files; give one of a-Q2, b-Q2"));
         assert!(select("Q5").ends_with("it has Q8_0, a-Q2, b-Q2, BF16, Q4_K, Q4_K_M, UD-Q4_K_M, f16"), "{}", select("Q5"));
+    }
+
+    #[test]
+    fn a_folder_names_its_model_and_heads_are_no_models() {
+        let names =
+            "Q4_K_M/model.gguf Q8_0/model.gguf mtp-B-Q8_0.gguf eagle3-B-F16.gguf dflash-B-F16.gguf imatrix_x.gguf B.imatrix.gguf";
+        let models = GgufModels::among(names.split(' '));
+        assert_eq!((models.select("q8_0").unwrap(), models.labels().as_str()), ("Q8_0/model.gguf", "Q4_K_M, Q8_0"));
+        assert!(models.select("model").unwrap_err().to_string().contains("one of Q4_K_M, Q8_0 after"));
+        assert!(models.select("F16").is_err());
+    }
+
+    #[test]
+    fn a_cached_variant_keeps_the_name_that_it_has_on_the_hub() {
+        for (variant, is_recorded) in [("i1-Q4_K_M", true), ("UD-Q4_K_M", true), ("UD-Q4_K_M", false)] {
+            let (cache, name) = (tempfile::tempdir().unwrap(), format!("A-{variant}.gguf"));
+            let snapshot = cache.path().join("snapshots/c0");
+            fs::create_dir_all(&snapshot).unwrap();
+            fs::write(snapshot.join(&name), "").unwrap();
+            if is_recorded {
+                GgufModels::among(["A-Q4_K_M.gguf", &name].into_iter()).record(&snapshot).unwrap();
+            }
+            let cached = GgufModels::in_cache(&snapshot);
+            assert_eq!((cached.label(&name), cached.select(variant).unwrap()), (variant, name.as_str()));
+            assert!(cached.select("Q4_K_M").is_err());
+            assert_eq!(GgufModels::in_directory(&snapshot).select("Q4_K_M").is_err(), is_recorded);
+        }
     }
 }

@@ -28,6 +28,8 @@ pub struct Requirements {
     pub context_tokens: Option<usize>,
     /// `--quantization fp8`, with which vLLM would quantise a checkpoint that is not.
     pub quantized: bool,
+    /// The least share of the weights' size that this machine's memory must hold. `None` where GPUs hold them.
+    pub host_share: Option<f64>,
 }
 
 impl Requirements {

@@ -172,6 +172,8 @@ impl Duties {
 
     fn on_tick(&mut self, now: Instant, status: LogStatus) {
         (self.status, self.next_tick) = (status, now + ROUND_INTERVAL);
+        let applied = self.gateway.cluster.read().applied();
+        self.gateway.routing.quarantine.watch_log(now, applied);
         if self.sharing.is_none()
             && let Some(list) = self.gateway.routing.quarantine.due(now)
         {

@@ -197,6 +197,9 @@ impl Request {
         let avoided = observer.avoided(&self.state);
         let mut routed = self.gateway.route(now, &mut self.state, &avoided);
         observer.routed(&self.state, routed.as_mut().ok());
+        if routed.is_err() && !self.state.is_queued() {
+            self.gateway.hold_for_first_node(now, &mut self.state);
+        }
         let (placement, attempt) = (routed?, self.state.next_attempt());
         let sent = self.gateway.assign(observer.send_time(now), &mut self.state, placement);
         sent.inspect_err(|_| observer.unsent(&self.state, attempt))

@@ -70,7 +70,8 @@ impl Gateway {
 
     /// Whether the request is served late instead of being refused. A client that names its own SLO wants the refusal.
     pub(crate) fn serves_late(&self, request: &RequestState) -> bool {
-        self.routing.serves_late() && request.spec().ttft_max.is_none() && !planted_schedule(ScheduleBug::LateRefused)
+        let by_operator = self.routing.serves_late() && request.spec().ttft_max.is_none();
+        request.spec().is_admitted() || by_operator && !planted_schedule(ScheduleBug::LateRefused)
     }
 
     /// Tells the decode node of a disaggregated attempt when the first token has come.

@@ -10,10 +10,13 @@ use millrace_core::ids::{AttemptId, BlockHash, NodeId};
 use millrace_core::message::{Peer, Suspicion, Trial};
 
 use super::{Action, RequestState};
+use crate::types::{ATTEMPTS_MAX, FailureKind};
 
 /// Deaths that put a request in quarantine: strong ones, or any.
 const STRONG_DEATHS_MAX: usize = 2;
 const DEATHS_MAX: usize = 3;
+/// Beyond so many attempts, progress no longer clears a request's failures, so that their numbers stay in range.
+const CLEARED_ATTEMPTS_MAX: u16 = 1024;
 /// How often a request that is held back asks again.
 const HOLD_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -35,6 +38,8 @@ pub(crate) struct Death {
 #[derive(Debug, Default)]
 pub(crate) struct Deaths {
     pub list: Vec<Death>,
+    /// Those before it last made progress. They convict nobody, but a request must not outlive any number of nodes.
+    pub earlier: Vec<Death>,
     /// Its name in the quarantine's tables, once that was needed.
     pub key: Option<BlockHash>,
     /// A suspect has made progress, and the gateway has not heard of it yet.
@@ -48,6 +53,10 @@ pub(crate) struct Deaths {
 }
 
 impl Deaths {
+    pub fn all(&self) -> impl Iterator<Item = &Death> {
+        self.earlier.iter().chain(&self.list)
+    }
+
     pub fn suspicion(&self) -> Suspicion {
         match self.list.len() {
             0 => Suspicion::None,
@@ -78,6 +87,16 @@ impl RequestState {
     /// Asks for a place again shortly. The wait does not count as a lack of nodes or of room.
     pub(crate) fn hold(&mut self, now: Instant) {
         self.pause.retry = now + HOLD_INTERVAL;
+    }
+
+    /// Whether it has failed too often, or outlived too many nodes, for another attempt.
+    pub(crate) fn is_spent(&self) -> bool {
+        self.failures >= ATTEMPTS_MAX || self.deaths.all().count() >= ATTEMPTS_MAX.into()
+    }
+
+    pub(crate) fn give_up(&mut self) {
+        let (attempts, nodes) = (self.tickets, self.deaths.all().count());
+        self.fail(FailureKind::Attempts, format!("{attempts} attempts failed, and {nodes} nodes were lost under them"));
     }
 
     /// Whether no attempt of it has run at this gateway.
@@ -112,10 +131,12 @@ impl RequestState {
         }
     }
 
-    /// Clears the request once its attempt has come past the point where nodes died.
+    /// Clears the request of its suspicion and its failures, once its attempt has come past the point where they happened.
     pub(super) fn note_progress(&mut self, is_finished: bool) {
         if is_finished || self.running.as_ref().is_some_and(|running| self.delivered() >= running.first + TRIAL_TOKENS) {
-            self.deaths.has_passed |= !std::mem::take(&mut self.deaths.list).is_empty();
+            self.deaths.has_passed |= !self.deaths.list.is_empty();
+            self.deaths.earlier.append(&mut self.deaths.list);
+            self.failures = if self.tickets < CLEARED_ATTEMPTS_MAX { 0 } else { self.failures };
         }
     }
 

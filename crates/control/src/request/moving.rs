@@ -97,7 +97,13 @@ impl RequestState {
             (Migration::Next, Stage::Asked) => self.moving.stage = Stage::Next,
             (Migration::Paused, Stage::Copying(target)) => self.moving.stage = Stage::Paused(target.clone()),
             (Migration::Next | Migration::Paused, Stage::None) => self.tell_source(Migration::Withdraw),
-            (Migration::Declined | Migration::Failed, _) => self.end_move(now),
+            (Migration::Declined, _) => {
+                // A target that is full is no reason to stop first: the sequence would wait there.
+                let failures = self.moving.failures;
+                self.end_move(now);
+                self.moving.failures = failures;
+            }
+            (Migration::Failed, _) => self.end_move(now),
             _ => {}
         }
     }

@@ -2,7 +2,10 @@
 //!
 //! The heir has only the newest token left to compute, so it needs no admission and is a decode row of the next step.
 
+use alloc::vec::Vec;
+
 use super::sequence::{Phase, Sequence};
+use super::windows::{Claim, Hit};
 use super::{Batch, Chain, Rank};
 use crate::ids::AttemptId;
 use crate::message::Precopy;
@@ -34,15 +37,23 @@ impl Batch {
         self.ranks.get(&attempt).is_some_and(|rank| self.sequences[rank].in_flight)
     }
 
-    /// Replaces the hold `id` by one on all blocks of `precopy`. `None`, and nothing is held, unless they fit and a row is free.
+    /// Replaces the hold `id` by one on a row and on all blocks of `precopy`. `None`, and nothing is held, unless they fit.
     pub(crate) fn hold_precopy(&mut self, id: AttemptId, precopy: &Precopy) -> Option<Chain> {
         let Precopy { owner, names, window_from, .. } = precopy;
+        self.precopies.retain(|held| *held != id && self.holds.contains_key(held));
         let may_fit = self.blocked.is_none() && self.has_free_row();
         self.release_for_reuse(id);
-        let chain = may_fit.then(|| self.hold(id, *owner, names, 0, *window_from as usize)).flatten();
+        let chain = if may_fit && names.is_empty() {
+            self.holds.insert(id, Claim::of_hit(&mut self.pool, names, &Hit { blocks: 0, windows: 0..0 }));
+            Some(Chain { owner: *owner, names: Vec::new(), table: Vec::new(), cached: 0 })
+        } else {
+            may_fit.then(|| self.hold(id, *owner, names, 0, *window_from as usize)).flatten()
+        };
         let chain = chain.filter(|chain| chain.names.len() == names.len() && self.fits_device(&chain.table, 1));
-        if chain.is_none() {
-            self.release(id);
+        if chain.is_some() {
+            self.precopies.push(id)
+        } else {
+            self.release(id)
         }
         chain
     }

@@ -13,7 +13,8 @@ impl Batch {
     /// O(sequences).
     pub(super) fn has_free_row(&self) -> bool {
         let taking = self.sequences.values().filter(|s| s.is_seated() && !self.is_parked(s));
-        taking.count() < self.config.rows_max as usize
+        let reserved = self.precopies.iter().filter(|id| self.holds.contains_key(id));
+        taking.count() + reserved.count() < self.config.rows_max as usize
     }
 
     /// Tenants with as many sequences without a row as there are rows. That bounds their jobs, loads and idle blocks.

@@ -21,6 +21,13 @@ const FAILURES_MAX: u32 = 4;
 const CHECK_TIMEOUT_US: u64 = 60_000_000;
 
 impl Node {
+    /// For [`NodeDetails::engine_stalled_s`](crate::message::NodeDetails::engine_stalled_s).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn engine_stalled_s(&self) -> u32 {
+        self.watchdog.stalled_us().map_or(0, |us| (us / 1_000_000) as u32)
+    }
+
     /// Counts a sequence's failure if the engine may be its cause.
     pub(super) fn count_failure(&mut self, failed: &AttemptFailed) {
         let is_engines = failed.kind == FailKind::Engine || failed.detail == LOGITS_NOT_FINITE;

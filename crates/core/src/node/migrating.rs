@@ -87,12 +87,16 @@ impl Node {
     pub(super) fn on_precopied(&mut self, link: LinkNo, attempt: AttemptId, blocks: Option<u32>) {
         let Some(own) = self.migrating.0.get_mut(&attempt).filter(|own| own.link == Some(link)) else { return };
         let Stage::Copying { lacked } = own.stage else { return };
-        match blocks.map(|blocks| blocks as usize).filter(|blocks| *blocks > own.copied) {
-            Some(blocks) => {
+        match blocks.map(|blocks| blocks as usize) {
+            Some(blocks) if blocks > own.copied || lacked == 0 => {
                 own.copied = blocks;
                 self.next_copy_round(attempt, lacked);
             }
-            None => self.fail_move(attempt),
+            Some(_) => self.fail_move(attempt),
+            None => {
+                self.end_move(attempt);
+                self.tell_migration(attempt, Migration::Declined);
+            }
         }
     }
 
@@ -169,7 +173,8 @@ impl Node {
         let Some(&Move { link: Some(link), copied, .. }) = self.migrating.0.get(&attempt) else { return };
         let Some(precopy) = self.batch.precopy(attempt) else { return };
         let lacked = precopy.names.len().saturating_sub(copied);
-        if lacked == 0 || lacked >= lacked_before {
+        // The first round also reserves a row, so it is sent without a full block too.
+        if (lacked == 0 && lacked_before != usize::MAX) || lacked >= lacked_before {
             self.batch.set_paused(attempt, true);
             return self.enter(attempt, Stage::Pausing);
         }

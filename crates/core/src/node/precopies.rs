@@ -51,6 +51,9 @@ impl Node {
         chain.names.truncate(end);
         chain.table.truncate(end);
         self.precopies.0.insert(attempt.request, Incoming { attempt, link, id, until: None });
+        if end == 0 {
+            return self.on_round_loaded(id, 0);
+        }
         let sources = Sources { holder: Some((Holder::Linked(link), end)), shared: Shared::Holds(0), ..Sources::default() };
         self.begin_load(id, Purpose::Precopy, chain, sources);
     }

@@ -151,6 +151,7 @@ impl Side {
 pub(super) struct Terms {
     pub node: NodeId,
     pub zone: Zone,
+    can_send: bool,
     pub role: Role,
     /// Leading full blocks of the prompt that it has, or will have when it comes to this prompt.
     pub cached_blocks: u32,
@@ -201,7 +202,7 @@ struct Compute {
 
 impl Terms {
     pub(super) fn new(
-        Candidate { view, reach, report, work, work_age_us, other_ranks, zone, .. }: &Candidate,
+        Candidate { view, reach, report, work, work_age_us, other_ranks, zone, can_send, .. }: &Candidate,
         ask: &Ask,
         costs: &CostModel,
     ) -> Self {
@@ -250,6 +251,7 @@ impl Terms {
         Self {
             node: view.node,
             zone: zone.clone(),
+            can_send: *can_send,
             role: view.role,
             cached_blocks: cached_blocks as u32, // at most the prompt's, a u32
             memory_blocks: memory_blocks as u32,
@@ -273,6 +275,11 @@ impl Terms {
             ttft_aim_us: ask.slo.map_or(u64::MAX, |slo| slo.ttft_us),
             slo_percent: costs.slo_percent,
         }
+    }
+
+    /// Whether its KV may go to `decode`.
+    pub(super) fn reaches(&self, decode: &Self) -> bool {
+        self.can_send && self.zone.reaches(&decode.zone)
     }
 
     /// Its speed in a plan that decodes on `decode`.

@@ -114,8 +114,8 @@ impl Query<'_> {
     /// No node is usable, or none is large enough.
     pub fn outlook(&self, goal: &Goal) -> Result<Outlook, NoPlace> {
         match Planner::new(self, goal, self.ask.exclude).outlook() {
-            // The holder's KV may not leave its zone, so another node computes it again.
-            Err(_) if goal.holder.is_some() && self.nodes.iter().any(|node| node.zone.has_closed_link()) => {
+            // The holder's KV cannot leave it or its zone, so another node computes it again.
+            Err(_) if goal.holder.is_some() && self.nodes.iter().any(|node| !node.can_send || node.zone.has_closed_link()) => {
                 self.outlook(&Goal { holder: None, ..*goal })
             }
             Err(_) if !self.ask.exclude.is_empty() => {
@@ -238,7 +238,7 @@ impl<'a> Planner<'a> {
         };
         let of = |prefill: usize| {
             let own = self.sides[prefill].decodes.then_some(prefill);
-            let is_reached = |decode: &usize| self.sides[prefill].terms.zone.reaches(&self.sides[*decode].terms.zone);
+            let is_reached = |decode: &usize| self.sides[prefill].terms.reaches(&self.sides[*decode].terms);
             own.into_iter()
                 .chain(decodes.iter().copied().filter(is_reached))
                 .map(|decode| self.plan(prefill, decode))

@@ -367,7 +367,7 @@ fn gateways(findings: &Findings) -> Vec<Check> {
     if open == 0 {
         topic.bad("no gateway takes requests", "a gateway needs a usable node, and a node needs a quorum to join");
     }
-    topic.or_ok(format_args!("{open} take requests"))
+    topic.or_ok(format_args!("{open} {} requests", if open == 1 { "takes" } else { "take" }))
 }
 
 fn clocks(findings: &Findings) -> Vec<Check> {

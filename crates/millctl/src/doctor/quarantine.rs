@@ -18,7 +18,9 @@ pub(super) fn checks(members: &[Value]) -> Vec<Check> {
             "{} died under request {request} of tenant {tenant} for {model}; it is refused for another {seconds} s",
             nodes.join(" and ")
         );
-        let cure = "find the cause in the last lines of those nodes' logs, and in their memory limits".into();
+        let cure = format!(
+            "find the cause in those nodes' logs and memory limits; if the request is harmless, `millctl requests unquarantine {request}`"
+        );
         Check { name: "quarantine".into(), verdict: Verdict::Warn, detail, cure: Some(cure) }
     };
     by_request.into_iter().map(check).collect()

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::Parser;
 use clap::builder::{ArgPredicate, NonEmptyStringValueParser};
 use millrace_api::options::ApiArgs;
+use millrace_api::server::ServerArgs;
 use millrace_checkpoint::HfOverrides;
 use millrace_checkpoint::hub::Requirements;
 use millrace_core::layout::{Dtype, KvCacheDtype};
@@ -13,6 +14,7 @@ use millrace_core::message::Role;
 use millrace_net::flags::{ChatTemplateSource, ModelFlags};
 use millrace_options::FromNode;
 
+use super::hosts::HostArgs;
 use super::join;
 use super::keys::KeyArgs;
 use super::node_args::NodeArgs;
@@ -23,7 +25,7 @@ use super::node_args::NodeArgs;
     after_help = "Example:\n  millctl local up --model model.gguf --coordinators 3 --prefill 2 --decode 2 --http 127.0.0.1:8080"
 )]
 pub struct UpArgs {
-    /// Model directory, GGUF file or Hugging Face id (ORG/NAME[@REVISION])
+    /// Model directory, GGUF file or Hugging Face id (ORG/NAME[:QUANTIZATION][@REVISION])
     #[arg(long)]
     pub model: PathBuf,
     /// The name that clients use (default: the Hugging Face id, or the last part of the path)
@@ -42,6 +44,9 @@ pub struct UpArgs {
     pub chat_template: Option<ChatTemplateSource>,
     #[arg(from_node = "hf-overrides", help = "JSON of fields that replace those of the model's config.json")]
     pub hf_overrides: Option<HfOverrides>,
+    /// Taken for a GGUF model, whose own tokenizer is used, and where it names the model
+    #[arg(long, hide = true)]
+    pub tokenizer: Option<PathBuf>,
     /// Refuse a checkpoint that is not quantized already
     #[arg(long, hide = true, value_parser = ["fp8"])]
     pub quantization: Option<String>,
@@ -95,6 +100,14 @@ pub struct UpArgs {
     /// Directory for certificates, logs and state [default: a temporary one; with --listen, one under $XDG_STATE_HOME]
     #[arg(long, help_heading = "Cluster")]
     pub dir: Option<PathBuf>,
+    /// Delete tenants, keys, settings, stored responses and the disk cache on exit
+    #[arg(long, conflicts_with = "dir", help_heading = "Cluster")]
+    pub temporary_state: bool,
+    /// Whether the default directory outlasts the process.
+    #[arg(skip)]
+    pub keeps_state: bool,
+    #[command(flatten, next_help_heading = "Several hosts")]
+    pub hosts: HostArgs,
 
     #[command(flatten)]
     pub nodes: NodeArgs,
@@ -111,6 +124,9 @@ impl UpArgs {
     /// The numbers of prefill and of decode nodes. Where none is given, the nodes fill the GPUs; a CPU gets one decode node, so that the
     /// weights are loaded once and every request has all cores.
     pub fn layout(&self) -> (u16, u16) {
+        if self.nodes.hosts > 1 {
+            return (0, 1);
+        }
         let (gpus, sizes) = (self.nodes.devices.gpus(), self.nodes.ranks());
         let unlike = u16::from(self.nodes.names_both_sizes());
         let third = if self.decode.is_some() { 0 } else { gpus / 3 / sizes.prefill };
@@ -118,6 +134,17 @@ impl UpArgs {
         let rest = gpus.saturating_sub(prefill.saturating_mul(sizes.prefill)) / sizes.decode;
         let (prefill_replicas, decode_replicas) = self.nodes.replicas();
         (prefill * prefill_replicas, self.decode.unwrap_or(rest.max(1)) * decode_replicas)
+    }
+
+    /// The flag that gave [`Self::address`].
+    pub fn address_flag(&self) -> &'static str {
+        if self.host.is_some() || self.port.is_some() { "--host and --port" } else { "--http" }
+    }
+
+    pub fn tls(&self) -> ServerArgs {
+        let mut tls = ServerArgs::default();
+        (tls.tls_cert, tls.tls_key) = (self.tls_cert.clone(), self.tls_key.clone());
+        tls
     }
 
     /// What these flags ask of the model.

@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory};
-use millrace_net::flags::{is_switch, try_parse_from};
+use millrace_net::flags::{is_known, is_switch, try_parse_from};
 use serde_json::{Map, Value};
 
 use crate::Cli;
@@ -17,11 +17,25 @@ const FALSE_WORDS: [&str; 6] = ["no", "No", "NO", "off", "Off", "OFF"];
 /// Marks those words where they were quoted, which the parser does not tell. A private-use character.
 const QUOTED: char = '\u{e000}';
 
+/// A flag with one of these in its name guards the API, or is a misspelling of one that does.
+const SECURITY_WORDS: [&str; 7] = ["api", "key", "tls", "ssl", "auth", "cert", "tenant"];
+const SECURITY_FLAGS: [&str; 7] =
+    ["api-key", "api-key-file", "admin-key-file", "tls-cert", "tls-key", "ssl-certfile", "ssl-keyfile"];
+
+/// What a file has added to a command line.
+#[derive(Default)]
+struct Expansion {
+    keys: Vec<String>,
+    notes: Vec<String>,
+}
+
 /// Parses a command line with the flags of its file, if it names one. Also returns a note for each flag that was ignored.
 pub fn parse(mut words: Vec<OsString>) -> Result<(Cli, Vec<String>), clap::Error> {
     let Some(path) = config_path(&words) else { return try_parse_from(words) };
-    let keys = expand(&mut words, &path).map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error:#}\n")))?;
-    try_parse_from(words).map_err(|error| with_origin(error, &path, &keys))
+    let Expansion { keys, notes } =
+        expand(&mut words, &path).map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error:#}\n")))?;
+    let (cli, more) = try_parse_from(words).map_err(|error| with_origin(error, &path, &keys))?;
+    Ok((cli, [notes, more].concat()))
 }
 
 pub fn config_path(words: &[OsString]) -> Option<String> {
@@ -31,29 +45,34 @@ pub fn config_path(words: &[OsString]) -> Option<String> {
     flag.strip_prefix("--config=").map(str::to_owned).or_else(|| words.next().map(Into::into))
 }
 
-/// Adds the flags that `words` lacks, and returns their keys.
-fn expand(words: &mut Vec<OsString>, path: &str) -> Result<Vec<String>> {
+/// Adds the flags that `words` lacks.
+fn expand(words: &mut Vec<OsString>, path: &str) -> Result<Expansion> {
     let text = millrace_files::text::read(Path::new(path)).context("--config")?;
     let config: Option<Map<String, Value>> =
         yaml_serde::from_str(&mark_quoted(text)).with_context(|| format!("--config {path}"))?;
     let names_model = words.get(2).is_some_and(|word| !word.as_encoded_bytes().starts_with(b"-"));
     let given: Vec<String> =
         words.iter().filter_map(|word| Some(flag_of(word.to_str()?.strip_prefix("--")?.split('=').next()?))).collect();
-    let (cli, mut added, mut keys) = (Cli::command(), Vec::new(), Vec::new());
+    ensure!(given.iter().filter(|name| *name == "config").count() == 1, "--config takes one file");
+    let (cli, mut added, mut expansion) = (Cli::command(), Vec::new(), Expansion::default());
     let serve = cli.find_subcommand("serve").context("there is no serve command")?;
     for (key, value) in config.unwrap_or_default() {
         let name = flag_of(&key);
         if !(given.contains(&name) || name == "model" && names_model) {
+            let is_off = is_switch(serve, &name) && !value.is_null();
             let flags = words_of(serve, &name, value).with_context(|| format!("--config {path}: {key}"))?;
+            if flags.is_empty() && !is_off {
+                expansion.notes.push(format!("--config {path}: {key} is ignored: it has no value"));
+            }
             // A list would take the model's name for one of its values.
             let at = if name == "model" { 0 } else { added.len() };
             added.splice(at..at, flags.into_iter().map(|word| OsString::from(word.replace(QUOTED, ""))));
-            keys.push(key);
+            expansion.keys.push(key);
         }
     }
     let at = 2 + usize::from(names_model);
     words.splice(at..at, added);
-    Ok(keys)
+    Ok(expansion)
 }
 
 /// What follows a dot is a JSON key, which keeps its underscores.
@@ -70,12 +89,20 @@ fn words_of(serve: &Command, name: &str, mut value: Value) -> Result<Vec<String>
     } else if value.is_object() || name.contains('.') {
         read_booleans(&mut value);
     }
+    let is_empty = |value: &Value| matches!(value, Value::Null | Value::Bool(false)) || value == "";
+    let lacks_value = value.as_array().map_or(is_empty(&value), |items| items.is_empty() || items.iter().any(is_empty));
+    let negation = format!("no-{name}");
+    let has_negation = name == "enable-chunked-prefill" || serve.get_arguments().any(|arg| arg.get_long() == Some(&negation));
+    let is_about_security = SECURITY_WORDS.iter().any(|word| name.to_ascii_lowercase().contains(word));
     Ok(match &value {
         _ if name == "config" => bail!("a configuration file cannot name another"),
+        _ if lacks_value && SECURITY_FLAGS.contains(&name) => {
+            bail!("it has no value, which would leave the API open; give one, or remove it")
+        }
+        _ if lacks_value && is_about_security && !name.contains('.') && !is_known(serve, name) => bail!("there is no such flag"),
         Value::Bool(_) | Value::Array(_) if name.contains('.') => vec![format!("--{name}={value}")],
         Value::Bool(true) => vec![format!("--{name}")],
-        // These are on unless they are turned off.
-        Value::Bool(false) if matches!(name, "enable-prefix-caching" | "enable-chunked-prefill") => vec![format!("--no-{name}")],
+        Value::Bool(false) if has_negation => vec![format!("--{negation}")],
         Value::Bool(false) | Value::Null => Vec::new(),
         _ if is_switch(serve, name) => bail!("expected true or false"),
         Value::Array(items) if items.is_empty() => Vec::new(),

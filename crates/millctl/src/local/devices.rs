@@ -10,11 +10,12 @@ use millrace_options::defaults::GPU_MEMORY_UTILIZATION;
 
 const CPU: &str = "cpu";
 const AUTO: &str = "auto";
+const CUDA: &str = "cuda";
 
 #[derive(Args, Clone, Debug)]
 pub struct DeviceArgs {
     /// `cpu` or `cuda:N` for each node, prefill nodes first, such as cuda:0,cuda:1; a shorter list repeats. A node's other ranks take the
-    /// next GPUs. `auto` takes all GPUs, or else the CPU
+    /// next GPUs. `cuda` takes all GPUs, and `auto` the CPU if there is none
     #[arg(long, env = "MILLRACE_DEVICE", value_name = "LIST", value_delimiter = ',', default_value = CPU, value_parser = parse_device)]
     device: Vec<String>,
     #[arg(from_node = "gpu-memory-utilization", help_heading = "KV cache")]
@@ -38,7 +39,10 @@ impl DeviceArgs {
 
     /// The flags of each node, given how many ranks each has.
     pub fn flags(&self, ranks: &[usize]) -> Result<Vec<Vec<String>>, String> {
-        let machine = Some(usize::from(self.gpus())).filter(|gpus| *gpus > 0 && self.device == [AUTO]);
+        if self.device.iter().any(|device| device == CUDA) && machine_gpus() == 0 {
+            return Err("--device cuda: this machine has no GPU that CUDA can see".into());
+        }
+        let machine = Some(usize::from(self.gpus())).filter(|gpus| *gpus > 0 && (self.device == [AUTO] || self.device == [CUDA]));
         if let Some((gpus, ranks)) = machine.zip(ranks.iter().max()).filter(|(gpus, ranks)| *ranks > gpus) {
             return Err(format!("a node of {ranks} ranks needs as many GPUs, and this machine has {gpus}"));
         }
@@ -63,7 +67,7 @@ impl DeviceArgs {
 
     /// The ordinals of `--device`, with `None` for the CPU. Never empty.
     fn list(&self) -> Vec<Option<usize>> {
-        let expand = |device: &String| match (device == AUTO).then(machine_gpus) {
+        let expand = |device: &String| match (device == AUTO || device == CUDA).then(machine_gpus) {
             Some(gpus @ 1..) => (0..gpus).map(Some).collect(),
             _ => vec![device.strip_prefix("cuda:").and_then(|ordinal| ordinal.parse().ok())],
         };
@@ -104,8 +108,9 @@ fn visible(installed: usize, list: Option<&str>) -> usize {
 fn parse_device(text: &str) -> Result<String, &'static str> {
     match text.trim().strip_prefix("cuda:").map(str::parse::<usize>) {
         Some(Ok(ordinal)) => Ok(format!("cuda:{ordinal}")),
+        None if text.trim() == CUDA => Ok(CUDA.into()),
         None if [CPU, AUTO].contains(&text.trim()) => Ok(text.trim().into()),
-        _ => Err("expected `auto`, `cpu` or `cuda:N`"),
+        _ => Err("expected `auto`, `cpu`, `cuda` or `cuda:N`"),
     }
 }
 
@@ -147,7 +152,7 @@ mod tests {
         assert_eq!(flags("--device cuda:2,cuda:02 --gpu-memory-utilization 0.5", 2).unwrap(), [gpu(2, 0.25), gpu(2, 0.25)]);
         let mixed = flags("--device cuda:0,cpu --kv-host-size 1KiB", 2).unwrap();
         assert_eq!(mixed, [gpu(0, 0.9) + " --kv-host-size=1024", "--device=cpu".into()]);
-        for wrong in ["--device cuda", "--device cuda:0,", "--device 0,1", "--gpu-memory-utilization 90"] {
+        for wrong in ["--device gpu", "--device cuda:0,", "--device 0,1", "--gpu-memory-utilization 90"] {
             assert!(flags(wrong, 1).is_err(), "{wrong}");
         }
     }

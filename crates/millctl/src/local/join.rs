@@ -28,7 +28,7 @@ use super::args::{parse_address, parse_host};
 use super::crew::Crew;
 use super::keys::Secret;
 use super::loading::{Loading, TICK};
-use super::node_args::NodeArgs;
+use super::node_args::{NodeArgs, flag};
 use super::process::{STARTS_MAX, Spec, State, log_tail};
 use super::{announce, binaries, orphans, place, watch_for_stop};
 use crate::cluster_file::{load, save};
@@ -87,6 +87,9 @@ struct Membership {
     own_ip: IpAddr,
     /// `--model`, for as long as the cluster serves the same one.
     own_model: Option<PathBuf>,
+    /// `--zone`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    zone: Option<String>,
     welcome: Welcome,
 }
 
@@ -110,24 +113,51 @@ fn with_port(host: &str) -> String {
 /// Runs a node until a signal.
 pub async fn run(mut args: JoinArgs) -> Result<()> {
     let bin = binaries()?;
-    let dir =
-        args.dir.clone().or_else(|| running::own_dir("node")).ok_or_else(|| Exit::Usage.error("HOME is not set; give --dir"))?;
+    let (dir, _lock) = open_dir(args.dir.clone().or_else(|| running::own_dir("node"))).await?;
+    let membership = enroll(&args, &dir).await?;
+    let name = &membership.welcome.name;
+    tell(&format!("{name} is a node of the cluster at {}; its log is {}", membership.address, place::log(&dir, name).display()));
+    if zone_of(&args).is_none() {
+        args.nodes.forward(flag("zone", membership.zone.as_ref()));
+    }
+    args.nodes.fetch_draft_model()?;
+    keep(node_spec(&args, &membership, (&bin, &dir))?, &args.nodes).await
+}
+
+fn zone_of(args: &JoinArgs) -> Option<String> {
+    args.nodes.given("zone").or_else(|| std::env::var("MILLRACE_ZONE").ok())
+}
+
+/// What this machine is, if it has joined a cluster from the default directory.
+pub fn describe() -> Option<String> {
+    let dir = running::own_dir("node")?;
+    let Membership { address, welcome: Welcome { name, .. }, .. } = load(&dir.join(FILE), VERSION).ok()?;
+    let state = if running::runs(&dir) { "is running" } else { "is stopped; `millctl join` starts it" };
+    Some(format!(
+        "this machine is the node {name} of the cluster at {address}, and {state}; its log is {}",
+        place::log(&dir, &name).display()
+    ))
+}
+
+/// Makes and locks a node's directory.
+pub(super) async fn open_dir(dir: Option<PathBuf>) -> Result<(PathBuf, std::fs::File)> {
+    let dir = dir.ok_or_else(|| Exit::Usage.error("HOME is not set; give --dir"))?;
     std::fs::create_dir_all(dir.join("logs")).with_context(|| dir.display().to_string())?;
     let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
-    let _lock = running::lock(&dir).map_err(|error| match Exit::of(&error) {
+    let lock = running::lock(&dir).map_err(|error| match Exit::of(&error) {
         Exit::Conflict => Exit::Conflict.hinted(format!("a node runs in {} already", dir.display()), "give another --dir"),
         _ => error,
     })?;
     orphans::wait(&dir, || orphans::find(&dir)).await?;
-    let membership = enroll(&args, &dir).await?;
-    let name = &membership.welcome.name;
-    tell(&format!("{name} is a node of the cluster at {}; its log is {}", membership.address, place::log(&dir, name).display()));
-    args.nodes.fetch_draft_model()?;
-    let spec = node_spec(&args, &membership, (&bin, &dir))?;
-    let (log, shutdown, crew) = (spec.log.clone(), watch_for_stop(&args.nodes)?, Crew::new(Arc::new(tell)));
+    Ok((dir, lock))
+}
+
+/// Keeps a node running until a signal.
+pub(super) async fn keep(spec: Spec, args: &NodeArgs) -> Result<()> {
+    let (name, log, shutdown, crew) = (&spec.name.clone(), spec.log.clone(), watch_for_stop(args)?, Crew::new(Arc::new(tell)));
     crew.start(spec);
     let serving = async {
-        wait_until_ready(&crew, Duration::from_secs(args.nodes.wait), &log).await?;
+        wait_until_ready(&crew, Duration::from_secs(args.wait), &log).await?;
         tell(&format!("{name} joined{}", crew.board.borrow()[0].metrics_url()));
         announce(name);
         let failed = crew.board.subscribe().wait_for(|states| states[0].failed.is_some()).await?[0].clone();
@@ -157,6 +187,7 @@ async fn enroll(args: &JoinArgs, dir: &Path) -> Result<Membership> {
         Exit::Usage.hinted(message, "`millctl token create` on the first machine prints the command")
     })?;
     let former = former.filter(|former| former.pin == pin);
+    let zone = zone_of(args).or_else(|| former.as_ref()?.zone.clone());
     let key = OwnKey::open(&dir.join("certs"))?;
     let request = request(args, former.as_ref().map(|former| &former.welcome), token, key.request()?);
     let mut membership = match (wire::ask(&address, &pin, &request).await, former) {
@@ -164,7 +195,7 @@ async fn enroll(args: &JoinArgs, dir: &Path) -> Result<Membership> {
             key.install(&granted.ca, &granted.certificate)?;
             let own_model =
                 former.filter(|former| former.welcome.model == granted.welcome.model).and_then(|former| former.own_model);
-            Membership { version: VERSION, address, pin, own_ip, own_model, welcome: granted.welcome }
+            Membership { version: VERSION, address, pin, own_ip, own_model, zone: None, welcome: granted.welcome }
         }
         (Err(error), Some(former)) if Exit::of(&error) == Exit::Unavailable && request.is_for(&former.welcome) => {
             tell(&format!("{error:#}; starting with the saved certificate and settings"));
@@ -175,6 +206,7 @@ async fn enroll(args: &JoinArgs, dir: &Path) -> Result<Membership> {
     if let Some(model) = &args.model {
         membership.own_model = Some(args.nodes.hub.fetch("--model", model, &requirements(args, &membership.welcome))?);
     }
+    membership.zone = zone;
     save(&path, &membership)?;
     Ok(membership)
 }

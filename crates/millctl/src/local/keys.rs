@@ -9,6 +9,7 @@ use std::str::FromStr;
 use anyhow::{Context, Result};
 use clap::Args;
 use millrace_api::auth::API_KEY_BYTES_MAX;
+use millrace_api::key_file::KeyFile;
 
 use super::node_args::flag;
 use crate::exit::Exit;
@@ -50,7 +51,7 @@ impl std::fmt::Debug for Secret {
 }
 
 impl KeyArgs {
-    /// As in vLLM, an empty variable is no key.
+    /// An empty variable is no key.
     fn keys(&self) -> &[Secret] {
         let is_empty_variable = std::env::var_os(KEY_VARIABLE).is_some_and(|key| key.is_empty());
         if is_empty_variable && matches!(&self.api_key[..], [key] if key.0.is_empty()) { &[] } else { &self.api_key }
@@ -60,7 +61,12 @@ impl KeyArgs {
         !self.keys().is_empty() || self.api_key_file.is_some()
     }
 
-    pub fn check(&self) -> Result<()> {
+    /// Reads the files too, so that a fault is told once and before any download.
+    pub async fn check(&self) -> Result<()> {
+        if self.keys().len() < self.api_key.len() && self.api_key_file.is_none() {
+            let message = format!("{KEY_VARIABLE} or --api-key is empty, which would leave the API open; give a key, or unset it");
+            return Err(Exit::Usage.error(message));
+        }
         let is_valid = |Secret(key): &Secret| {
             (1..=API_KEY_BYTES_MAX).contains(&key.len()) && key.bytes().all(|b| b.is_ascii_graphic()) && !key.starts_with('#')
         };
@@ -70,6 +76,11 @@ impl KeyArgs {
         }
         if !self.keys().is_empty() && self.api_key_file.is_some() {
             return Err(Exit::Usage.error(format!("--api-key-file cannot be used with --api-key or {KEY_VARIABLE}")));
+        }
+        for (flag, path) in [("--api-key-file", &self.api_key_file), ("--admin-key-file", &self.admin_key_file)] {
+            if let Some(path) = path {
+                KeyFile::load_as(flag, path).await?;
+            }
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ mod control;
 mod crew;
 mod devices;
 mod forwarded;
+mod hosts;
 pub mod join;
 mod keys;
 mod loading;
@@ -20,6 +21,7 @@ mod place;
 mod process;
 pub mod serve;
 mod specs;
+mod state_dir;
 pub mod summaries;
 mod watcher;
 
@@ -30,7 +32,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use millrace_api::probes::HealthServer;
-use millrace_api::server::{Server, ServerArgs};
+use millrace_api::server::Server;
 use millrace_checkpoint::hub::ModelId;
 use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
@@ -56,7 +58,8 @@ pub use self::watcher::View;
 use self::watcher::{Watcher, missing};
 use super::cluster_file::ClusterFile;
 use super::exit::Exit;
-use super::{front, running};
+use super::front;
+use super::running;
 
 /// Time that open answers have when the door closes.
 const FRONT_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -66,7 +69,8 @@ pub type Say = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Runs a cluster until a signal.
 pub async fn up(mut args: UpArgs) -> Result<()> {
-    args.keys.check()?;
+    hosts::apply(&mut args)?;
+    check_before_download(&args).await?;
     if args.served.revision.is_some() && args.model.exists() {
         tell("note: --revision is ignored: the model is a local path");
     }
@@ -74,9 +78,10 @@ pub async fn up(mut args: UpArgs) -> Result<()> {
     if args.first_name().is_none() {
         args.served.served_model_name.extend(ModelId::name_of_gguf(&named));
     }
-    let joins = bind_joins(&mut args).await?;
+    let joins = bind_joins(&args).await?;
     let requirements = args.requirements();
-    let ranks: Vec<usize> = requirements.parallel.iter().map(|parallel| parallel.world()).collect();
+    let ranks: Vec<usize> =
+        requirements.parallel.iter().map(|parallel| parallel.world().div_ceil(args.nodes.hosts.into())).collect();
     args.nodes.devices.flags(&ranks).map_err(|reason| Exit::Usage.error(reason))?;
     args.model = args.nodes.hub.fetch("--model", &named, &requirements)?;
     // Mock engines have no experts.
@@ -84,6 +89,13 @@ pub async fn up(mut args: UpArgs) -> Result<()> {
         args.nodes.resolve_data_parallel(&args.model, &requirements)?;
     }
     args.nodes.fetch_draft_model()?;
+    if args.nodes.hosts > 1 && args.nodes.replicas() != (1, 1) {
+        let message = "--data-parallel-size over several hosts needs --enable-expert-parallel and a mixture-of-experts model";
+        return Err(Exit::Usage.hinted(message, "for replicas, start with --listen, and add machines with `millctl join`"));
+    }
+    if args.hosts.is_follower() {
+        return hosts::follow(&args).await;
+    }
     millrace_api::seeds::start(args.api.defaults.seed, 0);
     let shutdown = watch_for_stop(&args.nodes)?;
     otlp::start("millrace-proxy", "local");
@@ -100,12 +112,42 @@ pub async fn up(mut args: UpArgs) -> Result<()> {
     result
 }
 
-/// Takes the port of `--listen`. Machines that have joined must find the same CA after a restart, so the directory is then kept.
-async fn bind_joins(args: &mut UpArgs) -> Result<Option<TcpListener>> {
-    let Some(listen) = args.listen else { return Ok(None) };
-    if args.dir.is_none() && listen.port() != 0 {
-        args.dir = running::own_dir(&format!("cluster-{}", listen.port()));
+/// Finds what would end the start, apart from the model.
+async fn check_before_download(args: &UpArgs) -> Result<()> {
+    args.keys.check().await?;
+    let notes = millrace_api::environment::check(args.keys.are_required(), args.tls_cert.is_some());
+    notes.map_err(|error| Exit::Usage.error(error))?.iter().for_each(|note| tell(note));
+    check_tokenizer(args)?;
+    binaries()?;
+    if !args.hosts.is_follower() {
+        Server::new(&args.tls(), true).await?;
+        // It is not kept: during a download, clients should be refused and not left waiting.
+        bind_api(args).await?;
+        state_dir::check(args)?;
     }
+    Ok(())
+}
+
+/// vLLM asks for the base model's tokenizer beside a GGUF file, which holds the same one.
+fn check_tokenizer(args: &UpArgs) -> Result<()> {
+    let is_gguf = ModelId::name_of_gguf(&args.model).is_some() || args.model.extension().is_some_and(|ending| ending == "gguf");
+    match &args.tokenizer {
+        Some(other) if is_gguf || *other == args.model => {
+            tell("note: --tokenizer is ignored: the model's files hold its tokenizer")
+        }
+        Some(_) => return Err(Exit::Usage.error("--tokenizer is not supported: the tokenizer comes from the model's own files")),
+        None => {}
+    }
+    Ok(())
+}
+
+async fn bind_api(args: &UpArgs) -> Result<TcpListener> {
+    TcpListener::bind(args.address()).await.with_context(|| format!("{} {}", args.address_flag(), args.address()))
+}
+
+/// Takes the port of `--listen`.
+async fn bind_joins(args: &UpArgs) -> Result<Option<TcpListener>> {
+    let Some(listen) = args.listen.filter(|_| !args.hosts.is_follower()) else { return Ok(None) };
     TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}")).map(Some)
 }
 
@@ -155,9 +197,8 @@ async fn start_proxy(
     if args.tls_cert.is_none() {
         return Ok(tokio::spawn(front::serve(listener, gateways, stop)));
     }
-    let mut tls = ServerArgs::default();
-    (tls.tls_cert, tls.tls_key) = (args.tls_cert.clone(), args.tls_key.clone());
-    let proxy = front::standalone::Proxy::start(gateways, Server::new(&tls, true).await?, &HealthServer::bind(None).await?);
+
+    let proxy = front::standalone::Proxy::start(gateways, Server::new(&args.tls(), true).await?, &HealthServer::bind(None).await?);
     Ok(tokio::spawn(proxy.serve(listener, stop)))
 }
 
@@ -168,6 +209,7 @@ pub struct Local {
     pub dir: PathBuf,
     /// What the cluster says of itself.
     pub view: watch::Receiver<View>,
+    is_temporary: bool,
     settings: Settings,
     crew: Arc<Crew>,
     watching: JoinHandle<Place>,
@@ -180,20 +222,20 @@ pub struct Local {
 impl Local {
     /// Takes the port, makes the directory, and starts all processes. They do not serve yet. The model is one that [`HubArgs::fetch`] returned.
     pub async fn launch(args: &UpArgs, say: Say) -> Result<Self> {
-        let (settings, bin, address) = (Settings::checked(args)?, binaries()?, args.address());
-        let flag = if args.host.is_some() || args.port.is_some() { "--host and --port" } else { "--http" };
-        let listener = TcpListener::bind(address).await.with_context(|| format!("{flag} {address}"))?;
+        let (settings, bin, listener) = (Settings::checked(args)?, binaries()?, bind_api(args).await?);
         let http = listener.local_addr().context("the API's address")?;
         let place = Place::open(args, http).await?;
         let (dir, specs) = (place.dir.clone(), Specs::new(args.clone(), settings.clone(), bin, &place)?);
+        let is_temporary = place.temporary;
         let (processes, crew) = (specs.all(&place)?, Arc::new(Crew::new(say.clone())));
         let (stop_watching, stop_front) = (Shutdown::new(), Shutdown::new());
         let (watcher, view, gateways) = Watcher::new(place, specs, &crew)?;
         let front = start_proxy(args, listener, gateways, stop_front.clone()).await?;
         say(&format!("folder {}", dir.display()));
+        args.hosts.instructions(&dir).iter().for_each(|line| say(line));
         processes.into_iter().for_each(|spec| crew.start(spec));
         let watching = tokio::spawn(watcher.run(stop_watching.clone()));
-        Ok(Self { http, dir, settings, crew, view, watching, stop_watching, front, stop_front, say })
+        Ok(Self { http, dir, is_temporary, settings, crew, view, watching, stop_watching, front, stop_front, say })
     }
 
     /// Waits until the cluster serves, says so, and lets machines join that get the `model` from there. Returns only with an error.
@@ -203,7 +245,10 @@ impl Local {
         self.ready(Duration::from_secs(args.nodes.wait)).await?;
         let scheme = if args.tls_cert.is_some() { "https" } else { "http" };
         tell(&format!("live page: {scheme}://{}/ui", browsable(self.http)));
-        if !self.http.ip().is_loopback() && !args.keys.are_required() {
+        if self.is_temporary {
+            tell("note: tenants, keys, settings, stored responses and the disk cache end with this process; --dir keeps them");
+        }
+        if !self.http.ip().is_loopback() && !args.keys.are_required() && self.view.borrow().auth_required != Some(true) {
             tell(&format!(
                 "note: other machines can reach {}; --api-key requires a key, and --host 127.0.0.1 keeps it local",
                 self.http

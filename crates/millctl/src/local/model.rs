@@ -136,7 +136,7 @@ impl HubArgs {
 }
 
 fn exit_of(error: &HubError) -> Exit {
-    if error.kind() == HubErrorKind::Unsupported { Exit::Failed } else { Exit::Usage }
+    if matches!(error.kind(), HubErrorKind::Unsupported | HubErrorKind::NoSpace) { Exit::Failed } else { Exit::Usage }
 }
 
 /// How another machine finds the model that was `named` and is at `path` here: the id with its commit, or the same path.

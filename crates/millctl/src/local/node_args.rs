@@ -53,6 +53,9 @@ pub struct NodeArgs {
     /// See [`Self::resolve_data_parallel`].
     #[arg(skip)]
     shares_experts: bool,
+    /// The hosts that divide a node's ranks.
+    #[arg(skip = 1u16)]
+    pub hosts: u16,
     /// Keep the nodes of these pools in their role, such as prefill,decode; otherwise roles follow the load
     #[arg(long, value_name = "POOLS", value_delimiter = ',', value_parser = ["prefill", "decode"])]
     #[arg(num_args = 0..=1, default_missing_value = "prefill,decode")]
@@ -140,9 +143,28 @@ impl NodeArgs {
         };
         let mut requirements = Requirements::default();
         requirements.parallel = kinds.iter().map(parallel).collect();
+        // Loading as q8_0 halves bf16 weights.
+        let is_smaller =
+            self.given("weights").or_else(|| std::env::var("MILLRACE_WEIGHTS").ok()).is_some_and(|format| format == "q8_0");
+        requirements.host_share = (self.devices.gpus() == 0).then(|| if is_smaller { 0.5 } else { 1.0 } / f64::from(self.hosts));
         requirements.adapters.clone_from(&self.lora_modules);
         requirements.lora_rank_max = self.forwarded.lora_rank_max.map(usize::from);
         requirements
+    }
+
+    /// The value of a forwarded flag.
+    pub fn given(&self, name: &str) -> Option<String> {
+        self.forwarded.words.iter().rev().find_map(|word| word.strip_prefix(&format!("--{name}="))).map(str::to_owned)
+    }
+
+    /// Forwards more flags.
+    pub fn forward(&mut self, words: impl IntoIterator<Item = String>) {
+        self.forwarded.words.extend(words);
+    }
+
+    /// `--data-parallel-size` of decode nodes.
+    pub fn data_parallel_size(&self) -> Option<u16> {
+        self.data_parallel_size.map(|sizes| sizes.decode)
     }
 
     /// Whether the nodes may get their model from other nodes.
@@ -150,10 +172,11 @@ impl NodeArgs {
         !self.forwarded.words.iter().any(|word| word == "--no-peer-weights")
     }
 
-    /// Processes of a node.
+    /// Processes of a node on this machine.
     pub fn ranks(&self) -> Sizes {
         let ranks = |kind| {
-            (self.tensor_parallel_size.of(kind) * self.pipeline_parallel_size.of(kind)).saturating_mul(self.data_ranks(kind))
+            let ranks = self.tensor_parallel_size.of(kind) * self.pipeline_parallel_size.of(kind);
+            ranks.saturating_mul(self.data_ranks(kind)).div_ceil(self.hosts)
         };
         Sizes { prefill: ranks(Role::Prefill), decode: ranks(Role::Decode), both: self.names_both_sizes() }
     }

@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use millrace_core::message::Role;
 use millrace_net::pki::Authority;
 
-use super::{UpArgs, keys, names, orphans};
+use super::{UpArgs, keys, names, orphans, state_dir};
 use crate::cluster_file::{ClusterFile, CoordinatorEntry, FILE, NodeEntry, VERSION};
 use crate::exit::Exit;
 use crate::{certs, running};
@@ -41,7 +41,7 @@ pub struct Place {
     /// The folder, absolute.
     pub dir: PathBuf,
     pub file: ClusterFile,
-    temporary: bool,
+    pub temporary: bool,
     /// The address of `--listen`.
     ip: Option<IpAddr>,
     _lock: File,
@@ -64,13 +64,14 @@ impl Place {
     /// Opens the folder that `args` names, or makes a temporary one; with certificates and ports for every process.
     /// `http` is where clients will be served.
     pub async fn open(args: &UpArgs, http: SocketAddr) -> Result<Self> {
-        let (dir, temporary) = match &args.dir {
+        let claim = state_dir::claim(args).await?;
+        let (dir, temporary) = match args.dir.as_ref().or(claim.as_ref().map(|claim| &claim.dir)) {
             Some(dir) => (dir.clone(), false),
             None => (orphans::temporary_dir(&std::env::temp_dir()), true),
         };
         fs::create_dir_all(dir.join("logs")).with_context(|| dir.display().to_string())?;
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
-        let lock = running::lock(&dir)?;
+        let lock = claim.map_or_else(|| running::lock(&dir), |claim| Ok(claim.lock))?;
         orphans::mark(&dir, temporary)?;
         orphans::sweep(&std::env::temp_dir()).await;
         let former = dir.join(FILE).exists().then(|| ClusterFile::load(&dir)).transpose()?;

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::join::TOKEN_VARIABLE;
-use super::keys::{KEY_VARIABLE, Secret};
+use super::keys::Secret;
 use super::{Say, place};
 
 /// The first wait before a restart; doubles up to [`BACKOFF_MAX`].
@@ -257,13 +257,16 @@ impl Keeper {
     fn spawn(&self) -> Result<Life> {
         let spec = &self.spec;
         let log = File::options().create(true).append(true).open(&spec.log).with_context(|| spec.log.display().to_string())?;
-        let mut child = Command::new(&spec.program)
+        let mut command = Command::new(&spec.program);
+        for name in millrace_api::environment::names() {
+            command.env_remove(name);
+        }
+        let mut child = command
             .args(&spec.args)
             .arg("--exit-with-parent")
             // The engines share the machine: a thread that waits must not spin.
             .env("OMP_WAIT_POLICY", "passive")
             .envs(spec.env.iter().map(|(name, value)| (name, &value.0)))
-            .env_remove(KEY_VARIABLE)
             .env_remove(TOKEN_VARIABLE)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

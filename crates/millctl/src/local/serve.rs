@@ -26,7 +26,8 @@ const EXAMPLE: &str = "Example:
     mut_arg("prefill", |arg| arg.default_value(None).help("Number of prefill nodes [default: for a third of the GPUs]")),
     mut_arg("decode", |arg| arg.default_value(None).help("Number of decode nodes [default: for the other GPUs, or 1]")),
     mut_arg("device", |arg| arg.default_value("auto")),
-    mut_arg("wait", |arg| arg.default_value("3600"))
+    mut_arg("dir", |arg| arg.help("Directory for certificates, logs and state [default: $XDG_STATE_HOME/millrace/serve-PORT]")),
+mut_arg("wait", |arg| arg.default_value("3600"))
 )]
 pub struct ServeArgs {
     #[command(flatten)]
@@ -39,7 +40,7 @@ pub struct ServeArgs {
 impl ServeArgs {
     /// As vLLM does, names the model as it was typed, and serves its full context length where that fits.
     pub fn with_defaults(self) -> UpArgs {
-        let mut args = self.up;
+        let mut args = UpArgs { keeps_state: true, ..self.up };
         if args.first_name().is_none() {
             let id = ModelId::of_missing_path(&args.model).map(|id| id.name());
             let typed = id.or_else(|| args.model.to_str().map(str::to_owned));
@@ -130,7 +131,7 @@ mod tests {
         assert!(error.contains(&origin("port, tool_server.")), "{error}");
         let error = with("enforce-eager: maybe", "m").unwrap_err().to_string();
         assert!(error.contains(&format!("{}: enforce-eager: expected true or false", file.path().display())), "{error}");
-        assert!(!with("port: 1", "m --headless").unwrap_err().to_string().contains(&origin("")));
+        assert!(!with("port: 1", "m --tool-server demo").unwrap_err().to_string().contains(&origin("")));
     }
 
     #[test]
@@ -150,5 +151,29 @@ mod tests {
         }
         let args = serve("m --limit-mm-per-prompt.image 4 --limit-mm-per-prompt.video 0").unwrap();
         assert_eq!(args.api.limit_mm_per_prompt, Some(4));
+    }
+
+    #[test]
+    fn an_empty_security_setting_is_refused_and_false_turns_a_switch_off() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let with = |text: &str| {
+            std::fs::write(&file, text).unwrap();
+            let words = ["millctl", "serve", "m", "--config", file.path().to_str().unwrap()];
+            crate::local::config_file::parse(words.map(OsString::from).to_vec())
+        };
+        let names =
+            "api-key api_key api-key-file admin-key-file tls-cert tls-key ssl-certfile ssl_keyfile api-kye API_KEY apikey auth";
+        for name in names.split(' ') {
+            for value in ["", "null", "~", "false", "''", "[]", "[null]", "[a, '']"] {
+                let error = with(&format!("{name}: {value}")).unwrap_err().to_string();
+                assert!(error.contains(name), "{name}: {value}: {error}");
+            }
+        }
+        let (cli, notes) = with("async-scheduling: false\nsanitize-control-tokens: false\nseed:\nenforce-eager: false").unwrap();
+        let crate::Command::Serve(args) = cli.command else { panic!("another command") };
+        assert_eq!(args.up.api.sanitizes(), Some(false));
+        assert!(format!("{args:?}").contains("--no-async-scheduling"), "{args:?}");
+        assert!(matches!(&notes[..], [note] if note.contains("seed is ignored")), "{notes:?}");
+        assert!(serve(&format!("m --config {0} --config {0}", file.path().display())).is_err());
     }
 }

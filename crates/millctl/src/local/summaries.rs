@@ -1,6 +1,6 @@
 //! The flags that each launcher's `-h` shows beside the common node flags. See [`millrace_options::with_summary`].
 
-const MODEL: (&str, &str) = ("model", "Model directory, GGUF file or Hugging Face id");
+const MODEL: (&str, &str) = ("model", "Model directory, GGUF file or Hugging Face id (ORG/NAME[:QUANTIZATION])");
 const SERVED_MODEL_NAME: (&str, &str) = ("served-model-name", "The name that clients use for the model");
 const API_KEY: (&str, &str) = ("api-key", "Require one of these API keys");
 const LISTEN: (&str, &str) = ("listen", "Let other machines join at this address of this machine");

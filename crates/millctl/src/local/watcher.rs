@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::crew::Crew;
 use super::specs::Specs;
-use super::{Place, State};
+use super::{Place, State, state_dir};
 use crate::ask::Asker;
 use crate::cluster::{Member, Status};
 use crate::cluster_file::CoordinatorEntry;
@@ -49,6 +49,8 @@ pub struct View {
     pub known: Vec<String>,
     /// Those whose certificates are revoked.
     pub revoked: Vec<String>,
+    /// `auth.required`, if a quorum vouches for it.
+    pub auth_required: Option<bool>,
 }
 
 impl View {
@@ -78,6 +80,11 @@ impl View {
             nodes: joined.map(|node| (node.name.clone(), node.pid)).collect(),
             // One that cannot be read makes the others no fewer: nobody is taken for gone then.
             members: vouched.map(seen).collect::<Option<_>>().unwrap_or_default(),
+            auth_required: list(&answer["members"])
+                .iter()
+                .filter(|_| status.quorum)
+                .filter_map(|member| member["auth_required"].as_bool())
+                .max(),
             known: status.nodes.iter().map(|node| node.name.clone()).collect(),
             revoked: revoked.map(|node| text(&node["name"])).collect(),
             unsettled: unsettled.map(|node| text(&node["name"])).collect(),
@@ -140,17 +147,18 @@ impl Watcher {
             }
             let pause = if missing(&states, &self.view.borrow()).is_empty() { LOOK_LATER } else { LOOK_SOON };
             tokio::select! {
-                _ = stop.wait() => break,
-                changed = self.board.changed() => if changed.is_err() { break },
-                view = async {
-                    tokio::time::sleep(pause).await;
-                    look(&mut self.asker, &states).await
-                } => {
-                    self.linked = linked(&self.asker, &states);
-                    self.follow(&view.members).await;
-                    self.view.send_if_modified(|old| std::mem::replace(old, view.clone()) != view);
-                }
-            }
+                            _ = stop.wait() => break,
+                            changed = self.board.changed() => if changed.is_err() { break },
+                            view = async {
+                                tokio::time::sleep(pause).await;
+                                look(&mut self.asker, &states).await
+                            } => {
+                                self.linked = linked(&self.asker, &states);
+                                self.follow(&view.members).await;
+            self.mark(view.auth_required);
+                                self.view.send_if_modified(|old| std::mem::replace(old, view.clone()) != view);
+                            }
+                        }
         }
         self.asker.close().await;
         self.place
@@ -168,6 +176,15 @@ impl Watcher {
         }
         for name in &changes.went {
             crew.dismiss(name).await;
+        }
+    }
+
+    fn mark(&self, auth_required: Option<bool>) {
+        let changed = auth_required.filter(|_| auth_required != self.view.borrow().auth_required);
+        if let Some((is_required, http)) = changed.zip(self.place.file.http)
+            && let Err(error) = state_dir::mark(&self.place.dir, http.port(), is_required)
+        {
+            tell(&format!("note: cannot write to {}: {error}", self.place.dir.display()));
         }
     }
 

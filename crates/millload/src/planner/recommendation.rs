@@ -80,7 +80,13 @@ impl<'a> Recommendation<'a> {
 
     fn answer(&self) -> String {
         self.best().map_or("No layout meets the SLO. Loosen it, or allow more GPUs or a larger parallel size.".into(), |best| {
-            format!("Recommended: {} GPUs for {:.2} requests/s: {}", best.layout.devices(), self.rates(best).0, best.layout.name())
+            let gpus = best.layout.devices();
+            format!(
+                "Recommended: {gpus} GPU{} for {:.2} requests/s: {}",
+                if gpus == 1 { "" } else { "s" },
+                self.rates(best).0,
+                best.layout.name()
+            )
         })
     }
 

@@ -271,7 +271,7 @@ fn tables(out: &mut String, summary: &Summary) {
             done,
             f.failed.to_string(),
             f.bad.to_string(),
-            format!("{:.2} s", f.recovery_s),
+            if super::text::has_slo(summary) { format!("{:.2} s", f.recovery_s) } else { "no SLO".into() },
         ]
     });
     table(

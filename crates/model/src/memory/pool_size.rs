@@ -164,8 +164,10 @@ pub(crate) struct Budget {
     /// `None` when the weights are on a GPU.
     weight_bytes: Option<u64>,
     limit_bytes: u64,
-    /// Whether the limit is a cgroup's, not the machine's.
+    /// Whether the limit is the process's own, not the machine's.
     contained: bool,
+    /// The name of the limit, if it is a resource limit.
+    resource: Option<&'static str>,
     /// How many times larger a block is than `--block-tokens` asked for.
     block_growth: u64,
 }
@@ -175,7 +177,12 @@ impl Budget {
         let machine = Limit::machine().map_or(u64::MAX, |limit| limit.bytes);
         let cgroup = Limit::cgroup().map(|limit| limit.bytes).filter(|limit| *limit <= machine);
         let block_growth = (layout.block_tokens / asked_block_tokens.max(1)).max(1).into();
-        Self { layout, weight_bytes, limit_bytes: cgroup.unwrap_or(machine), contained: cgroup.is_some(), block_growth }
+        let limit_bytes = cgroup.unwrap_or(machine);
+        // A resource limit also counts the libraries and stacks that the process has mapped by now.
+        let resource = Limit::resource().filter(|limit| limit.free_bytes < limit_bytes);
+        let (limit_bytes, contained) =
+            (resource.map_or(limit_bytes, |limit| limit.free_bytes), cgroup.is_some() || resource.is_some());
+        Self { layout, weight_bytes, limit_bytes, contained, resource: resource.map(|limit| limit.name), block_growth }
     }
 
     /// The share of one of so many data-parallel ranks on the host.
@@ -219,7 +226,7 @@ impl Budget {
     }
 
     fn limit_name(&self) -> &'static str {
-        if self.contained { "the cgroup memory limit" } else { "the machine's memory" }
+        self.resource.unwrap_or(if self.contained { "the cgroup memory limit" } else { "the machine's memory" })
     }
 
     fn blocks_in(&self, bytes: u64) -> Result<u64, PoolError> {
@@ -255,7 +262,14 @@ mod tests {
     fn budget(limit_mib: u64) -> Budget {
         let layout =
             KvLayout { layers: 16, parts: KvParts::KeysValues, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
-        Budget { layout, weight_bytes: Some(300 * MIB), limit_bytes: limit_mib * MIB, contained: true, block_growth: 1 }
+        Budget {
+            layout,
+            weight_bytes: Some(300 * MIB),
+            limit_bytes: limit_mib * MIB,
+            contained: true,
+            resource: None,
+            block_growth: 1,
+        }
     }
 
     #[test]

@@ -120,7 +120,7 @@ const FLAGS: &[(&str, Verdict)] = &[
         "headless data-parallel-address data-parallel-size-local data-parallel-rpc-port",
         Refused("add a machine with `millctl join`"),
     ),
-    ("nnodes node-rank master-addr master-port", Refused("start prefill-node or decode-node with it on each host")),
+    ("nnodes node-rank master-addr master-port", Refused("give it to the nodes, or to `millctl serve`")),
     // Flags that only some of Millrace's programs have.
     ("language-model-only", Switch("only nodes load the vision encoder")),
     ("speculative-tokens draft-model", Valued(&[], "only nodes draft tokens")),

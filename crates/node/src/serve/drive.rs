@@ -90,6 +90,7 @@ impl Drive {
                 self.observer.sweep(self.node.batch());
                 self.report_adapters();
                 self.report_group();
+                self.report_stall();
                 self.report_paths();
                 self.publish_status();
             }
@@ -138,6 +139,13 @@ impl Drive {
         self.send_details();
     }
 
+    fn report_stall(&mut self) {
+        let seconds = self.node.engine_stalled_s();
+        if std::mem::replace(&mut self.details.engine_stalled_s, seconds) != seconds {
+            self.send_details();
+        }
+    }
+
     fn report_paths(&mut self) {
         if let Some(samples) = self.node.take_path_samples() {
             self.details.paths = samples;
@@ -154,6 +162,7 @@ impl Drive {
     fn publish_status(&self) {
         let phase = match self.node.joined() {
             None => Phase::Joining,
+            Some(_) if self.details.engine_stalled_s > 0 => Phase::Stalled { seconds: self.details.engine_stalled_s },
             Some(_) if self.node.is_ready() => Phase::Ready,
             Some(_) => Phase::Indexing,
         };

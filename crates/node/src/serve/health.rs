@@ -33,6 +33,10 @@ pub(super) enum Phase {
     /// It has joined, and the KV index does not list its stored blocks yet.
     Indexing,
     Ready,
+    /// A step takes far longer than it should.
+    Stalled {
+        seconds: u32,
+    },
     /// The drive loop has ended with an error, and the process is about to exit.
     Failed,
 }
@@ -79,6 +83,7 @@ impl Probe for NodeProbe {
             Phase::Joining => Err("not joined to the cluster yet".into()),
             Phase::Indexing => Err("indexing the stored KV".into()),
             Phase::Failed => Err("exiting after a fatal error".into()),
+            Phase::Stalled { seconds } => Err(format!("the engine has made no progress for {seconds} s")),
             Phase::Ready => Ok(()),
         }
     }

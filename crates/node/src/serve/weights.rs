@@ -142,6 +142,12 @@ impl Weights {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
+            // Only the cluster can name this model, so the node waits for the coordinators, as it would to join.
+            if round.heard == Heard::Silence && matches!(wanted, Wanted::Cluster) {
+                seeker.restart(Instant::now());
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
             let step = seeker.next(Instant::now(), &round.heard);
             claims = step == Step::Claim;
             match (step, wanted) {

@@ -35,6 +35,8 @@ pub struct NodeDetails {
     pub rtt_us: u64,
     /// What it has sent to other nodes since the last frame that had any. Unlike the other fields, these are not repeated.
     pub paths: Vec<super::PathSample>,
+    /// How long its engine has made no progress, in whole seconds; 0 unless that is far longer than its step should take.
+    pub engine_stalled_s: u32,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

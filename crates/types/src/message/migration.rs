@@ -23,7 +23,7 @@ pub enum Migration {
     Paused,
     /// From the gateway: the sequence stays.
     Withdraw,
-    /// From the node: it is not moving this sequence now.
+    /// From the node: it is not moving this sequence now, or the target has no room for it.
     Declined,
     /// From the node: the copy failed, and the sequence goes on decoding.
     Failed,

@@ -116,6 +116,7 @@ tables! {
         120 optional: zone,
         121 optional: rtt_us,
         122 optional: paths,
+        140 optional: engine_stalled_s,
     }
 }
 

@@ -39,6 +39,7 @@ mod e2e {
     mod migration;
     mod millctl;
     mod models;
+    mod operations;
     mod pods;
     mod policy;
     mod pressure;

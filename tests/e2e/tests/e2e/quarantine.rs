@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan, gateway};
 use millrace_e2e::http::{self, Reply};
-use millrace_e2e::{process, prompt};
+use millrace_e2e::{WAIT_MAX, eventually, process, prompt};
 use serde_json::{Value, json};
 
 const COMPLETIONS: &str = "/v1/completions";
@@ -87,4 +87,56 @@ async fn nodes_that_give_notice_blame_nobody() {
     }
     files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
     asked.same("a rollout", vec![running]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_quorum_a_request_ends_two_nodes_at_most() {
+    let (cluster, pids) = start(Plan { prefill: 0, decode: 5, ..Plan::checksum(0) }).await;
+    let members = cluster.rests().await.members;
+    let at = gateway(&members[0]).unwrap();
+    for member in &members[1..] {
+        process::kill(member.pid.unwrap()).await;
+    }
+    let has_no_leader = async || {
+        http::metric(at, "millrace_raft_has_leader", "")
+            .await
+            .and_then(|has| if has == 0.0 { Ok(()) } else { Err("it has".into()) })
+    };
+    eventually("the leader is gone", WAIT_MAX, has_no_leader).await;
+    let ask = async |prompt: Vec<u32>| {
+        http::send(at, "POST", COMPLETIONS, json!({"model": cluster.model, "prompt": prompt}).to_string()).await.unwrap()
+    };
+    for _ in 0..2 {
+        assert_quarantined(&ask([prompt(20, 40), vec![ABORTS]].concat()).await);
+    }
+    assert_eq!(ask(prompt(1, 20)).await.status, 200);
+    assert_eq!(pids.iter().filter(|pid| !process::lives(**pid)).count(), 2);
+}
+
+/// The request is harmless: it meets two engines that were blocked before it came.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_lifts_a_quarantine_on_every_gateway() {
+    let blocked = tempfile::tempdir().unwrap();
+    let env = vec![
+        ("MILLRACE_CHECKSUM_BLOCK_DIR".into(), blocked.path().display().to_string()),
+        ("MILLRACE_STEP_TIMEOUT".into(), "2".into()),
+    ];
+    let cluster =
+        Cluster::start(Plan { prefill: 0, decode: 3, restart: false, env, route: "round-robin", ..Plan::checksum(0) }).await;
+    // A node's first step may take much longer than the timeout.
+    Asked::undisturbed(cluster.http, COMPLETIONS, (1..13).map(|n| body(&cluster, &prompt(n, 20), 40)).collect()).await;
+    let status = cluster.rests().await;
+    let files: Vec<_> = status.nodes.iter().map(|node| blocked.path().join(node.pid.to_string())).collect();
+    files.iter().for_each(|file| std::fs::write(file, "").unwrap());
+    let ask = async |at| {
+        http::send(at, "POST", COMPLETIONS, json!({"model": cluster.model, "prompt": prompt(0, 20)}).to_string()).await.unwrap()
+    };
+    assert_quarantined(&ask(cluster.http).await);
+    files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    let doctor = cluster.millctl(&["doctor"]).await.stdout;
+    let command = doctor.split('`').find_map(|words| words.strip_prefix("millctl requests unquarantine ")).expect(&doctor);
+    cluster.ctl(&format!("requests unquarantine {command}")).await;
+    for at in status.members.iter().filter_map(gateway) {
+        assert_eq!(ask(at).await.status, 200);
+    }
 }

@@ -158,3 +158,15 @@ async fn a_cluster_can_store_nothing() {
         assert!(refused.error().unwrap()["message"].as_str().unwrap().contains("stores no responses"), "{}", refused.text);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_sees_and_prunes_a_tenants_responses() {
+    let cluster = start(1, &[]).await;
+    let key = Some(http::bearer(&cluster.tenant("acme").await));
+    let (own, other) = (create(cluster.http, json!({}), &key).await.ok(), create(cluster.http, json!({}), &None).await.ok());
+    assert_eq!(cluster.ctl("tenants responses acme").await["responses"], 1);
+    assert_eq!(cluster.ctl("tenants prune-responses acme --older-than 1d").await["removed"], 0);
+    assert_eq!(cluster.ctl("tenants prune-responses acme --all").await["removed"], 1);
+    assert_eq!(http::get_with(cluster.http, &path(&own), key).await.unwrap().status, 404);
+    assert_eq!(send(cluster.http, "GET", &path(&other)).await.ok(), other);
+}

@@ -10,6 +10,7 @@ mod slow {
     mod large;
     mod migration;
     mod poison;
+    mod quorum;
     mod tiers;
     mod windows;
 }

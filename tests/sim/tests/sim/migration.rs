@@ -39,3 +39,8 @@ fn worlds_with_faults_and_frequent_drains_hold_every_invariant() {
     let paused: usize = (1..=24).map(|seed| migration::run_faults(seed, 15_000)).sum();
     assert!(paused >= 20, "only {paused} sequences paused for a migration");
 }
+
+#[test]
+fn a_drained_sequence_decodes_until_its_target_has_a_row() {
+    (1..=4).for_each(|seed| println!("{}", migration::run_full_target(seed)));
+}

@@ -12,3 +12,8 @@ fn a_request_that_ends_nodes_is_quarantined_and_no_other() {
 fn a_run_of_lost_nodes_blames_nobody() {
     (1..=8).for_each(poison::run_losses);
 }
+
+#[test]
+fn without_a_quorum_it_ends_no_more_nodes() {
+    (1..=8).for_each(|seed| _ = poison::run_without_quorum(seed));
+}

@@ -4,9 +4,11 @@
 //! A stored item is one line of JSON that begins with its id, so a history is put together without being parsed.
 
 use std::fmt;
+use std::ops::Range;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
+use millrace_checkpoint::MESSAGES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -18,6 +20,8 @@ use crate::fields::{Fields, Object};
 const REFERENCES_MAX: usize = 4096;
 /// Input items are numbered from here, and output items from 0.
 const FIRST_INPUT: usize = 1 << 31;
+/// A response's `tools` or `instructions` of this size are stored once for all responses that repeat them.
+const SHARED_BYTES_MIN: usize = 2 << 10;
 const PAGE_DEFAULT: usize = 20;
 const PAGE_MAX: usize = 100;
 
@@ -180,6 +184,11 @@ impl Request {
         if references > REFERENCES_MAX {
             return Err(fields.invalid("input", format!("has {references} item references; the limit is {REFERENCES_MAX}")));
         }
+        let is_message = |kind: &str| kind == "message" || kind.ends_with("_output");
+        let messages = given.iter().filter(|item| super::item_type(**item).is_ok_and(is_message)).count();
+        if messages > MESSAGES_MAX {
+            return Err(fields.invalid("input", format!("has {messages} messages; the limit is {MESSAGES_MAX}")));
+        }
         let store = fields.boolean("store")?.unwrap_or(true);
         if !store && previous.is_none() && references == 0 {
             return Ok(None);
@@ -218,19 +227,30 @@ impl Request {
 }
 
 /// A finished response, as it is stored.
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct Finished {
     /// The response object.
     pub json: Bytes,
     /// The lines of its output items, without log probabilities, which no later prompt needs.
     pub items: Vec<String>,
+    /// The large values in `json` that clients repeat in every turn, in order.
+    pub repeated: Vec<Range<usize>>,
 }
 
 impl Finished {
     /// Of a response object.
     #[must_use]
     pub fn new(mut response: Value) -> Self {
-        let json = response.to_string().into();
+        let json = response.to_string();
+        let place = |name: &str| {
+            let value = response.get(name).map(Value::to_string).filter(|value| value.len() >= SHARED_BYTES_MIN)?;
+            let start = json.find(&format!("\"{name}\":{value}"))? + name.len() + 3;
+            Some(start..start + value.len())
+        };
+        let mut repeated: Vec<_> = ["instructions", "tools"].into_iter().filter_map(place).collect();
+        repeated.sort_by_key(|range| range.start);
+        repeated.dedup_by(|later, earlier| later.start < earlier.end);
         let line = |item: &mut Value| {
             let parts = item.get_mut("content").and_then(Value::as_array_mut).into_iter().flatten();
             parts.filter_map(|part| part.get_mut("logprobs")).for_each(|logprobs| *logprobs = json!([]));
@@ -238,7 +258,7 @@ impl Finished {
             line.extend(item.as_object_mut().map(std::mem::take).unwrap_or_default());
             Value::Object(line).to_string()
         };
-        Self { json, items: response["output"].as_array_mut().into_iter().flatten().map(line).collect() }
+        Self { json: json.into(), items: response["output"].as_array_mut().into_iter().flatten().map(line).collect(), repeated }
     }
 
     /// Of the last event of a stream.

@@ -145,7 +145,7 @@ impl Builder<'_> {
     /// The rule for an object with properties, or an array of them, that has no other constraint.
     fn json_container(&mut self, tool: &Tool, schema: &Value, depth: usize) -> Option<String> {
         let target = schema["$ref"].as_str().filter(|_| has_only(schema, &["$ref"]));
-        let schema = target.and_then(|target| tool.parameters.pointer(target.strip_prefix('#')?)).unwrap_or(schema);
+        let schema = target.and_then(|target| schema::resolve(&tool.parameters, target)).unwrap_or(schema);
         if depth > ANY_ORDER_DEPTH_MAX {
             return None;
         }

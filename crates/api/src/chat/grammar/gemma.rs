@@ -99,7 +99,7 @@ impl<'t> Rules<'_, '_, 't> {
         if let Some(name) = self.references.get(target) {
             return name.clone();
         }
-        let Some(schema) = target.strip_prefix('#').and_then(|path| self.tool.parameters.pointer(path)) else {
+        let Some(schema) = crate::chat::schema::resolve(&self.tool.parameters, target) else {
             self.refuse(&format!("`$ref` to `{target:.128}`, which is not in the schema"));
             return String::new();
         };

@@ -195,7 +195,7 @@ mod tests {
     }
 
     fn host(limit_gib: u64, contained: bool) -> Budget {
-        Budget { layout: LAYOUT, weight_bytes: None, limit_bytes: limit_gib * GIB, contained, block_growth: 1 }
+        Budget { resource: None, layout: LAYOUT, weight_bytes: None, limit_bytes: limit_gib * GIB, contained, block_growth: 1 }
     }
 
     fn flags(gpu_memory_utilization: Option<f64>, host_gib: Option<u64>) -> DeviceSize {

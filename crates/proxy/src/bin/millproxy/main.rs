@@ -66,6 +66,8 @@ async fn run(args: Args) -> Result<()> {
     if args.exit_with_parent {
         shutdown.on_stdin_end()?;
     }
+    // Keys are the gateways' to check.
+    millrace_api::environment::check(true, args.server.tls_cert.is_some())?;
     let server = Server::new(&args.server, args.exit_with_parent).await?;
     let health = HealthServer::bind(args.server.health).await?;
     let listener = TcpListener::bind(args.listen).await.with_context(|| format!("--listen {}", args.listen))?;

@@ -100,7 +100,7 @@ async fn doctor_reports_a_lost_quorum_and_a_gateway_that_serves() {
     eventually("all serve", WAIT_MAX, async || doctor(&parts, &["3 take requests"]).await).await;
     parts.kill(0).await.unwrap();
     parts.kill(1).await.unwrap();
-    eventually("one serves", WAIT_MAX, async || doctor(&parts, &["there is none", "1 take requests"]).await).await;
+    eventually("one serves", WAIT_MAX, async || doctor(&parts, &["there is none", "1 takes requests"]).await).await;
 }
 
 #[tokio::test]

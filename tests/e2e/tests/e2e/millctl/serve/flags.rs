@@ -116,7 +116,7 @@ async fn what_cannot_be_served_is_refused_by_name_before_anything_starts() {
     give_model(&machine);
     for (flags, reason) in [
         ("--hf-overrides [1]", "expected a JSON object"),
-        ("-dcp 8 --headless", "2 flags are refused"),
+        ("-dcp 8 --tool-server demo", "2 flags are refused"),
         ("--quantization fp8", "quantized already"),
         ("--override-generation-config.top_p 2", "top_p must be"),
         ("--logits-processors x", "--logits-processors is not supported"),

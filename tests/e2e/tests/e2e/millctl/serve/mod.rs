@@ -4,6 +4,7 @@ mod flags;
 mod help;
 mod join;
 mod killed;
+mod state;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

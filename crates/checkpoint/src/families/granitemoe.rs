@@ -1,0 +1,30 @@
+//! Granite 3 MoE: Granite 3 with routed experts in place of the MLP. Its tensors have Granite 4.0's names.
+
+use serde_json::{Value, json};
+
+use super::{Family, InGguf, Result, granite, granitemoehybrid};
+use crate::GateUp;
+use crate::directory_parts::{Parts, top_k};
+use crate::json_file::JsonFile;
+
+pub(super) const FAMILY: Family = Family {
+    name: "granitemoe",
+    aliases: &["GraniteMoeForCausalLM"],
+    defaults,
+    read,
+    gguf: InGguf::Refused("granitemoe"),
+    ..granitemoehybrid::FAMILY
+};
+
+fn defaults() -> Value {
+    let mut defaults = (granite::FAMILY.defaults)();
+    (defaults["num_local_experts"], defaults["num_experts_per_tok"]) = (json!(8), json!(2));
+    defaults
+}
+
+fn read(json: &JsonFile) -> Result<Parts> {
+    let mut parts = granite::read(json)?;
+    parts.experts = Some(top_k(json, 8, "intermediate_size")?);
+    parts.extras.gate_up = GateUp::Concatenated;
+    Ok(parts)
+}
