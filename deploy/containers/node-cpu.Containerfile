@@ -1,5 +1,5 @@
 # Prefill and decode nodes for CPUs. The build context is dist/millrace, from `make dist`.
-# BASE needs a glibc and libstdc++ at least as new as the build machine's.
+# BASE needs CA certificates, and a glibc and libstdc++ at least as new as the build machine's.
 ARG BASE=gcr.io/distroless/cc-debian13
 FROM ${BASE}
 LABEL org.opencontainers.image.title="Millrace CPU node" org.opencontainers.image.licenses="Apache-2.0"

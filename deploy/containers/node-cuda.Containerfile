@@ -6,6 +6,8 @@ ARG PYTHON=docker.io/library/python:3.11-slim
 # A stage or image that holds PyTorch 2.11 and its NVIDIA wheels in /wheels. Several GPUs also need torch/lib/libmillrace_nccl.so there.
 # vLLM's kernels, with their licences, are in /wheels/vllm-kernels-0.32.0.
 ARG TORCH=wheels
+# An image with CA certificates, which the slim base lacks. Nodes need them to download models.
+ARG ROOTS=gcr.io/distroless/cc-debian13
 
 FROM ${PYTHON} AS wheels
 RUN apt-get update && apt-get install -y --no-install-recommends g++
@@ -15,10 +17,13 @@ RUN python3 /setup/fetch.py cuda --cache /cache && mv /cache/libtorch-2.11.0-cud
 
 FROM ${TORCH} AS torch
 
+FROM ${ROOTS} AS roots
+
 FROM ${BASE}
 LABEL org.opencontainers.image.title="Millrace CUDA node" org.opencontainers.image.licenses="Apache-2.0"
 # LibTorch finds the CUDA libraries relative to itself, so the wheels' layout stays.
 COPY --from=torch /wheels /opt/wheels
+COPY --from=roots /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY licenses /opt/millrace/licenses
 COPY share /opt/millrace/share
 COPY bin/millctl bin/prefill-node bin/decode-node /opt/millrace/bin/

@@ -54,6 +54,13 @@ WRONG_VALUES = {
     "models.a.draftModel.path=small": "draftModel needs huggingFace",
     f"image.digests.control={DIGEST}": "image.digests lacks node-cpu",
     "service.nodePort=30080": "nodePort needs service.type",
+    "api.keySecret=null": "api.keySecret has no value",
+    "api.tlsSecret=null": "api.tlsSecret has no value",
+    "api.keysecret=key": "api.*keysecret",
+    r"settings.auth\.required=": "auth.required must be true or false",
+    r"settings.auth\.required=yes": "auth.required must be true or false",
+    r"settings.auth\.require=true": "auth.require",
+    "decode.autoscaling.external=true": "external needs autoscaling.enabled",
     "ingress.enabled=true": "ingress.hosts needs",
     "httpRoute.enabled=true": "httpRoute.parentRefs",
 }
@@ -95,7 +102,7 @@ def rendering() -> None:
     managed = render("certificates.source=cert-manager")
     check(managed.count("kind: Certificate\n") == 5 and "kind: Secret" not in managed, managed)
     groups = (released_values, gpu_defaults, shared_claim, peer_weights, disks, ranks, data_parallel, speculation)
-    for group in (*groups, zones, options):
+    for group in (*groups, zones, options, protection, external_autoscaler):
         group()
 
 
@@ -286,6 +293,19 @@ def options() -> None:
     route = {"backendRefs": [{"name": "x-millrace", "port": 8080}], "timeouts": {"request": "0s"}}
     expect(specs["HTTPRoute/x-millrace"]["rules"], [route])
     expect(specs["NetworkPolicy/gateway"]["ingress"][0]["from"], [{"podSelector": {"matchLabels": {"app": "epp"}}}])
+
+
+def protection() -> None:
+    specs = specs_of(r"settings.auth\.required=true")
+    expect(flags(main_container(specs["StatefulSet/coordinator"]), "--require"), ["--require-api-key"])
+    specs = specs_of("serviceAccount.create=true,responses.s3.url=s3://b,responses.s3.instanceCredentials=true")
+    expect([name for name, spec in specs.items() if "serviceAccountName" in str(spec)], ["StatefulSet/coordinator"])
+
+
+def external_autoscaler() -> None:
+    settings = "decode.autoscaling.enabled=true,decode.autoscaling.external=true"
+    check("replicas" not in specs_of(settings)["Deployment/a-decode"], "the chart sets replicas")
+    check("HorizontalPodAutoscaler" not in render(settings), "the chart makes an autoscaler")
 
 
 def chart(release: Release) -> None:

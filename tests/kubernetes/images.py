@@ -12,7 +12,9 @@ from shell import CHECKOUT, check, run
 REPOSITORY = "localhost/millrace"
 WORK = Path("/var/lib/images")
 PACKAGE = WORK / "package"
+CA_ROOTS = "/etc/ssl/certs/ca-certificates.crt"
 CONTROL_BYTES_MAX = 100_000_000
+CUDA_STAGES = {"TORCH": "torch", "BASE": "slim", "ROOTS": "base"}
 # The uncompressed size of each image that has been built.
 BYTES: dict[str, int] = {}
 
@@ -21,7 +23,9 @@ def build_all(binaries: Path) -> None:
     dist.stage(binaries, PACKAGE)
     linked = run("ldd", *(PACKAGE / "bin").iterdir())
     system = {path for path in re.findall(r"(/\S+) \(0x", linked) if not path.startswith(str(PACKAGE))}
-    from_scratch("base", {path: path for path in system}, "ENV PATH=/usr/bin")
+    # The distroless base has CA certificates, and Debian's slim one has none.
+    from_scratch("slim", {path: path for path in system}, "ENV PATH=/usr/bin")
+    from_scratch("base", {path: path for path in (*system, CA_ROOTS)}, "ENV PATH=/usr/bin")
     from_scratch("pause", {"/sleep": str(shutil.which("busybox"))}, 'ENTRYPOINT ["/sleep", "inf"]')
     load("pause")
     for name in ("control", "node-cpu"):
@@ -43,18 +47,23 @@ def build_cuda() -> None:
         folder = "nvidia/cu13" if path.name.startswith("libcu") else "torch"
         files[f"/wheels/{folder}/lib/{path.name}"] = str(path)
     from_scratch("torch", files, "")
-    build("node-cuda", f"--build-arg=TORCH={REPOSITORY}/torch:test")
+    stages = (f"--build-arg={name}={REPOSITORY}/{image}:test" for name, image in CUDA_STAGES.items())
+    build("node-cuda", *stages)
     load("node-cuda")
 
 
-def buildah(*words: object) -> None:
-    run("buildah", "--storage-driver=overlay", "--root", WORK / "storage", "--runroot=/run/buildah", *words)
+def buildah(*words: object) -> str:
+    return run("buildah", "--storage-driver=overlay", "--root", WORK / "storage", "--runroot=/run/buildah", *words)
 
 
 def build(name: str, *options: str) -> None:
     file = CHECKOUT / f"deploy/containers/{name}.Containerfile"
     base = f"--build-arg=BASE={REPOSITORY}/base:test"
     buildah("build", "--pull-never", base, *options, "-f", file, "-t", f"{REPOSITORY}/{name}:test", PACKAGE)
+    container = buildah("from", "--pull-never", "--quiet", f"{REPOSITORY}/{name}:test").strip()
+    has_roots = Path(buildah("mount", container).strip() + CA_ROOTS).is_file()
+    buildah("rm", container)
+    check(has_roots, f"the image {name} has no CA certificates, so it cannot download a model")
 
 
 def from_scratch(name: str, files: dict[str, str], instruction: str) -> None:

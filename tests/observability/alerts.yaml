@@ -261,3 +261,93 @@ tests:
     input_series:
       - {series: 'millrace_node_tier_up{job="millrace", node="decode-1", tier="disk"}', values: 1x40}
     alert_rule_test: [{eval_time: 29m, alertname: MillraceTierDown}]
+  - name: MillraceEngineStalled fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_engine_stalled_seconds{job="millrace", instance="a", node="n"}', values: 40x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceEngineStalled
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: critical, node: n}
+            exp_annotations: {summary: "The engine of n hangs in a step."}
+  - name: MillraceEngineStalled is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_engine_stalled_seconds{job="millrace", instance="a", node="n"}', values: 0x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceEngineStalled}]
+  - name: MillraceEngineSlow fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_engine_slowdown{job="millrace", instance="a", node="n"}', values: 9x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceEngineSlow
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, node: n}
+            exp_annotations: {summary: "n is far slower than similar nodes."}
+  - name: MillraceEngineSlow is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_engine_slowdown{job="millrace", instance="a", node="n"}', values: _x25 9x15}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceEngineSlow}]
+  - name: MillraceNodeCannotSendKv fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_unreached_receivers{job="millrace", instance="a", node="n"}', values: 2x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceNodeCannotSendKv
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, node: n}
+            exp_annotations: {summary: "n cannot send KV to other nodes."}
+  - name: MillraceNodeCannotSendKv is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_unreached_receivers{job="millrace", instance="a", node="n"}', values: _x10 2 _x29}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceNodeCannotSendKv}]
+  - name: MillraceSloUnmeetable fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_model_slo_unmeetable{job="millrace", instance="a", model="m", setting="slo.tpot_ms"}', values: 1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceSloUnmeetable
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: critical, model: m, setting: slo.tpot_ms}
+            exp_annotations: {summary: "No node of m can meet slo.tpot_ms, even when idle."}
+  - name: MillraceSloUnmeetable is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_model_slo_unmeetable{job="millrace", instance="a", model="m", setting="slo.tpot_ms"}', values: _x27 1x13}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceSloUnmeetable}]
+  - name: MillraceResponseStoreDown fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_responses_store_up{job="millrace", instance="a"}', values: 0x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceResponseStoreDown
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: critical}
+            exp_annotations: {summary: "The response store is full, hangs or fails."}
+  - name: MillraceResponseStoreDown is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_responses_store_up{job="millrace", instance="a"}', values: 1x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceResponseStoreDown}]
+  - name: MillraceResponseQuotaReached fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_responses_tenants_at_quota{job="millrace", instance="a"}', values: 1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceResponseQuotaReached
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning}
+            exp_annotations: {summary: "A tenant's responses are not stored because of its quota."}
+  - name: MillraceResponseQuotaReached is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_responses_tenants_at_quota{job="millrace", instance="a"}', values: 0x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceResponseQuotaReached}]

@@ -153,6 +153,8 @@ prefill:
   shutdownTimeoutSeconds: 20
   autoscaling:
     enabled: false
+    # Leaves the pool to an autoscaler that you install, such as KEDA: the chart sets no replicas and makes no HorizontalPodAutoscaler.
+    external: false
     # 0 needs coordinator.scaleFromZeroTimeoutSeconds.
     minReplicas: 1
     maxReplicas: 8
@@ -188,6 +190,7 @@ decode:
   shutdownTimeoutSeconds: 20
   autoscaling:
     enabled: false
+    external: false
     minReplicas: 2
     maxReplicas: 8
     signal: ""
@@ -250,7 +253,7 @@ responses:
     region: ""
     # A Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
     credentialsSecret: ""
-    # In place of that Secret, use the role of the ServiceAccount or the machine.
+    # In place of that Secret, use the role of the machine, or of serviceAccount, which only the coordinators then get.
     instanceCredentials: false
   # How long a response stays, such as 7d. Empty means 30d.
   ttl: ""
@@ -264,6 +267,8 @@ api:
   tlsSecret: ""
   # A Secret with the key "admin-key", which opens the live page at /ui and all of /metrics on the Service.
   adminKeySecret: ""
+  # Lets an upgrade remove keySecret or tlsSecret.
+  allowUnprotected: false
 
 # Mutual TLS inside the cluster, with one certificate per role.
 certificates:

@@ -101,3 +101,39 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.tier }} tier of {{ $labels.node }} is down."
+      - alert: MillraceEngineStalled
+        expr: max by (job, node) (millrace_node_engine_stalled_seconds{job="millrace"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The engine of {{ $labels.node }} hangs in a step."
+      - alert: MillraceEngineSlow
+        expr: max by (job, node) (millrace_node_engine_slowdown{job="millrace"}) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} is far slower than similar nodes."
+      - alert: MillraceNodeCannotSendKv
+        expr: max by (job, node) (max_over_time(millrace_node_unreached_receivers{job="millrace"}[5m])) > 0
+        for: 6m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} cannot send KV to other nodes."
+      - alert: MillraceSloUnmeetable
+        expr: max by (job, model, setting) (millrace_model_slo_unmeetable{job="millrace"}) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ $labels.model }} can meet {{ $labels.setting }}, even when idle."
+      - alert: MillraceResponseStoreDown
+        expr: min by (job) (millrace_responses_store_up{job="millrace"}) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The response store is full, hangs or fails."
+      - alert: MillraceResponseQuotaReached
+        expr: max by (job) (millrace_responses_tenants_at_quota{job="millrace"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A tenant's responses are not stored because of its quota."

@@ -31,6 +31,11 @@ labels:
 {{- with .Values.serviceAccount }}{{ .name | default (.create | default false | ternary (include "millrace.name" $) "") }}{{ end -}}
 {{- end -}}
 
+{{/* Empty unless the settings require API keys. */}}
+{{- define "millrace.requiresKey" -}}
+{{- if eq (dig "auth.required" false (.Values.settings | default dict) | toString) "true" }}true{{ end -}}
+{{- end -}}
+
 {{/* DNS name of the coordinators' headless Service. The final dot skips the resolver's search list. */}}
 {{- define "millrace.coordinatorDomain" -}}
 {{ include "millrace.name" . }}-coordinator.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}.

@@ -11,7 +11,10 @@ annotations:
 {{- define "millrace.podSpec" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-{{- with .values.serviceAccountName | default (include "millrace.serviceAccount" .root) }}
+{{- /* An account whose role opens the response store is for the coordinators alone. */}}
+{{- $opensStore := and (dig "s3" "instanceCredentials" false (.root.Values.responses | default dict)) (not .root.Values.coordinator.serviceAccountName) }}
+{{- $shared := and $opensStore (ne .component "coordinator") | ternary "" (include "millrace.serviceAccount" .root) }}
+{{- with .values.serviceAccountName | default $shared }}
 serviceAccountName: {{ quote . }}
 {{- end }}
 securityContext:

@@ -112,6 +112,10 @@ spec:
             {{- if .Values.api.keySecret }}
             - --api-key-file=/api-key/api-key
             {{- end }}
+            {{- /* The Job that applies the settings comes later, and may fail. */}}
+            {{- if include "millrace.requiresKey" . }}
+            - --require-api-key
+            {{- end }}
             {{- if .Values.api.adminKeySecret }}
             - --admin-key-file=/admin-key/admin-key
             {{- end }}

@@ -57,7 +57,7 @@ spec:
     {{- include "millrace.nodePod" $this | nindent 4 }}
   {{- end }}
 {{- include "millrace.disruptionBudget" (set $this "budget" (dict "maxUnavailable" 1 "unhealthyPodEvictionPolicy" "AlwaysAllow")) }}
-{{- if $values.autoscaling.enabled }}
+{{- if and $values.autoscaling.enabled (not $values.autoscaling.external) }}
 ---
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler

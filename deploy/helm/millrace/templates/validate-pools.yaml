@@ -3,6 +3,9 @@
   {{- $at := .at -}}
   {{- $values := .values -}}
   {{- $hosts := int .hosts -}}
+  {{- if and $values.autoscaling.external (not $values.autoscaling.enabled) -}}
+    {{- fail (printf "%s.autoscaling.external needs autoscaling.enabled" $at) -}}
+  {{- end -}}
   {{- if gt $values.autoscaling.minReplicas $values.autoscaling.maxReplicas -}}
     {{- fail (printf "%s.autoscaling.minReplicas exceeds maxReplicas" $at) -}}
   {{- end -}}

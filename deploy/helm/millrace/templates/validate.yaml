@@ -15,6 +15,25 @@
 {{- if and .Values.service.nodePort (eq .Values.service.type "ClusterIP") -}}
   {{- fail "service.nodePort needs service.type NodePort or LoadBalancer" -}}
 {{- end -}}
+{{- /* Helm deletes a value that a file leaves empty, as a template does with an unset variable. */ -}}
+{{- range list "keySecret" "tlsSecret" -}}
+  {{- if not (hasKey $.Values.api .) -}}
+    {{- fail (printf "api.%s has no value, which would leave the API unprotected; name a Secret, or remove the line" .) -}}
+  {{- end -}}
+{{- end -}}
+{{- if not (has (dig "auth.required" false (.Values.settings | default dict) | toString) (list "true" "false")) -}}
+  {{- fail "settings.auth.required must be true or false" -}}
+{{- end -}}
+{{- /* An upgrade without --reuse-values forgets every value that it does not give. */ -}}
+{{- $guards := list
+  (list "StatefulSet" "coordinator" "--api-key-file=/api-key/" "api.keySecret" (or .Values.api.keySecret (include "millrace.requiresKey" .)))
+  (list "Deployment" "proxy" "--tls-cert=/tls/" "api.tlsSecret" .Values.api.tlsSecret) -}}
+{{- range $guards -}}
+  {{- $running := lookup "apps/v1" (index . 0) $.Release.Namespace (printf "%s-%s" $name (index . 1)) | dig "spec" dict | toJson -}}
+  {{- if and (contains (index . 2) $running) (not (index . 4)) (not $.Values.api.allowUnprotected) -}}
+    {{- fail (printf "this upgrade would remove %s; give it again, or set api.allowUnprotected=true" (index . 3)) -}}
+  {{- end -}}
+{{- end -}}
 {{- $responses := .Values.responses | default dict -}}
 {{- $s3 := $responses.s3 | default dict -}}
 {{- if and $responses.volume $s3.url -}}
