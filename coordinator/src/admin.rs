@@ -10,6 +10,8 @@ mod health;
 mod lora;
 mod members;
 mod models;
+mod prompts;
+pub(crate) mod report;
 pub(crate) mod requests;
 mod revoke;
 mod roles;
@@ -24,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use millrace_checkpoint::Checkpoint;
+use millrace_control::history::Summary;
 use millrace_control::models::Offer;
 use millrace_control::place::Preview;
 use millrace_control::quarantine::Quarantined;
@@ -64,6 +67,18 @@ enum Query {
     /// One replica about itself; asked by the others for `Status`.
     Member,
     CacheLookup(Text),
+    CacheLookupRequest(prompts::Body),
+    CacheReport(report::Which),
+    Trace(report::Poll),
+    /// Prompts that another gateway has had computed.
+    Prompts {
+        summaries: Vec<Summary>,
+    },
+    /// The prompt of a tenant's response; asked by the other replicas.
+    Prompt {
+        owner: u64,
+        id: String,
+    },
     CacheStat {
         model: Option<String>,
     },
@@ -142,6 +157,7 @@ pub struct Admin {
     responses: Option<Arc<ResponseStore>>,
     saves: snapshot::Saves,
     refusals: Refusals,
+    copies: report::Copies,
 }
 
 /// A command that did not get into the log, for the operator. The first word of a refusal is `millctl`'s exit code.
@@ -169,7 +185,17 @@ impl Admin {
         http: String,
     ) -> Self {
         let (saves, refusals) = (snapshot::Saves::default(), Refusals::default());
-        Self { config, proposer, dispatcher, checkpoints, http, responses: None, saves, refusals }
+        Self {
+            config,
+            proposer,
+            dispatcher,
+            checkpoints,
+            http,
+            responses: None,
+            saves,
+            refusals,
+            copies: report::Copies::default(),
+        }
     }
 
     pub(crate) fn with_responses(self, responses: Option<Arc<ResponseStore>>) -> Self {
@@ -194,6 +220,11 @@ impl Admin {
             Query::Members { op, passed_on } => self.members_op(&op, passed_on).await?,
             Query::Member => self.member(),
             Query::CacheLookup(text) => self.cache_lookup(&text)?,
+            Query::CacheLookupRequest(body) => self.lookup_request(body).await?,
+            Query::CacheReport(which) => self.cache_report(&which).await?,
+            Query::Trace(poll) => self.poll_trace(&poll).await?,
+            Query::Prompts { summaries } => self.add_prompts(summaries),
+            Query::Prompt { owner, id } => self.own_prompt(owner, route::request_id(&id)?.0),
             Query::CacheStat { model } => self.cache_stat(model.as_deref()).await?,
             Query::AcceptsModel { offer } => json!(self.models().accepting(&offer).is_some()),
             Query::Quarantine { requests } => {

@@ -144,6 +144,10 @@ impl Dispatcher {
         Ok(Self(Arc::new(Inner { gateway: self.0.gateway.bind(served, required)?, ..Inner::clone(&self.0) })))
     }
 
+    pub(crate) fn with_journal(self, journal: Arc<Journal>) -> Self {
+        Self(Arc::new(Inner { journal, ..Arc::unwrap_or_clone(self.0) }))
+    }
+
     /// A clone whose requests are recorded as the choices of `call`.
     pub(crate) fn recording(self, call: &Arc<Call>) -> Self {
         Self(Arc::new(Inner { call: Some(call.clone()), ..Arc::unwrap_or_clone(self.0) }))

@@ -2,7 +2,9 @@
 //! all come from these records. They hold no text of a prompt or an answer, and are not replicated.
 //!
 //! `call` writes a record while its request runs, `spans` exports it at the end, `history` counts it, and `view` turns it into JSON.
+//! `cache` explains its cache miss.
 
+pub(crate) mod cache;
 mod call;
 mod history;
 mod spans;
@@ -16,6 +18,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use millrace_api::adapters::Api;
+use millrace_control::history::{Diagnosis, Miss};
 use millrace_control::place::Route;
 use millrace_core::ids::{AttemptId, RequestId};
 use millrace_core::message::{HandoverStats, PrefillStats};
@@ -24,6 +27,7 @@ use millrace_net::telemetry::vllm::Vllm;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use self::cache::{CacheLog, Prompt};
 pub(crate) use self::call::Call;
 use self::history::History;
 use crate::tenant::TenantId;
@@ -40,6 +44,7 @@ pub(crate) struct Journal {
     history: Mutex<History>,
     /// By served model.
     vllm: Mutex<BTreeMap<String, Arc<Vllm>>>,
+    pub(crate) cache: CacheLog,
 }
 
 /// One HTTP request.
@@ -47,6 +52,9 @@ pub(crate) struct Journal {
 pub(crate) struct Record {
     id: RequestId,
     api: Api,
+    /// Of a route that generates no text.
+    operation: Option<&'static str>,
+    is_streamed: bool,
     trace: Context,
     parent: Option<Context>,
     pub(crate) tenant: TenantId,
@@ -66,6 +74,11 @@ pub(crate) struct Record {
     /// Disaggregated attempts without a KV transfer report, also those that `attempts` no longer has.
     unreported: Vec<AttemptId>,
     totals: Totals,
+    /// Of the prompt that missed the most.
+    pub(crate) miss: Option<Miss>,
+    /// The response whose prompt the client wants the first one compared with, and the result.
+    compared: Option<u128>,
+    diagnosis: Option<Diagnosis>,
     first_token: Option<Instant>,
     finish_reasons: Vec<&'static str>,
     /// A response other than an error has begun.
@@ -87,6 +100,8 @@ struct Totals {
     choices: u32,
     prompt_tokens: u32,
     cached_tokens: u32,
+    /// Of the full blocks that prompts added to the cache.
+    written_tokens: u32,
     output_tokens: u32,
     kv_bytes: u64,
     retries: u32,
@@ -109,6 +124,10 @@ struct Choice {
     tokens: Option<Range<Instant>>,
     /// Its running attempt, in [`Record::attempts`].
     attempt: Option<usize>,
+    /// Until its first token.
+    prompt: Option<Box<Prompt>>,
+    /// From then on, while a trace is being recorded.
+    hash_ids: Vec<u64>,
     over: bool,
 }
 
@@ -147,6 +166,10 @@ struct End {
 }
 
 impl Journal {
+    pub(crate) fn new(cache: CacheLog) -> Self {
+        Self { records: Mutex::default(), history: Mutex::default(), vllm: Mutex::default(), cache }
+    }
+
     /// Maps the newest `limit` records that `wanted` accepts, newest first.
     pub(crate) fn newest<T>(&self, limit: usize, wanted: impl Fn(&Record) -> bool, map: impl Fn(&Record) -> T) -> Vec<T> {
         let records: Vec<_> = self.records.lock().iter().rev().cloned().collect();
@@ -202,6 +225,10 @@ impl Record {
     /// Whether `id` is its answer's id or its trace id.
     pub(crate) fn has_id(&self, id: u128) -> bool {
         self.id.0 == id || self.trace.trace_id() == id.into()
+    }
+
+    fn response_id(&self) -> String {
+        self.operation.map_or_else(|| self.api.response_id(self.id.0), |operation| format!("{operation}-{:032x}", self.id.0))
     }
 
     /// `running`, `ok`, `cancelled`, or an error code.

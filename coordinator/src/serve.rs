@@ -33,6 +33,7 @@ use crate::deltas::{self, REPORTS_MAX};
 use crate::dispatch::Dispatcher;
 use crate::duties::{Duties, new_tenant_key};
 use crate::http;
+use crate::journal::{Journal, cache::CacheLog};
 use crate::links::{ANSWERING_MAX, Links, RAFT_FRAMES_MAX, carry_raft};
 use crate::models::Checkpoints;
 use crate::nodes::Nodes;
@@ -156,11 +157,14 @@ fn start(
     let http = if config.flags.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
     let (cluster, nodes, replicas) = (SharedCluster::default(), Arc::new(Nodes::default()), Arc::new(Replicas::default()));
     negotiate::version_max().map_err(anyhow::Error::msg)?;
-    let (raft, frames) = start_raft(&config, cluster.clone())?;
+    let prefix_caching = !config.flags.api.defaults.no_enable_prefix_caching;
+    let journal = Arc::new(Journal::new(CacheLog::new(cluster.clone(), &models, &checkpoints, prefix_caching)));
+    let (raft, frames) = start_raft(&config, Replicated::new(cluster.clone()).with_journal(journal.clone()))?;
     let roster = Arc::new(Roster::new(config.clone(), raft.clone(), cluster.clone()));
     let me = config.me;
     let proposer = Proposer { me, raft: raft.clone(), replicas, nodes: nodes.clone(), cluster: cluster.clone(), roster };
-    let dispatcher = Dispatcher::serving(config.me, models, cluster.clone(), nodes.clone(), raft.watch_status());
+    let dispatcher =
+        Dispatcher::serving(config.me, models, cluster.clone(), nodes.clone(), raft.watch_status()).with_journal(journal);
     dispatcher.place_by(config.flags.route);
     dispatcher.gateway().routing.serve_late(config.flags.serve_late);
     config.flags.scale_to_zero().into_iter().for_each(|settings| dispatcher.gateway().scale_to_zero(settings));
@@ -186,6 +190,7 @@ fn start(
     tokio::spawn(carry_raft(proposer.clone(), frames));
     tokio::spawn(deltas::run(proposer.clone(), inbox));
     tokio::spawn(duties.run(dispatcher.gateway().clone(), over.clone()));
+    tokio::spawn(admin.clone().share_prompts(over.clone()));
     tokio::spawn(pins::run(proposer.clone(), over.clone()));
     revocation::enforce(cluster.clone(), endpoint.clone(), over.clone());
     tokio::spawn(links.clone().keep(endpoint.clone(), over.clone()));
@@ -201,11 +206,11 @@ fn start(
 /// Frames for other replicas, by raft id.
 type RaftFrames = mpsc::Receiver<(u64, Vec<u8>)>;
 
-fn start_raft(config: &ReplicaConfig, cluster: SharedCluster) -> Result<(RaftHandle, RaftFrames)> {
+fn start_raft(config: &ReplicaConfig, state: Replicated) -> Result<(RaftHandle, RaftFrames)> {
     let dir = config.flags.dir.clone();
     let raft_config = RaftConfig::new(config.me.0, config.founders(), dir.clone(), config.flags.cluster.as_str());
     let (outgoing, frames) = mpsc::channel(RAFT_FRAMES_MAX);
-    let raft = raft::start(raft_config, Replicated::new(cluster), outgoing).with_context(|| format!("--dir {}", dir.display()))?;
+    let raft = raft::start(raft_config, state, outgoing).with_context(|| format!("--dir {}", dir.display()))?;
     Ok((raft, frames))
 }
 

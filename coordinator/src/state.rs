@@ -7,19 +7,27 @@ use parking_lot::RwLock;
 
 use millrace_log::{EntryError, RestoreError, StateMachine};
 
+use crate::journal::Journal;
+
 /// The applied state. Hold the lock for a computation, never across an await.
 pub type SharedCluster = Arc<RwLock<Cluster>>;
 
 /// Applies the log to the shared state.
 pub struct Replicated {
     cluster: SharedCluster,
+    journal: Option<Arc<Journal>>,
 }
 
 impl Replicated {
     /// A machine that writes to `cluster`, which nobody else may write.
     #[must_use]
     pub fn new(cluster: SharedCluster) -> Self {
-        Self { cluster }
+        Self { cluster, journal: None }
+    }
+
+    /// Tells `journal` of evictions.
+    pub(crate) fn with_journal(self, journal: Arc<Journal>) -> Self {
+        Self { journal: Some(journal), ..self }
     }
 }
 
@@ -28,6 +36,7 @@ impl StateMachine for Replicated {
 
     fn apply(&mut self, index: u64, command: &[u8]) -> Result<Vec<u8>, EntryError> {
         let entry = Entry::decode(command).map_err(|error| EntryError(foreign(&error)))?;
+        self.journal.iter().for_each(|journal| journal.cache.before_entry(&self.cluster.read(), &entry));
         let mut cluster = self.cluster.write();
         let answer = cluster.apply_entry(index, &entry);
         Ok(cluster.encode_answer(&answer))

@@ -4,6 +4,7 @@
 use std::ops::Deref;
 
 use millrace_api::auth::Caller;
+
 use millrace_control::types::RequestSpec;
 use millrace_core::cluster::Policy;
 use millrace_core::identity::{Owner, TenantKey};
@@ -47,6 +48,10 @@ impl Client {
     /// `policy` must be the one that authenticated `caller`.
     pub(crate) fn new(policy: &Policy, caller: Caller) -> Self {
         Self { key: policy.tenant(&caller.tenant).map(|tenant| tenant.key), id: TenantId::named(policy, &caller.tenant), caller }
+    }
+
+    pub(crate) const fn key(&self) -> Option<TenantKey> {
+        self.key
     }
 
     /// A request that runs only for as long as this tenant exists.

@@ -16,7 +16,7 @@ use millrace_net::telemetry::trace::unix_ms;
 use serde_json::{Value, json};
 
 use self::access::{Keys, Viewer};
-use crate::admin::{Admin, requests::Which};
+use crate::admin::{Admin, report, requests::Which};
 use crate::state::SharedCluster;
 
 /// Requests that the page lists.
@@ -47,6 +47,7 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("page.js", include_str!("ui/page.js")),
     ("common.js", include_str!("ui/common.js")),
     ("charts.js", include_str!("ui/charts.js")),
+    ("cache.js", include_str!("ui/cache.js")),
     ("cluster.js", include_str!("ui/cluster.js")),
     ("requests.js", include_str!("ui/requests.js")),
     ("chat.js", include_str!("ui/chat.js")),
@@ -74,6 +75,7 @@ impl Ui {
             .route("/ui/page.css", get(async || typed("text/css; charset=utf-8", include_str!("ui/page.css"))))
             .route("/ui/state", get(state))
             .route("/ui/history", get(history))
+            .route("/ui/cache", get(cache))
             .route("/ui/requests/{id}", get(request))
             .with_state(self)
     }
@@ -118,6 +120,11 @@ async fn history(State(ui): State<Ui>, request: Request) -> Result<Response, Api
     let which = Which { tenant: ui.viewer(request)?.tenant(), limit: Some(0), history: true, ..Which::default() };
     let answer = ui.admin.requests(&which).await.map_err(refusal)?;
     Ok(typed("application/json", Json(json!({"now_ms": unix_ms(std::time::Instant::now()), "history": answer["history"]}))))
+}
+
+async fn cache(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
+    let which = report::Which { tenant: ui.viewer(request)?.tenant(), ..report::Which::default() };
+    Ok(typed("application/json", Json(ui.admin.cache_report(&which).await.map_err(refusal)?)))
 }
 
 async fn request(State(ui): State<Ui>, Path(id): Path<String>, request: Request) -> Result<Response, ApiError> {

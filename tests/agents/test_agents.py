@@ -33,6 +33,13 @@ TASK = "What does the file say?"
 NOTE = "the sluice opens at dawn"
 ANSWER = "It names a time."
 CACHED_MIN = 0.95
+# As in GLM's template, a new question drops the reasoning before it unless `clear_thinking` is false.
+REASONING = (
+    "{% set later = messages[loop.index:] | map(attribute='role') | list %}"
+    "{% if m.reasoning_content and (clear_thinking is false or 'user' not in later) %}"
+    "<think>\n{{ m.reasoning_content }}\n</think>\n\n{% endif %}"
+)
+GLM_MARKUP = ["<tool_call>", "<arg_key>", "</arg_key><arg_value>", "</arg_value></tool_call>"]
 
 
 class Relay(http.server.BaseHTTPRequestHandler):
@@ -44,7 +51,7 @@ class Relay(http.server.BaseHTTPRequestHandler):
         # Agents also ask for titles and summaries, without tools.
         is_turn = any(tool.get("function", tool).get("name") == name for tool in body.get("tools", []))
         is_turn = is_turn and "count_tokens" not in self.path
-        text = xml_call(name, arguments) if is_turn and not self.server.turns else ANSWER
+        text = self.server.write_call(name, arguments) if is_turn and not self.server.turns else ANSWER
         if (
             body.get("thinking", {}).get("type", "disabled") != "disabled"
             or body.get("reasoning_effort")
@@ -89,6 +96,11 @@ def xml_call(name, arguments):
     return f"<tool_call>\n<function={name}>\n{parameters}</function>\n</tool_call>"
 
 
+def glm_call(name, arguments):
+    parameters = "".join(f"<arg_key>{key}</arg_key><arg_value>{value}</arg_value>" for key, value in arguments.items())
+    return f"<tool_call>{name}{parameters}</tool_call>"
+
+
 def prompt_counts(stream):
     """The prompt's tokens and those that were cached, from a stream of any API."""
     events = [json.loads(line[5:]) for line in stream.split("\n") if line.startswith("data: {")]
@@ -128,6 +140,7 @@ class Agents(unittest.TestCase):
         self.note.write_text(NOTE + "\n")
         self.relay = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Relay)
         self.relay.model, self.relay.upstream, self.relay.turns, self.relay.errors = self.model, self.upstream, [], []
+        self.relay.write_call = xml_call
         threading.Thread(target=self.relay.serve_forever, daemon=True).start()
         self.addCleanup(self.relay.server_close)
         self.addCleanup(self.relay.shutdown)
@@ -172,6 +185,24 @@ class Agents(unittest.TestCase):
         (self.project / "sketch.png").write_bytes(png())
         self.run_agent(*self.claude_code(), ("Read", {"file_path": self.project / "sketch.png"}))
         self.assertEqual([turn["status"] for turn in self.relay.turns], [200, 400, 200])
+
+    def test_claude_codes_second_question_keeps_its_history(self):
+        """MILLRACE_AGENT_TEMPLATE may name a published template, such as GLM's."""
+        template = self.home / "template.jinja"
+        published = os.environ.get("MILLRACE_AGENT_TEMPLATE")
+        own = scripted.XML_TEMPLATE.read_text().replace("{{ m.content }}", REASONING + "{{ m.content }}")
+        template.write_text(Path(published).read_text() if published else own)
+        self.relay.model = scripted.Model(self.home / "model", CONTEXT, template, [*scripted.MARKUP, *GLM_MARKUP])
+        self.relay.write_call = glm_call if "<arg_key>" in template.read_text() else xml_call
+        self.note.write_text(f"{NOTE}\n" * 400)
+        command, variables = self.claude_code()
+        with self.relay.model.serving() as server:
+            self.relay.upstream = server.url.removeprefix("http://")
+            self.run_agent(command, variables, ("Read", {"file_path": self.note}))
+            self.run_agent([*command[:2], "--continue", "And when is that?"], variables, self.relay.call)
+        tokens, cached = prompt_counts(self.relay.turns[2]["reply"])
+        print(f"then {cached} of {tokens} ({cached / tokens:.1%}) ... ", end="", file=sys.stderr)
+        self.assertGreaterEqual(cached / tokens, CACHED_MIN)
 
     def test_codex(self):
         (self.home / ".codex").mkdir()

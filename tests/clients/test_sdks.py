@@ -44,6 +44,24 @@ def test_chat(gpt):
     assert isinstance(gpt.chat.completions.parse(**ask, response_format=Town).choices[0].message.parsed, Town)
 
 
+def test_cache_diagnostics(gpt, claude):
+    ask = {"model": MODEL, "messages": QUESTION, "max_tokens": 1}
+    first = claude.beta.messages.create(**ask, system="Be brief.", diagnostics={"previous_message_id": None})
+    compared = {**ask, "diagnostics": {"previous_message_id": first.id}}
+    assert claude.beta.messages.create(**compared, system="Be brief.").diagnostics is None
+    with claude.beta.messages.stream(**compared, system="Be kind.") as stream:
+        reason = stream.get_final_message().diagnostics.cache_miss_reason
+    assert reason.type == "system_changed" and reason.cache_missed_input_tokens > 0
+    assert claude.messages.create(**{**ask, "max_tokens": 0}).content == []
+
+    ask = {"model": MODEL, "input": QUESTION, "instructions": "Be brief."}
+    earlier = gpt.responses.create(**ask, max_output_tokens=16)
+    assert gpt.responses.input_tokens.count(**ask).input_tokens == earlier.usage.input_tokens
+    options = {"prompt_cache_options": {"comparison_response_id": earlier.id}, "max_output_tokens": 16}
+    found = gpt.responses.create(**{**ask, "input": WEATHER}, **options).prompt_cache_diagnostics
+    assert (found.type, found.reason) == ("cache_miss", "input_changed")
+
+
 def test_chat_tool_loop(gpt):
     ask = {
         "model": MODEL,

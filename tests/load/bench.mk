@@ -14,6 +14,8 @@ install_peers = model="$(call model_path,$(1))" && python3 -B tests/load/peers/i
 # Other systems, for `make bench PEERS=1`; made last, so that it is there only when they are.
 peers_python := $(cache)/peers/bin/python-with-peers
 
+about.cache-curve = the predicted hit rate at half and twice the cache size, beside runs at those sizes (TRACES=folder)
+run.cache-curve = $(call script,cache_curve,--traces $(traces))
 about.cached = GPT-2 with and without a KV cache, with a plot in cached.svg (fetches 550 MB once)
 run.cached = $(fetch) --models gpt2 && $(call example,cached,--model '$(or $(own_model),$(cache)/models/gpt2)' --svg cached.svg $(CACHED_ARGS))
 about.cluster = a local cluster under load; the default (PEERS=1 measures other systems beside it)
@@ -78,6 +80,8 @@ run.tiers = tests/load/tiers.sh "$(bin)" '$(model)' $(or $(ARGS),$(error set ARG
 about.tracing = the throughput that tracing every request costs (installs a collector)
 run.tracing = tests/observability/install-tools && \
 	MILLRACE_BIN="$(bin)" '$(cache)/observability/bin/python' -B tests/observability/overhead.py $(TRACING_ARGS) $(ARGS)
+about.turns = CPU time of an agent's cached and new turns at up to 1,000,000 tokens (ARGS='--dynamo PYTHON' adds Dynamo)
+run.turns = $(call script,turns)
 about.wan = KV transfer beside TLS over TCP, on an emulated link with delay and loss
 run.wan = $(build_millbench) $(call script,wan,$(WAN_ARGS))
 about.weights = the rate of weights from a peer, beside that of KV transfers
@@ -106,9 +110,9 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 
 cached: bench-cached
 
-$(addprefix bench-,cuda-capacity data-parallel engines goodput images isolation memory migration mock-cluster parallel): programs
-$(addprefix bench-,responses scale shared-host speculation tiers tracing wan weights): programs
-$(addprefix bench-,draft-head goodput lora matmul sparse sweep): setup
+$(addprefix bench-,cache-curve cuda-capacity data-parallel engines goodput images isolation memory migration mock-cluster parallel): programs
+$(addprefix bench-,responses scale shared-host speculation tiers tracing turns wan weights): programs
+$(addprefix bench-,draft-head goodput lora matmul sparse sweep turns): setup
 $(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4
 bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))

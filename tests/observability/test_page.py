@@ -84,7 +84,16 @@ def details(summary):
         {"name": name, "node": summary["decode"], "start_us": at, "duration_us": us, **on} for name, at, us in times
     ]
     routing = {"reason": "cheapest", "cost": {"total_us": 9, "harm_us": 9_930_000, "tail_us": 12_000}}
-    return {**summary, "phases": phases, "attempts": [{**summary, **on, "cached": [], "routing": routing}]}
+    attempts = [{**summary, **on, "cached": [], "routing": routing}]
+    return {**summary, "phases": phases, "attempts": attempts, "cache_miss": {"explanation": "731 tokens were new."}}
+
+
+def cache_report():
+    totals = {"model": MODEL, "prompt_tokens": 1000, "hit_rate": 0.8, "saved_prefill_us": 9e9}
+    tiers = {"memory": {"cached_tokens": 800, "saved_prefill_us": 9e9}, "disk": {"cached_tokens": 0}}
+    curve = [{"factor": 2**power, "bytes": 2 ** (40 + power), "hit_rate": 0.8 + power / 25} for power in range(-4, 5)]
+    model = {**totals, "tiers": tiers, "missed_tokens": {"new": 40, "evicted": 160, "changed": 0}, "curve": curve}
+    return {"models": [model], "tenants": [{**totals, "tenant": "acme"}]}
 
 
 def bucket(now, age):
@@ -147,6 +156,8 @@ class Page(unittest.TestCase):
         elif path == "ui/history":
             history = [overloaded(now)] if self.is_overloaded else [bucket(now, age) for age in range(90)]
             route.fulfill(json={"now_ms": now, "history": history})
+        elif path == "ui/cache":
+            route.fulfill(json=cache_report())
         elif path.startswith("ui/requests/"):
             route.fulfill(json={"requests": [details(request(now, 29))]})
         elif path == "v1/chat/completions":
@@ -160,6 +171,10 @@ class Page(unittest.TestCase):
     def check_layout(self, page, name):
         page.locator("#requests tr").first.click()
         expect(page.locator("#waterfall")).to_contain_text("delay to other requests 9.93 s")
+        expect(page.locator("#waterfall .miss")).to_have_text("731 tokens were new.")
+        expect(page.locator("#cache")).to_contain_text("76.0 % at half the size, 84.0 % at twice")
+        expect(page.locator("[data-table=causes] tbody tr")).to_have_text(["new4.0 %", "evicted16.0 %"])
+        expect(page.locator("#cache .x")).to_contain_text("1.0 TiB now")
         expect(page.locator("#figures .x").first).to_contain_text("15 min")
         if SCREENSHOTS:
             page.screenshot(path=f"{SCREENSHOTS}/{name}.png", full_page=True)

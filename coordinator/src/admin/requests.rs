@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::Admin;
 use super::route::{decided, request_id};
 use super::view::with;
+use crate::journal::cache::miss;
 use crate::journal::{RECORDS_MAX, Record};
 use crate::tenant::TenantId;
 
@@ -103,8 +104,10 @@ impl Admin {
             |node: NodeId| names.iter().find(|(id, _)| *id == node).map_or_else(|| node.to_string(), |(_, name)| name.clone());
         let view = |record: &Record| {
             let summary = with(record.summary(), json!({"gateway": self.config.flags.name}));
-            let details =
-                id.map(|_| json!({"phases": record.phases(), "attempts": record.attempts(|route| decided(&route.decision, route.fallback, &name))}));
+            let details = id.map(|_| {
+let attempts = record.attempts(|route| decided(&route.decision, route.fallback, &name));
+json!({"phases": record.phases(), "attempts": attempts, "cache_miss": record.miss.map(|own| miss::view(&own, &name))})
+});
             with(summary, details.unwrap_or_default())
         };
         let mut requests = self.dispatcher.journal().newest(limit, wanted, view);

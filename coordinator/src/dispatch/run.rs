@@ -128,9 +128,10 @@ impl Observer for &Inner {
         self.record(|call| call.submitted(now, request));
     }
 
-    fn routed(&mut self, _: &RequestState, placement: Option<&mut Placement>) {
+    fn routed(&mut self, request: &RequestState, placement: Option<&mut Placement>) {
         if let Some(placement) = placement {
             self.record(|call| call.placed(placement, self.gateway.model.layout.block_tokens));
+            self.record(|call| call.surveyed(request, placement, &self.gateway.served));
         }
     }
 

@@ -1,6 +1,7 @@
 //! Runs the inputs of an embedding or scoring request. Each is a request of its own, which ends with its first token.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
@@ -13,7 +14,6 @@ use millrace_core::ids::TokenId;
 use millrace_core::message::Scores;
 use millrace_core::sampling::Sampling;
 
-use super::Gateway;
 use super::error::ApiError;
 use super::limits::Permit;
 use super::metrics::{TenantMeter, Watch};
@@ -21,7 +21,9 @@ use super::models::Target;
 use super::parsing::{Turns, Work};
 use super::places::Places;
 use super::standby::Wait;
+use super::{Gateway, ID_HEADER};
 use crate::dispatch::FailureKind;
+use crate::journal::Call;
 use crate::tenant::Client;
 
 /// Inputs of one request that are on the nodes at a time, so that a large batch leaves room in their queues.
@@ -34,6 +36,7 @@ pub(super) struct Batch<'a> {
     pub(super) cache_salt: &'a [u8],
     pub(super) priority: i32,
     pub(super) turns: &'a Arc<Turns>,
+    pub(super) call: &'a Arc<Call>,
 }
 
 impl Batch<'_> {
@@ -50,6 +53,7 @@ pub(super) struct Runner {
     running: usize,
     meter: TenantMeter,
     permit: Permit,
+    call: Arc<Call>,
 }
 
 impl Gateway {
@@ -58,9 +62,11 @@ impl Gateway {
         &self,
         headers: &HeaderMap,
         body: Body,
-        read: impl FnOnce(&Self, &Client, &Object) -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<(Client, Arc<Turns>, T), ApiError> {
+        call: &Call,
+        read: impl FnOnce(&Self, &Client, &Object) -> Result<(T, Target), ApiError> + Send + 'static,
+    ) -> Result<(Client, Arc<Turns>, (T, Target)), ApiError> {
         let caller = self.await_caller(headers).await?;
+        call.authenticated(&caller.id);
         let turns = self.parsing.of(&caller.tenant);
         let (bytes, held) = turns.read(headers, body, 0).await?;
         self.limiter.check(&caller).inspect_err(|error| self.refused_early(&caller, Api::Completions, error))?;
@@ -70,7 +76,9 @@ impl Gateway {
             drop((bytes, held));
             read(&gateway, &asker, &body)
         };
+        let since = Instant::now();
         let request = turns.run(Work::Body(size), parse).await??;
+        call.tokenized(since, &request.1.served);
         Ok((caller, turns, request))
     }
 
@@ -86,16 +94,16 @@ impl Gateway {
         let own_max = Some(caller.limits.running_max as usize).filter(|running| *running > 0).unwrap_or(usize::MAX);
         let wait = Wait { ttft_max: None, turns: batch.turns, bytes: batch.tokens() * size_of::<TokenId>() };
         self.await_node(caller, &target.served, wait).await.inspect_err(|error| meter.refused(error.code))?;
-        let places = Places::new(&self.app.dispatcher.bind(&target.served, None)?);
+        let places = Places::new(&self.app.dispatcher.bind(&target.served, None)?.recording(batch.call));
         let running = batch.inputs.len().min(RUNNING_MAX).min(own_max).min(places.free());
         let permit =
             self.limiter.admit(caller, running as u32, batch.tokens() as u64).inspect_err(|error| meter.refused(error.code))?;
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 1, eos: Vec::new(), ignore_eos: true };
         let mut shared = caller.request(Vec::new(), sampling);
         (shared.priority, shared.cache_salt) = (batch.priority, batch.cache_salt.to_vec());
-        shared.admission = Some(Admission::default());
+        (shared.admission, shared.trace) = (Some(Admission::default()), batch.call.trace.to_bytes());
         target.apply(&mut shared.options, &mut shared.cache_salt);
-        Ok(Runner { shared, places, running, meter, permit })
+        Ok(Runner { shared, places, running, meter, permit, call: batch.call.clone() })
     }
 }
 
@@ -164,7 +172,8 @@ impl Runner {
 
     /// A response with the tenant's rate limit headers.
     pub(super) fn respond(&self, json: String) -> Response {
-        let mut response = ([(header::CONTENT_TYPE, "application/json")], json).into_response();
+        let mut response =
+            ([(header::CONTENT_TYPE, "application/json")], [(ID_HEADER, self.call.response_id())], json).into_response();
         self.permit.tokens.iter().for_each(|left| left.write(response.headers_mut()));
         response
     }

@@ -1,5 +1,6 @@
 //! Starts the choices of a request, or resumes those that another gateway began.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use super::places::Places;
 use super::respond::{Count, Reply};
 use super::stored::Keeper;
 use crate::dispatch::Dispatcher;
+use crate::journal::Call;
 use crate::tenant::Client;
 
 /// Once the assignments of a request come to this many bytes, each waits for room on the links, but all together no longer than this.
@@ -42,7 +44,7 @@ pub(super) struct Context<'a> {
     pub client: &'a Client,
     pub ttft_max: Option<Duration>,
     pub session: u64,
-    pub trace: [u8; 25],
+    pub call: &'a Arc<Call>,
     pub count: Count,
     pub keeper: Option<Keeper>,
 }
@@ -97,6 +99,11 @@ impl Begin {
         (self.parts.len() as u32, prompt_tokens.max(per_minute.min(prompt_tokens + given_tokens)))
     }
 
+    /// The response whose prompt the client wants this one compared with.
+    pub(super) const fn compared(&self) -> Option<u128> {
+        self.generation.extras.compared
+    }
+
     /// About the memory that its choices keep while they run. Each has its prompt and options, and their copy in an assignment.
     pub(super) fn held_bytes(&self) -> usize {
         let Generation { prompts, n, .. } = &self.generation;
@@ -110,7 +117,8 @@ impl Begin {
         context: Context<'_>,
     ) -> Result<(Reply, Vec<(usize, Choice)>), ApiError> {
         let Self { api, generation, writer, mut head, carried, resumed, parts } = self;
-        let Context { client, ttft_max, session, trace, mut count, keeper } = context;
+        let Context { client, ttft_max, session, call, mut count, keeper } = context;
+        call.set_options(generation.stream, generation.extras.compared);
         // The first token of what is resumed came long ago.
         let ttft_max = ttft_max.filter(|_| !resumed);
         let (mut open, mut total, mut beside) = (Vec::new(), Counts::default(), Vec::new());
@@ -131,7 +139,7 @@ impl Begin {
                 let tokens = generation.prompts[index / generation.n].len() + given.tokens.len();
                 sent_bytes += generation.option_bytes() + tokens * size_of::<u32>();
                 let mut spec = spec(&generation, index, client, given);
-                (spec.answer, spec.trace, spec.beside, spec.session) = (answer, trace, beside.clone(), session);
+                (spec.answer, spec.trace, spec.beside, spec.session) = (answer, call.trace.to_bytes(), beside.clone(), session);
                 spec.admission.clone_from(&admission);
                 let Some(place) = places.try_take() else {
                     open.push((index, Run::Waiting(Box::new(spec), places.clone()), transcript));
@@ -152,7 +160,8 @@ impl Begin {
         let choice = |(index, running, transcript)| (index, Choice::new(running, transcript, Watch::start(&count.meter)));
         let open = open.into_iter().map(choice).collect();
         let Generation { n, stream, timings, .. } = generation;
-        Ok((Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed, keeper }, open))
+        let call = (timings || generation.extras.compared.is_some()).then(|| call.clone());
+        Ok((Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed, keeper, call }, open))
     }
 }
 
@@ -162,6 +171,7 @@ fn spec(generation: &Generation, choice: usize, client: &Client, given: Given) -
     (spec.options, spec.priority) = (generation.extras.options.clone(), generation.extras.priority);
     (spec.cache_salt, spec.timings, spec.sample) = (generation.cache_salt.clone(), generation.timings, choice % generation.n);
     (spec.delivered, spec.cached_tokens) = (given.tokens, given.cached_tokens);
+    spec.outline.clone_from(&generation.extras.outline);
     spec
 }
 

@@ -17,6 +17,7 @@ use super::Gateway;
 use super::batch::{Batch, Runner};
 use super::error::ApiError;
 use super::parsing::Work;
+use crate::journal::Call;
 use crate::models::Checkpoints;
 use crate::tenant::Client;
 
@@ -36,20 +37,23 @@ pub(super) fn configs(checkpoints: &Checkpoints) -> Configs {
 }
 
 pub(super) async fn create(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Response {
-    gateway.count(Api::Completions, &headers, gateway.embed(&headers, body).await)
+    let call = gateway.begin_call(Api::Completions, &headers);
+    call.set_operation("embeddings");
+    gateway.record(Api::Completions, &headers, &call, gateway.embed(&headers, body, &call)).await
 }
 
 impl Gateway {
-    async fn embed(&self, headers: &HeaderMap, body: Body) -> Result<Response, ApiError> {
+    async fn embed(&self, headers: &HeaderMap, body: Body, call: &Arc<Call>) -> Result<Response, ApiError> {
         let read = |gateway: &Self, caller: &Client, body: &Object| {
             let name = adapters::model(body)?.ok_or_else(|| ApiError::invalid("model", "model is required"))?;
             let target = gateway.target(caller, name)?;
             let refuse = |reason: String| ApiError::invalid("model", format!("this model gives no embeddings: {reason}"));
             let config = gateway.embeddings[target.served.name()].clone().map_err(refuse)?;
-            Ok((Embeddings::read(&gateway.context(caller, &target.served), config, body)?, config, target))
+            Ok(((Embeddings::read(&gateway.context(caller, &target.served), config, body)?, config), target))
         };
-        let (caller, turns, (request, config, target)) = self.read_batch(headers, body, read).await?;
-        let batch = Batch { inputs: &request.inputs, cache_salt: &request.cache_salt, priority: request.priority, turns: &turns };
+        let (caller, turns, ((request, config), target)) = self.read_batch(headers, body, call, read).await?;
+        let batch =
+            Batch { inputs: &request.inputs, cache_salt: &request.cache_salt, priority: request.priority, turns: &turns, call };
         let (mut runner, inputs) = (self.admit_batch(&caller, &target, batch, "embeddings").await?, batch.inputs);
         let (memory, numbers) = (turns.hold(), inputs.len() * self.checkpoints[target.served.name()].config.hidden_size);
         memory.grow((request.tokens() + numbers) * size_of::<f32>())?;

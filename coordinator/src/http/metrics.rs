@@ -25,6 +25,7 @@ use prometheus::{Registry, TextEncoder};
 use super::usage::{self, Account, Accounts, Series};
 use crate::app::App;
 use crate::dispatch::{BeliefCounts, Usage};
+use crate::journal::cache::Totals;
 use crate::tenant::TenantId;
 use crate::traffic::Traffic;
 use millrace_log::{RaftStatus, Role};
@@ -43,6 +44,9 @@ const RUNNING: Metric = ("millrace.requests.running", "Requests running on this 
 const MIGRATIONS: Metric = ("millrace.migrations", "Requests that were retried or migrated");
 const TOKENS_RECOMPUTED: Metric = ("millrace.tokens.recomputed", "Tokens recomputed by retries and migrations");
 const CACHE_HITS: Metric = ("millrace.cache.hit_tokens", "Cached prompt tokens by source: memory, disk, shared, peer");
+const CACHE_MISSES: Metric = ("millrace.cache.missed_tokens", "Prompt tokens that were computed, by the cause of the miss");
+const CACHE_SAVED: Metric =
+    ("millrace.cache.saved_prefill_seconds", "Predicted prefill time of the cached tokens, in whole seconds");
 const RESPONSES_STORED: Metric = ("millrace.responses.stored", "Responses that were to be stored: ok, or with an error's code");
 const KV_MOVED: Metric = ("millrace.kv.moved", "KV that went from node to node for requests of this gateway");
 const KV_EXPOSED: Metric = ("millrace.kv.exposed_time", "KV transfer time that did not overlap with prefill");
@@ -295,6 +299,10 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(DRIFT_FOUND, |app| one(app.cluster.read().holders().drift().found));
     counter(DRIFT_REPAIRED, |app| one(app.cluster.read().holders().drift().repaired));
     gauge(REPLICAS_DIFFERING, |app| one(app.cluster.read().audit().differing().count() as u64));
+    counter(CACHE_MISSES, |app| of_cache(app, "cause", |totals| totals.missed_tokens));
+    counter(CACHE_SAVED, |app| {
+        of_cache(app, "tier", |totals| totals.saved_prefill_us.into_iter().map(|(tier, us)| (tier, us / 1_000_000)).collect())
+    });
     gauge(MODEL_NODES, model_nodes);
     gauge(MODEL_HELD, held_requests);
     gauge(POOL_NODES, |app| of_pools(app, |pools, role| pools.nodes(role) as u64));
@@ -353,6 +361,18 @@ fn series_of(trouble: Trouble) -> Option<(Metric, u64, Vec<KeyValue>)> {
         }
         _ => return None,
     })
+}
+
+fn of_cache(app: &App, label: &'static str, read: fn(Totals) -> BTreeMap<String, u64>) -> Values {
+    let all = app.dispatcher.journal().cache.totals();
+    let of_model = |model: &str| {
+        let (model, mut totals) = (model.to_owned(), Totals::zero());
+        all.get(&(model.clone(), None)).into_iter().for_each(|own| totals.add(own));
+        read(totals)
+            .into_iter()
+            .map(move |(name, value)| (value, vec![KeyValue::new("model", model.clone()), KeyValue::new(label, name)]))
+    };
+    app.dispatcher.gateway().models.names().into_iter().flat_map(of_model).collect()
 }
 
 fn of_queues(app: &App, read: fn(&QueueStats) -> u64) -> Values {

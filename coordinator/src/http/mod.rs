@@ -51,7 +51,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tracing::{Instrument, debug};
 
-use self::auth::{Caller, authenticate_with};
+use self::auth::authenticate_with;
 use self::begin::{Begin, Context};
 use self::clock::Clock;
 use self::error::ApiError;
@@ -65,6 +65,7 @@ use self::respond::Count;
 use self::standby::Wait;
 use self::stored::{Keeper, Stateful};
 pub(crate) use self::stored::{Space as ResponseSpace, Store as ResponseStore};
+use crate::admin::Admin;
 use crate::app::App;
 use crate::dispatch::{REQUEST_BUDGET, SubmitError};
 use crate::journal::Call;
@@ -96,6 +97,7 @@ struct Gateway {
     images: ImageRules,
     keys: Option<KeyFile>,
     admin_keys: Option<KeyFile>,
+    admin: Arc<Admin>,
 }
 
 /// A request that has passed every check but the limits and its grammar's.
@@ -142,6 +144,7 @@ pub(crate) fn serve(
         images: ImageRules::new(&port.api),
         keys: port.keys,
         admin_keys: port.ui.admin_keys.clone(),
+        admin: port.ui.admin.clone(),
     };
     health.attach(Arc::new(gateway.clone()));
     let router = port.api.cors().into_iter().fold(router(gateway), Router::layer).merge(port.ui.router());
@@ -152,7 +155,20 @@ fn router(gateway: Gateway) -> Router {
     Router::new()
         .route("/v1/completions", generates(Api::Completions))
         .route("/v1/chat/completions", generates(Api::Chat))
-        .route("/v1/responses", generates(Api::Responses))
+        .route(
+            "/v1/responses",
+            generates(Api::Responses).get(async || unsupported(StatusCode::METHOD_NOT_ALLOWED, "WebSocket mode", "use POST")),
+        )
+        .route("/v1/responses/input_tokens", tokenizes(Api::Responses, adapters::count_input_tokens))
+        .route(
+            "/v1/responses/compact",
+            post(async || unsupported(StatusCode::NOT_FOUND, "Compaction", "summarize in the client, or set truncation to auto")),
+        )
+        .route("/pooling", post(async || unsupported(StatusCode::NOT_FOUND, "/pooling", "use /v1/embeddings")))
+        .route(
+            "/invocations",
+            post(async || unsupported(StatusCode::NOT_FOUND, "SageMaker's /invocations", "use the routes under /v1")),
+        )
         .route("/v1/responses/{id}", get(stored::retrieve).delete(stored::delete))
         .route("/v1/responses/{id}/input_items", get(stored::input_items))
         .route("/v1/messages", generates(Api::Messages))
@@ -187,20 +203,14 @@ fn router(gateway: Gateway) -> Router {
         .with_state(gateway)
 }
 
+fn unsupported(status: StatusCode, feature: &str, instead: &str) -> ApiError {
+    ApiError::new(status, "not_supported", format!("{feature} is not supported; {instead}"))
+}
+
 fn generates(api: Api) -> MethodRouter<Gateway> {
     post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
-        let parent = headers.get(trace::HEADER).and_then(|header| trace::Context::parse(header.to_str().ok()?));
-        let proxy_id = Order::of(&headers).ok().flatten().map(|order| order.id).filter(|id| *id != 0);
-        let call = Call::begin(gateway.app.dispatcher.journal().clone(), api, parent, proxy_id);
-        let respond = async {
-            let answered = gateway.generate(api, &headers, body, &call).await;
-            call.responded(answered.as_ref().err().map(|error| error.code));
-            if answered.as_ref().is_err_and(|error| front::is_counted_elsewhere(&headers, error)) {
-                call.unlist();
-            }
-            gateway.count(api, &headers, answered)
-        };
-        respond.instrument(call.trace.log_scope()).await
+        let call = gateway.begin_call(api, &headers);
+        gateway.record(api, &headers, &call, gateway.generate(api, &headers, body, &call)).await
     })
 }
 
@@ -211,6 +221,10 @@ fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value
             let (caller, shared) = (gateway.await_caller(&headers).await?, gateway.clone());
             let turns = gateway.parsing.of(&caller.tenant);
             let (mut bytes, _held) = turns.read(&headers, body, gateway.image_bytes_max()).await?;
+            let _history = match api {
+                Api::Responses => gateway.take_history(&caller, &turns, &mut bytes, 0).await?,
+                _ => Stateful::default(),
+            };
             let images = gateway.take_images(Asker { api, caller: &caller, turns: &turns }, &mut bytes, 0).await?;
             let size = bytes.len();
             let work = move || {
@@ -248,6 +262,31 @@ impl Gateway {
         Ok(Client::new(cluster.policy(), authenticate_with(cluster.policy(), self.keys.as_ref(), headers)?))
     }
 
+    fn begin_call(&self, api: Api, headers: &HeaderMap) -> Arc<Call> {
+        let parent = headers.get(trace::HEADER).and_then(|header| trace::Context::parse(header.to_str().ok()?));
+        let proxy_id = Order::of(headers).ok().flatten().map(|order| order.id).filter(|id| *id != 0);
+        Call::begin(self.app.dispatcher.journal().clone(), api, parent, proxy_id)
+    }
+
+    /// Runs a handler, and writes its outcome into the request's record.
+    async fn record(
+        &self,
+        api: Api,
+        headers: &HeaderMap,
+        call: &Call,
+        handler: impl Future<Output = Result<Response, ApiError>>,
+    ) -> Response {
+        let respond = async {
+            let answered = handler.await;
+            call.responded(answered.as_ref().err().map(|error| error.code));
+            if answered.as_ref().is_err_and(|error| front::is_counted_elsewhere(headers, error)) {
+                call.unlist();
+            }
+            self.count(api, headers, answered)
+        };
+        respond.instrument(call.trace.log_scope()).await
+    }
+
     /// Counts a request that never ran.
     fn count(&self, api: Api, headers: &HeaderMap, answered: Result<Response, ApiError>) -> Response {
         answered.unwrap_or_else(|error| {
@@ -272,7 +311,7 @@ impl Gateway {
         fields::parse(bytes, self.checkpoints.values().map(|checkpoint| checkpoint.config.max_positions).max().unwrap_or(0))
     }
 
-    fn context<'a>(&'a self, caller: &Caller, served: &'a Arc<Served>) -> generation::Context<'a> {
+    fn context<'a>(&'a self, caller: &Client, served: &'a Arc<Served>) -> generation::Context<'a> {
         let (dispatcher, model) = (&self.app.dispatcher, served.name());
         let (checkpoint, answer_max) = (&self.checkpoints[model], caller.limits.answer_tokens_max);
         generation::Context {
@@ -280,6 +319,8 @@ impl Gateway {
             overrides: self.overrides,
             block_tokens: served.declared.layout.block_tokens.into(),
             takes_options: dispatcher.gateway().bind(served, None).map_or(true, |bound| bound.speaks(Version::V3)),
+            token_cache: caller.key().filter(|_| self.prefix_caching).map(|key| (&dispatcher.journal().cache.tokens, key)),
+            pool_tokens: dispatcher.gateway().pool_tokens_max(Instant::now(), served).unwrap_or(usize::MAX),
         }
     }
 
@@ -341,7 +382,7 @@ impl Gateway {
         headers: &HeaderMap,
         (mut clock, call): (Clock, &Arc<Call>),
     ) -> Result<Response, ApiError> {
-        let (ttft_max, trace) = (ttft_max(headers)?, call.trace.to_bytes());
+        let ttft_max = ttft_max(headers)?;
         let required = models::required_fingerprint(headers)?;
         // The proxy takes a resumed stream to the next gateway instead.
         if required.is_none() {
@@ -356,11 +397,14 @@ impl Gateway {
             turns.run(if grammar.is_slow() { Work::Grammar } else { Work::Body(0) }, || grammar.run()).await??;
             clock.parsed();
         }
+        if let Some(id) = begin.compared() {
+            self.admin.fetch_prompt(&caller.id, id).await;
+        }
         let tokens_left = permit.tokens;
         let memory = turns.hold();
         memory.grow(begin.held_bytes())?;
         let count = Count { meter: self.metrics.of_tenant(&caller.id, served.name(), begin.api), permit, clock, turns, memory };
-        let context = Context { client: caller, ttft_max, session: session::id(headers), trace, count, keeper };
+        let context = Context { client: caller, ttft_max, session: session::id(headers), call, count, keeper };
         let (reply, choices) = begin.start(&dispatcher, context).await?;
         let (api, id) = (reply.api, reply.api.response_id(reply.head.id));
         // What has run is counted, also where it failed.

@@ -32,6 +32,7 @@ use super::metrics::TenantMeter;
 use super::parsing::{Turns, Work};
 use super::stored::Keeper;
 use crate::dispatch::FailureKind;
+use crate::journal::Call;
 
 /// A stream says something at least so often, from the request on: balancers end a connection that is silent, many after a minute.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15);
@@ -62,6 +63,8 @@ pub struct Reply {
     pub resumed: bool,
     /// Stores it before its end is sent.
     pub(super) keeper: Option<Keeper>,
+    /// Its record, if the response tells of the cache miss.
+    pub(super) call: Option<Arc<Call>>,
 }
 
 /// Where a response is counted, for as long as it lasts.
@@ -113,6 +116,7 @@ impl Reply {
         };
         let pieces = stream::select_all(choices.into_iter().map(each));
         let pieces = if self.resumed { pieces.peekable() } else { begun(pieces, SILENCE_MAX).await? };
+        self.diagnose();
         let opening = if self.resumed { Vec::new() } else { self.writer.open(&self.head) };
         let opening = self.group(None::<Note>, opening);
         let body = stream::unfold(Some((pieces, self)), |state| async move {
@@ -151,9 +155,21 @@ impl Reply {
         Work::Response(scores as u64 * score_bytes + tokens as u64 * WRITTEN_TOKEN_BYTES)
     }
 
+    fn diagnose(&mut self) {
+        if let Some(diagnosis) = self.call.as_ref().and_then(|call| call.diagnosis()) {
+            self.writer.set_diagnosis(diagnosis);
+        }
+    }
+
     fn ended(&mut self, choice: usize, end: End, stats: &RequestStats) -> End {
+        self.diagnose();
         self.total.add(end.counts, choice.is_multiple_of(self.n));
-        End { timings: self.timings.then(|| timings_json(stats, &self.count.clock)), ..end }
+        let timings = self.timings.then(|| {
+            let mut timings = timings_json(stats, &self.count.clock);
+            timings["cache_miss"] = self.call.as_ref().and_then(|call| call.cache_miss()).into();
+            timings
+        });
+        End { timings, ..end }
     }
 
     fn token(&mut self, choice: usize, token: Token) -> String {

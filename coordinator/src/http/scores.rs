@@ -19,6 +19,7 @@ use super::error::ApiError;
 use super::parsing::Work;
 use super::respond::unix_seconds;
 use super::{Gateway, embeddings};
+use crate::journal::Call;
 use crate::models::Checkpoints;
 use crate::tenant::Client;
 
@@ -38,20 +39,23 @@ pub(super) fn scorers(checkpoints: &Checkpoints) -> Scorers {
 
 pub(super) fn route(route: ScoreRoute) -> MethodRouter<Gateway> {
     post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
-        gateway.count(Api::Completions, &headers, gateway.score(route, &headers, body).await)
+        let call = gateway.begin_call(Api::Completions, &headers);
+        call.set_operation("rerank");
+        gateway.record(Api::Completions, &headers, &call, gateway.score(route, &headers, body, &call)).await
     })
 }
 
 impl Gateway {
-    async fn score(&self, route: ScoreRoute, headers: &HeaderMap, body: Body) -> Result<Response, ApiError> {
+    async fn score(&self, route: ScoreRoute, headers: &HeaderMap, body: Body, call: &Arc<Call>) -> Result<Response, ApiError> {
         let read = move |gateway: &Self, caller: &Client, body: &Object| {
             let target = gateway.target(caller, adapters::model(body)?.unwrap_or(gateway.models().first().name()))?;
             let refuse = |reason: String| ApiError::invalid("model", format!("this model gives no scores: {reason}"));
             let scorer = gateway.scorers[target.served.name()].clone().map_err(refuse)?;
             Ok((ScoreRequest::read(&gateway.context(caller, &target.served), scorer, route, body)?, target))
         };
-        let (caller, turns, (request, target)) = self.read_batch(headers, body, read).await?;
-        let batch = Batch { inputs: &request.inputs, cache_salt: &request.cache_salt, priority: request.priority, turns: &turns };
+        let (caller, turns, (request, target)) = self.read_batch(headers, body, call, read).await?;
+        let batch =
+            Batch { inputs: &request.inputs, cache_salt: &request.cache_salt, priority: request.priority, turns: &turns, call };
         let (mut runner, inputs) = (self.admit_batch(&caller, &target, batch, "rerank").await?, batch.inputs);
         let is_cosine = matches!(request.scorer, Scorer::Cosine(_));
         let numbers = if is_cosine { inputs.len() * self.checkpoints[target.served.name()].config.hidden_size } else { 0 };

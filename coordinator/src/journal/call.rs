@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
+use millrace_control::history::Diagnosis;
 use millrace_control::models::Served;
 use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
@@ -14,6 +15,7 @@ use millrace_core::message::{Finish, ScoredToken};
 use millrace_net::telemetry::{self, trace::Context};
 use parking_lot::Mutex;
 
+use super::cache::{Outcome, Row};
 use super::{ATTEMPTS_KEPT_MAX, Asked, Attempt, Choice, End, Journal, Record, Totals};
 use crate::tenant::TenantId;
 
@@ -31,6 +33,8 @@ impl Call {
         let record = Record {
             id: RequestId(rand::random()),
             api,
+            operation: None,
+            is_streamed: false,
             trace,
             parent,
             tenant: TenantId::default(),
@@ -45,6 +49,9 @@ impl Call {
             attempts: Vec::new(),
             unreported: Vec::new(),
             totals: Totals::default(),
+            miss: None,
+            compared: None,
+            diagnosis: None,
             first_token: None,
             finish_reasons: Vec::new(),
             answered: false,
@@ -52,6 +59,32 @@ impl Call {
             ended: None,
         };
         Arc::new(Self { journal, record: Arc::new(Mutex::new(record)), trace })
+    }
+
+    /// The request generates no text.
+    pub(crate) fn set_operation(&self, operation: &'static str) {
+        self.record.lock().operation = Some(operation);
+    }
+
+    pub(crate) fn set_options(&self, is_streamed: bool, compared: Option<u128>) {
+        let mut record = self.record.lock();
+        (record.is_streamed, record.compared) = (is_streamed, compared);
+    }
+
+    pub(crate) fn response_id(&self) -> String {
+        self.record.lock().response_id()
+    }
+
+    /// `None` unless the client asked for it.
+    pub(crate) fn diagnosis(&self) -> Option<Diagnosis> {
+        let record = self.record.lock();
+        record.compared.map(|_| record.diagnosis.unwrap_or(Diagnosis::Unavailable))
+    }
+
+    /// Known from the first token on.
+    pub(crate) fn cache_miss(&self) -> Option<serde_json::Value> {
+        let miss = self.record.lock().miss?;
+        Some(self.journal.cache.describe(&miss))
     }
 
     /// Only authenticated requests are listed, so strangers cannot push others out of the journal.
@@ -68,7 +101,8 @@ impl Call {
     pub(crate) fn tokenized(&self, since: Instant, model: &Served) {
         let vllm = self.journal.vllm(model.name(), model.declared.layout.block_tokens);
         let mut record = self.record.lock();
-        (record.tokenize, record.model, record.vllm) = (Some(since..Instant::now()), Some(model.name().to_owned()), Some(vllm));
+        (record.tokenize, record.model, record.vllm) =
+            (Some(since..Instant::now()), Some(model.name().to_owned()), Some(vllm).filter(|_| record.operation.is_none()));
     }
 
     /// The handler returns a response, or an error with this code.
@@ -103,6 +137,8 @@ impl Call {
             unplaced: now,
             tokens: None,
             attempt: None,
+            prompt: None,
+            hash_ids: Vec::new(),
             over: false,
         });
     }
@@ -134,6 +170,38 @@ impl Call {
             reported: None,
             ended: None,
         });
+    }
+
+    /// Keeps what is needed to explain the miss of a prompt that has just been placed.
+    pub(crate) fn surveyed(&self, request: &RequestState, placement: &mut Placement, model: &Served) {
+        let (spec, survey) = (request.spec(), std::mem::take(&mut placement.survey));
+        if spec.sample > 0 || request.delivered() > 0 {
+            return;
+        }
+        let Some(mut prompt) = self.journal.cache.prompt(spec, model.name(), model.declared.layout.block_tokens, survey) else {
+            return;
+        };
+        let record = &mut *self.record.lock();
+        let Some(choice) = record.choice(request.id()) else { return };
+        let id = if choice == 0 { record.id } else { request.id() };
+        prompt.summary.place(id.0, placement.prefill.node, placement.prefill.epoch);
+        prompt.found.node = Some(placement.prefill.node);
+        record.choices[choice].prompt = Some(Box::new(prompt));
+    }
+
+    fn explain(&self, record: &mut Record, index: usize, cached_tokens: u32) {
+        let choice = &mut record.choices[index];
+        let Some((mut prompt, attempt)) = choice.prompt.take().zip(choice.attempt.map(|attempt| &record.attempts[attempt])) else {
+            return;
+        };
+        prompt.found.cached_tokens = cached_tokens.min(choice.prompt_tokens);
+        record.totals.written_tokens +=
+            (choice.prompt_tokens / attempt.block_tokens * attempt.block_tokens).saturating_sub(cached_tokens);
+        let compared = record.compared.filter(|_| index == 0);
+        let outcome = Outcome { tenant: &record.tenant, decision: &attempt.routed.decision, tiers: &attempt.tiers, compared };
+        let explained = self.journal.cache.computed(*prompt, &outcome);
+        (choice.hash_ids, record.diagnosis) = (explained.hash_ids, record.diagnosis.or(explained.diagnosis));
+        record.miss = record.miss.into_iter().chain([explained.miss]).max_by_key(|miss| miss.tokens.iter().sum::<u32>());
     }
 
     /// The attempt that was just placed could not be sent.
@@ -198,7 +266,9 @@ impl Call {
             Output::Prefilled { cached_tokens } => {
                 let Choice { counted, prompt_tokens, output_tokens, .. } = record.choices[choice];
                 record.totals.cached_tokens += if counted && output_tokens == 0 { prompt_tokens.min(*cached_tokens) } else { 0 };
+                self.explain(record, choice, *cached_tokens);
             }
+            Output::Token { .. } if record.operation.is_some() => record.first_token = record.first_token.or(Some(now)),
             Output::Token { index, .. } => record.token(now, choice, *index),
             Output::Finished { finish, .. } => record.finish(now, choice, if *finish == Finish::Stop { "stop" } else { "length" }),
             Output::Failed { kind: FailureKind::SlowClient, .. } => record.end_choice(now, choice, "cancelled"),
@@ -233,13 +303,23 @@ impl Drop for Call {
         }
         record.attempts.truncate(ATTEMPTS_KEPT_MAX);
         record.attempts.shrink_to_fit();
-        record.choices = Vec::new();
+        for choice in std::mem::take(&mut record.choices).into_iter().filter(|choice| !choice.hash_ids.is_empty()) {
+            let row = Row {
+                timestamp: telemetry::trace::unix_ms(record.arrived),
+                input_length: choice.prompt_tokens,
+                output_length: choice.output_tokens.max(1),
+                hash_ids: choice.hash_ids,
+                model: record.model.clone().unwrap_or_default(),
+                tenant: record.tenant.name.clone(),
+            };
+            self.journal.cache.recording.lock().push(now, row);
+        }
     }
 }
 
 impl Record {
     fn choice(&self, id: RequestId) -> Option<usize> {
-        self.choices.iter().position(|choice| choice.id == id)
+        self.choices.iter().rposition(|choice| choice.id == id)
     }
 
     fn running(&mut self, id: AttemptId) -> Option<&mut Attempt> {

@@ -23,7 +23,7 @@ impl Record {
     }
 
     fn server_span(&self) -> Span {
-        let operation = if self.api == Api::Completions { "text_completion" } else { "chat" };
+        let operation = self.operation.unwrap_or(if self.api == Api::Completions { "text_completion" } else { "chat" });
         let name = self.model.as_ref().map_or_else(|| operation.to_owned(), |model| format!("{operation} {model}"));
         let mut span = Span::new(name, SpanKind::Server, self.trace, self.parent);
         span.set("gen_ai.operation.name", operation);
@@ -34,7 +34,10 @@ impl Record {
             span.set("gen_ai.request.model", model.clone());
             span.set("gen_ai.response.model", model.clone());
         }
-        if let Some(asked) = self.asked {
+        if self.operation.is_some() {
+            span.count("gen_ai.usage.input_tokens", self.totals.prompt_tokens);
+        } else if let Some(asked) = self.asked {
+            span.set("gen_ai.request.stream", self.is_streamed);
             span.count("gen_ai.request.max_tokens", asked.max_tokens);
             span.set("gen_ai.request.temperature", decimal(asked.temperature));
             span.set("gen_ai.request.top_p", decimal(asked.top_p));
@@ -46,11 +49,13 @@ impl Record {
 
     fn describe_response(&self, span: &mut Span) {
         let reasons = self.finish_reasons.iter().map(|reason| StringValue::from(*reason)).collect();
-        span.set("gen_ai.response.id", self.api.response_id(self.id.0));
+        span.set("gen_ai.response.id", self.response_id());
         span.set("gen_ai.response.finish_reasons", Value::Array(Array::String(reasons)));
         span.count("gen_ai.request.choice.count", self.totals.choices);
         span.count("gen_ai.usage.input_tokens", self.totals.prompt_tokens);
         span.count("gen_ai.usage.cache_read.input_tokens", self.totals.cached_tokens);
+        span.count("gen_ai.usage.cache_creation.input_tokens", self.totals.written_tokens);
+        self.miss.iter().for_each(|miss| span.set("millrace.cache.miss_cause", miss.cause().as_str()));
         span.count("gen_ai.usage.output_tokens", self.totals.output_tokens);
         span.count("millrace.retries", self.totals.retries);
         span.set("millrace.resumed", self.resumed);

@@ -19,7 +19,7 @@ impl Record {
             Some(json!({"from": attempt.prefill, "to": stats.node, "bytes": stats.bytes, "at_us": self.offset_us(*at)}))
         });
         json!({
-            "id": self.api.response_id(self.id.0),
+            "id": self.response_id(),
             "trace_id": self.trace.trace_id().to_string(),
             "at_ms": unix_ms(self.arrived),
             "tenant": self.tenant.name,
@@ -33,6 +33,7 @@ impl Record {
             "choices": totals.choices,
             "prompt_tokens": totals.prompt_tokens,
             "cached_tokens": totals.cached_tokens,
+            "miss_cause": self.miss.map(|miss| miss.cause().as_str()),
             "output_tokens": totals.output_tokens,
             "kv_bytes": totals.kv_bytes,
             "transfers": transfers.collect::<Vec<_>>(),

@@ -1,5 +1,6 @@
 // The live page. It polls /ui/state and /ui/history, and draws them.
 
+import { drawCache } from "./cache.js";
 import { drawCharts, loadOf } from "./charts.js";
 import { showModels } from "./chat.js";
 import { drawCluster, isDown, stateOf } from "./cluster.js";
@@ -74,6 +75,7 @@ async function pollHistory() {
   if (!history) return $("load").replaceChildren();
   drawCharts(history);
   drawLoad(loadOf(history));
+  await get("/ui/cache").then(drawCache, () => null);
 }
 
 $("keys-toggle").addEventListener("click", () => ($("keys").hidden = !$("keys").hidden));

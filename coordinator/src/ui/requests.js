@@ -97,6 +97,7 @@ function attemptBlock(attempt, request) {
 const waterfall = (request) => [
   html("p", {}, html("b", {}, request.id), " ", outcome(request), ` in ${duration(request.total_us)}`),
   html("p", { class: "muted" }, `${modelOf(request)}, ${request.gateway}, trace ${request.trace_id}`),
+  ...(request.cache_miss ? [html("p", { class: "miss" }, request.cache_miss.explanation)] : []),
   ...request.phases.filter((phase) => phase.attempt == null).map((phase) => phaseRow(phase, request.total_us)),
   ...request.attempts.map((attempt) => attemptBlock(attempt, request)),
 ];

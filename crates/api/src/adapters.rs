@@ -4,6 +4,7 @@
 mod chat;
 mod choices;
 mod completions;
+mod diagnostics;
 mod embeddings;
 mod logprobs;
 mod messages;
@@ -12,6 +13,7 @@ mod responses;
 mod tokenize;
 
 use axum::response::Response;
+use millrace_control::history::Diagnosis;
 use serde_json::Value;
 
 use crate::error::ApiError;
@@ -21,7 +23,7 @@ use crate::transcript::{Counts, End, Token};
 
 pub use embeddings::{Embeddings, ScoreRequest, ScoreRoute, Scorer};
 pub use messages::count_tokens;
-pub use responses::stored;
+pub use responses::{count_input_tokens, stored};
 pub use tokenize::{detokenize, tokenize, tokenizer_info};
 
 /// The APIs that generate text.
@@ -46,6 +48,24 @@ impl Api {
             _ if path.starts_with("/v1/responses") => Self::Responses,
             _ if path.starts_with("/v1/messages") => Self::Messages,
             _ => Self::Chat,
+        }
+    }
+
+    /// The API that a body seems to be for.
+    #[must_use]
+    pub fn of_body(body: &Object) -> Self {
+        let list = |name: &str| body.get(name).and_then(Value::as_array).into_iter().flatten();
+        let blocks = list("messages").filter_map(|message| message["content"].as_array()).flatten();
+        let has_own_blocks =
+            blocks.filter_map(|block| block["type"].as_str()).any(|kind| ["tool_use", "tool_result", "thinking"].contains(&kind));
+        let has_own_fields = ["system", "thinking"].iter().any(|name| body.contains_key(*name));
+        match () {
+            () if body.contains_key("input") => Self::Responses,
+            () if !body.contains_key("messages") => Self::Completions,
+            () if has_own_fields || has_own_blocks || list("tools").any(|tool| tool.get("input_schema").is_some()) => {
+                Self::Messages
+            }
+            () => Self::Chat,
         }
     }
 
@@ -166,6 +186,9 @@ pub trait Writer: Send {
 
     /// Says whether the response will be stored, and which one it continues. Comes before all other calls.
     fn set_state(&mut self, _is_stored: bool, _previous: Option<stored::ResponseId>) {}
+
+    /// Gives the comparison that [`Extras::compared`](millrace_control::types::Extras::compared) asked for, before the first token.
+    fn set_diagnosis(&mut self, _diagnosis: Diagnosis) {}
 
     /// The events that precede the first token.
     fn open(&mut self, _head: &Head) -> Vec<Event> {

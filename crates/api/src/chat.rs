@@ -27,13 +27,14 @@ pub use constraint::Constraint;
 pub use format::{ReasoningFormat, ToolFormat};
 pub(crate) use parser::Ending;
 pub use parser::{Delta, Parser};
-pub(crate) use tools::{BARRED, UNLISTED, is_name};
+pub(crate) use tools::{BARRED, UNLISTED, is_name, shown as shown_tools};
 
 use crate::error::ApiError;
 use calls::{Calls, Expected};
 use format::Dialect;
 use millrace_checkpoint::{TextCodec, message_text, normalize_with_parts};
 use serde_json::{Map, Value};
+use std::borrow::Cow;
 use std::sync::Arc;
 
 /// Whether the model must call a tool.
@@ -108,7 +109,10 @@ impl Chat {
         self.check_options()?;
         let all = Arc::new(tools::callable(&self.tools, &self.tool_choice)?);
         let tools = all.callable.as_slice();
-        let listed = tools::listed(&self.tools).map(|tools| Self { tools, ..self.clone() });
+        let listed = match tools::shown(&self.tools) {
+            Cow::Owned(tools) => Some(Self { tools, ..self.clone() }),
+            Cow::Borrowed(_) => None,
+        };
         let shown = listed.as_ref().unwrap_or(self);
         let answer = self.constraint.as_ref().map(|(constraint, param)| constraint.expression(param)).transpose()?;
         let messages = normalize_with_parts(&self.messages)?;
@@ -118,10 +122,12 @@ impl Chat {
         let prompt = prompt::render(shown, messages, text, &dialect)?;
         let thinking = dialect.thinking(&prompt, continued.as_deref());
         let markers = dialect.markers(text, !tools.is_empty());
-        if self.forces_a_call() || answer.is_some() || tools.iter().any(|tool| tool.strict) {
+        // The prompt shows barred tools too, so only a grammar keeps the model from them.
+        let is_strict = tools.iter().any(|tool| tool.strict || !all.barred.is_empty());
+        if self.forces_a_call() || answer.is_some() || is_strict {
             grammar::check_expansion(&dialect, tools)?;
         }
-        let grammar = grammar::Builder::new(&dialect, &markers).build(self, tools, thinking, answer)?;
+        let grammar = grammar::Builder::new(&dialect, &markers).strict(is_strict).build(self, tools, thinking, answer)?;
         let calls_max = if self.allows_several_calls() { usize::MAX } else { 1 };
         let calls = Calls::new(dialect.syntaxes, all, calls_max, self.expected());
         let parser = Parser::new(calls, thinking);

@@ -65,6 +65,13 @@ impl ApiError {
             FailureKind::NoCapacity => (StatusCode::TOO_MANY_REQUESTS, "capacity"),
             FailureKind::Attempts => (StatusCode::BAD_GATEWAY, "attempts_failed"),
             FailureKind::Rejected => (StatusCode::BAD_REQUEST, "rejected"),
+            // Clients recognise an overflow by these words.
+            FailureKind::TooLarge if !detail.contains("maximum context length") => {
+                return Self::failed(
+                    kind,
+                    &format!("This model's maximum context length is exceeded, the prompt is too long: {detail}"),
+                );
+            }
             FailureKind::TooLarge => (StatusCode::BAD_REQUEST, "context_length_exceeded"),
             FailureKind::SlowClient => (StatusCode::REQUEST_TIMEOUT, "slow_client"),
             FailureKind::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),

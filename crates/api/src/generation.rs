@@ -6,12 +6,15 @@
 mod caching;
 mod grammar;
 mod images;
+mod outline;
 pub(crate) mod prompt;
 pub(crate) mod sampling;
 mod thinking;
+pub(crate) mod truncation;
 
-use millrace_checkpoint::{Checkpoint, Special};
+use millrace_checkpoint::{Checkpoint, Special, TokenCache};
 use millrace_control::types::Extras;
+use millrace_core::identity::TenantKey;
 use millrace_core::ids::TokenId;
 use millrace_core::sampling::Sampling;
 
@@ -39,11 +42,22 @@ pub struct Context<'a> {
     pub block_tokens: u32,
     /// False during an upgrade from protocol 2, when the model's default penalties cannot be applied.
     pub takes_options: bool,
+    /// Where the caller's earlier texts have their tokens.
+    pub token_cache: Option<(&'a TokenCache, TenantKey)>,
+    /// The longest sequence that a node's KV pool holds.
+    pub pool_tokens: usize,
 }
 
 impl<'a> From<Rules<'a>> for Context<'a> {
     fn from(rules: Rules<'a>) -> Self {
-        Self { rules, overrides: Overrides::default(), block_tokens: 16, takes_options: false }
+        Self {
+            rules,
+            overrides: Overrides::default(),
+            block_tokens: 16,
+            takes_options: false,
+            token_cache: None,
+            pool_tokens: usize::MAX,
+        }
     }
 }
 

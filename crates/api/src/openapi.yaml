@@ -41,6 +41,21 @@ paths:
             application/json: {schema: {$ref: "#/components/schemas/Response"}}
             text/event-stream: {}
         default: {$ref: "#/components/responses/Error"}
+  /v1/responses/input_tokens:
+    post:
+      operationId: countInputTokens
+      summary: Count the prompt tokens of a Responses request
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/ResponseRequest"}}}}
+      responses:
+        "200":
+          description: The count
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [object, input_tokens]
+                properties: {object: {const: response.input_tokens}, input_tokens: {$ref: "#/components/schemas/Count"}}
+        default: {$ref: "#/components/responses/Error"}
   /v1/responses/{id}:
     parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
     get:
@@ -406,6 +421,7 @@ components:
             mode: {enum: [implicit, explicit]}
             ttl: {enum: [30m, 12h]}
             prewarm: {type: boolean, description: Only in Responses}
+            comparison_response_id: {type: string, description: Only in Responses; asks for `prompt_cache_diagnostics`}
         prompt_cache_retention: {enum: [in_memory, in-memory, 24h]}
         millrace_timings: {type: boolean}
     ChoiceFields:
@@ -675,12 +691,16 @@ components:
         - type: object
           required: [input]
           properties:
+            truncation: {enum: [disabled, auto]}
             input:
               anyOf:
                 - type: string
                 - type: array
                   items:
                     anyOf:
+                      - type: object
+                        required: [type, content]
+                        properties: {type: {const: agent_message}, content: {$ref: "#/components/schemas/InputContent"}}
                       - type: object
                         required: [role, content]
                         properties: {role: {enum: [system, developer, user, assistant]}, content: {$ref: "#/components/schemas/InputContent"}}
@@ -730,6 +750,14 @@ components:
       properties:
         id: {type: string}
         object: {const: response}
+        prompt_cache_diagnostics:
+          type: object
+          required: [type]
+          properties:
+            type: {enum: [cache_hit, cache_miss, comparison_response_not_found, unavailable]}
+            reason: {type: string}
+            cache_missed_tokens: {$ref: "#/components/schemas/Count"}
+            comparison_reusable_tokens: {$ref: "#/components/schemas/Count"}
         created_at: {type: integer}
         completed_at: {type: [integer, "null"]}
         model: {type: string}
@@ -859,7 +887,8 @@ components:
         - type: object
           required: [max_tokens]
           properties:
-            max_tokens: {$ref: "#/components/schemas/Limit"}
+            max_tokens: {type: integer, minimum: 0, description: 0 only fills the prefix cache}
+            diagnostics: {type: object, properties: {previous_message_id: {type: [string, "null"]}}}
             stop_sequences: {type: array, maxItems: 32, items: {type: string, minLength: 1}}
     Message:
       type: object
@@ -869,6 +898,13 @@ components:
         type: {const: message}
         role: {const: assistant}
         model: {type: string}
+        diagnostics:
+          type: [object, "null"]
+          properties:
+            cache_miss_reason:
+              type: object
+              required: [type]
+              properties: {type: {type: string}, cache_missed_input_tokens: {$ref: "#/components/schemas/Count"}}
         content: {type: array, items: {$ref: "#/components/schemas/Block"}}
         stop_reason: {enum: [end_turn, max_tokens, model_context_window_exceeded, stop_sequence, tool_use]}
         stop_sequence: {type: [string, "null"]}

@@ -62,6 +62,8 @@ mod template_mistral;
 mod template_python;
 mod tensor;
 mod text;
+mod text_cache;
+mod text_fast;
 mod tiktoken;
 pub mod vision;
 mod weights;
@@ -97,6 +99,8 @@ pub use template_messages::{MESSAGES_MAX, call_arguments, message_text, normaliz
 pub use template_python::python_json;
 pub use tensor::{QUANT_BLOCK, TensorType, TensorView};
 pub use text::{TEXT_BYTES_MAX, TextCodec};
+#[doc(hidden)]
+pub use text_cache::{TokenCache, TokenScope};
 
 use mapping::MappedFile;
 use std::path::{Path, PathBuf};

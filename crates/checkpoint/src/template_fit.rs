@@ -64,8 +64,16 @@ impl Fit {
         fit.merge_leading_systems = fails(fit, &["system", "system", "user"]);
         let later: [&[&str]; 3] =
             [&["system", "user", "assistant", "system", "user"], &["user", "assistant", "system", "user"], &["user", "system"]];
-        fit.fold_later_systems = later.iter().any(|roles| fails(fit, roles));
+        fit.fold_later_systems = later.iter().any(|roles| fails(fit, roles) || fit.moves_last_system(roles, render));
         fit
+    }
+
+    /// Whether the last system message is shown before the message that it follows. Each such message would change the prompt's start.
+    fn moves_last_system(self, roles: &[&str], render: Render<'_>) -> bool {
+        let marked = chat_of(roles).iter().enumerate().map(|(index, message)| with_mark(message, index)).collect();
+        let (prompt, at) = (render(self.apply(marked)).unwrap_or_default(), roles.iter().rposition(|role| *role == "system"));
+        let place = |index: usize| prompt.find(&format!("{MARK}{index}{MARK}"));
+        at.is_some_and(|at| place(at) < place(at - 1))
     }
 
     /// Whether the template renders a chat of one user message, but without its text.

@@ -4,9 +4,11 @@
 
 use crate::control_tokens::{BREAK, ControlTokens, makers_sanitize};
 use crate::template::{ChatTemplate, ChatTemplates};
+use crate::text_cache::{Cuts, TokenScope};
+use crate::text_fast::FastEncoder;
 use crate::{ChatOptions, DecodeStream, Special, TemplateTraits, TextError, normalize_with_parts, stream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokenizers::{Encoding, Token, Tokenizer};
 
 /// Longest text that is tokenized, in bytes: far above any context length that is served.
@@ -66,6 +68,10 @@ pub struct TextCodec {
     control_tokens: Option<Arc<ControlTokens>>,
     /// See [`Self::for_chats`].
     for_chats: bool,
+    /// See [`Self::remembering`].
+    scope: Option<TokenScope>,
+    cuts: Arc<OnceLock<Cuts>>,
+    fast: Arc<FastEncoder>,
     /// Token ids of the model; some tokenizers have more.
     vocab_size: usize,
 }
@@ -74,7 +80,18 @@ impl TextCodec {
     pub(crate) fn new(tokenizer: Tokenizer, settings: TextSettings, chat: ChatTemplates, vocab_size: usize) -> Self {
         let sanitize = settings.sanitize.unwrap_or_else(|| makers_sanitize(&tokenizer, &chat.sources()));
         let (tokenizer, settings, chat) = (Arc::new(tokenizer), Arc::new(settings), Arc::new(chat));
-        Self { tokenizer, settings, chat, control_tokens: None, for_chats: false, vocab_size }.with_sanitized_chats(sanitize)
+        Self {
+            tokenizer,
+            settings,
+            chat,
+            control_tokens: None,
+            for_chats: false,
+            scope: None,
+            cuts: Arc::default(),
+            fast: Arc::default(),
+            vocab_size,
+        }
+        .with_sanitized_chats(sanitize)
     }
 
     /// The same tokenizer with `source` in place of all of the model's chat templates, or why that does not compile. It is Jinja, or JSON
@@ -98,6 +115,13 @@ impl TextCodec {
     #[must_use]
     pub fn for_chats(&self) -> Self {
         Self { for_chats: true, ..self.clone() }
+    }
+
+    /// The same codec, which keeps the tokens of what it encodes in `scope`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn remembering(&self, scope: TokenScope) -> Self {
+        Self { scope: Some(scope), ..self.clone() }
     }
 
     /// What must escape a chat before it is rendered for this codec.
@@ -221,8 +245,25 @@ impl TextCodec {
         if text.len() > TEXT_BYTES_MAX {
             return Err(TextError::TooLong { bytes: text.len(), max: TEXT_BYTES_MAX });
         }
+        let is_escaped = self.is_escaped(text);
+        let encode = |piece: &str, all_bytes: usize| {
+            millrace_memory::check(encoding_bytes(piece))?;
+            let fast = (!is_escaped).then(|| self.fast.for_text(&self.tokenizer, all_bytes)).flatten();
+            fast.and_then(|fast| fast.encode(piece)).map_or_else(|| self.encode_plainly(piece, is_escaped), |ids| self.checked(ids))
+        };
+        let Some(scope) = &self.scope else { return encode(text, text.len()) };
+        let pieces = self.cuts.get_or_init(|| Cuts::of(&self.tokenizer)).pieces(text);
+        scope.narrowed(&[is_escaped.into()]).encode(&pieces, encode)
+    }
+
+    pub(crate) fn is_escaped(&self, text: &str) -> bool {
+        self.control_tokens().is_some() && text.contains(BREAK)
+    }
+
+    /// Without the cache and the fast encoder.
+    pub(crate) fn encode_plainly(&self, text: &str, is_escaped: bool) -> Result<Vec<u32>, TextError> {
         millrace_memory::check(encoding_bytes(text))?;
-        let encoding = guarded(|| match self.control_tokens().filter(|_| text.contains(BREAK)) {
+        let encoding = guarded(|| match self.control_tokens().filter(|_| is_escaped) {
             Some(controls) => controls.encode(&self.tokenizer, text),
             None => self.tokenizer.encode_fast(text, false),
         });

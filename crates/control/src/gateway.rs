@@ -22,7 +22,7 @@ use crate::types::NodeEvent;
 pub struct Gateway {
     pub(crate) me: ReplicaId,
     pub(crate) fingerprint: Fingerprint,
-    pub(crate) served: Arc<Served>,
+    pub served: Arc<Served>,
     /// All served models.
     pub models: Models,
     /// The model that this gateway is bound to.

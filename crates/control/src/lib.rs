@@ -27,6 +27,8 @@ pub mod gateway;
 #[doc(hidden)]
 pub mod health;
 #[doc(hidden)]
+pub mod history;
+#[doc(hidden)]
 pub mod join;
 #[doc(hidden)]
 pub mod leases;

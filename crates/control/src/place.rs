@@ -22,6 +22,7 @@ use super::adapters::Narrowing;
 use super::capabilities::Fit;
 use super::decisions::{DecisionNo, Question};
 use super::gateway::Gateway;
+use super::history::{Holding, Survey};
 use super::observe::{Plan, Watch};
 use super::reads::{self, ReadPlan};
 use super::request::{Expected, RequestState};
@@ -57,6 +58,8 @@ pub struct Placement {
     pub assignment: message::Assignment,
     /// Why it goes there.
     pub route: Route,
+    /// The prompt's blocks, and what the KV index knew of them.
+    pub survey: Survey,
 }
 
 /// Where a prompt would go now, and why.
@@ -128,7 +131,8 @@ impl Gateway {
         }
         let decision = chosen.as_ref().map(|chosen| chosen.route.decision.clone()).map_err(|error| *error);
         let no = self.routing.decisions.record(&question, decision, fallback);
-        let Chosen { route, prefill, decode, held_blocks, advice, context_max, split } = chosen.map_err(NotPlaced::NoPlace)?;
+        let Chosen { route, prefill, decode, held_blocks, advice, context_max, split, holdings } =
+            chosen.map_err(NotPlaced::NoPlace)?;
         let decision = &route.decision;
         self.routing.placed(now, &names, hot.hot, decision);
         self.charge_zones(now, &route, tokens.len());
@@ -147,7 +151,7 @@ impl Gateway {
         (assignment.ticket.decode, assignment.options.reads) = (decode, advice);
         self.add_limits(now, request, &mut assignment, split);
         self.accept_offer(now, request);
-        Ok(Placement { prefill, assignment, route })
+        Ok(Placement { prefill, assignment, route, survey: Survey { names, holdings } })
     }
 
     /// The node that would decode a running request if it left its own now. Starts nothing. O(tokens).
@@ -166,6 +170,7 @@ impl Gateway {
     fn choose(&self, now: Instant, request: &RequestState, names: &[BlockHash], ask: Ask) -> Result<Chosen, NotNow> {
         let (cluster, spec, attempt, new) = (self.cluster.read(), request.spec(), request.next_attempt(), request.is_new());
         let (mut nodes, split) = self.candidates(now, &cluster, names);
+        let holdings = nodes.iter().map(Holding::of).collect();
         self.keep_suspect_apart(&cluster, request, &mut nodes);
         let (mut views, needed) = (Vec::from_iter(nodes.iter().map(|node| node.view)), spec.options.min_version());
         if needed > Version::MIN {
@@ -221,7 +226,7 @@ impl Gateway {
             self.routing.stored.lock().add(names);
         }
         let (prefill, decode) = peers(&cluster, decision).ok_or(NoPlace::NoNodes)?;
-        Ok(Chosen { advice: reads.advice(&cluster), route, prefill, decode, held_blocks, context_max, split })
+        Ok(Chosen { advice: reads.advice(&cluster), route, prefill, decode, held_blocks, context_max, split, holdings })
     }
 
     /// A data-parallel group ends with any of its ranks. On another of them, the request would be blamed for a second death.
@@ -238,7 +243,7 @@ impl Gateway {
 
     /// Sends the assignment. Read the clock again for `leaves`: hashing takes time, and a link younger than its attempt counts as lost.
     pub fn assign(&self, leaves: Instant, request: &mut RequestState, placement: Placement) -> Result<(), NotPlaced> {
-        let Placement { prefill, assignment, route } = placement;
+        let Placement { prefill, assignment, route, .. } = placement;
         let decode = assignment.ticket.decode.clone();
         if !self.nodes.send_frame(&prefill.name, prefill.epoch, Frame::Assignment(assignment)) {
             return Err(NotPlaced::Unsent);
@@ -417,6 +422,14 @@ impl Gateway {
         (nodes, split)
     }
 
+    /// What the nodes hold of a request's prompt; `None` if its tenant is gone. Starts nothing. O(tokens).
+    pub fn survey(&self, now: Instant, spec: &super::types::RequestSpec) -> Option<Survey> {
+        let key = spec.key_in(&self.cluster.read())?;
+        let names = self.names(self.chain(&key, &spec.cache_salt).with_images(&spec.options.images), &spec.tokens);
+        let holdings = self.candidates(now, &self.cluster.read(), &names).0.iter().map(Holding::of).collect();
+        Some(Survey { names, holdings })
+    }
+
     /// Where a prompt would go now. Starts nothing. O(tokens).
     pub fn preview(&self, now: Instant, tenant: &str, tokens: &[TokenId], max_new: u32) -> Result<Preview, SubmitError> {
         let names = self.names_of(tenant, tokens)?;
@@ -453,6 +466,7 @@ struct Chosen {
     /// See [`Fit::context_max`].
     context_max: u32,
     split: Option<Split>,
+    holdings: Vec<Holding>,
 }
 
 /// Keeps those of `nodes` that are left in `views`, as they are there.

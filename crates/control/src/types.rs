@@ -13,6 +13,8 @@ use millrace_core::message::{
 use millrace_core::route::policy::Fallback;
 use millrace_core::sampling::Sampling;
 
+use crate::history::Outline;
+
 #[allow(deprecated)]
 pub use crate::compat::{Delivered, Event, Explanation, Prompt};
 
@@ -69,6 +71,9 @@ pub struct RequestSpec {
     pub session: u64,
     /// Shared by the inputs or choices of one client's request.
     pub admission: Option<Admission>,
+    /// The parts of a chat, for explaining a cache miss.
+    #[doc(hidden)]
+    pub outline: Option<Arc<Outline>>,
 }
 
 /// Admits the parts of one client's request together. Once one of them has a place, no other is refused for an SLO.
@@ -111,6 +116,7 @@ impl RequestSpec {
             timings: false,
             session: 0,
             admission: None,
+            outline: None,
         }
     }
 }
@@ -130,6 +136,12 @@ pub struct Extras {
     pub priority: i32,
     /// The nodes of another sample of the same prompt. The first attempt runs there too, so that the prompt is computed once.
     pub beside: Vec<NodeId>,
+    /// See [`RequestSpec::outline`].
+    #[doc(hidden)]
+    pub outline: Option<Arc<Outline>>,
+    /// The earlier response whose prompt the client wants this one compared with.
+    #[doc(hidden)]
+    pub compared: Option<u128>,
 }
 
 /// What a node says about an attempt.
@@ -299,7 +311,7 @@ pub enum SubmitError {
         detail: String,
     },
     /// Prompt and answer together are over a limit (400).
-    #[error("{tokens} tokens of prompt and output are over the limit of {max}")]
+    #[error("{tokens} tokens > {max} maximum. This model's maximum context length is {max} tokens, for the prompt and the output")]
     TooLong {
         /// Asked for.
         tokens: usize,

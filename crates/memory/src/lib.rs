@@ -6,9 +6,12 @@
 mod allocator;
 mod budget;
 mod cgroup;
+mod fair_cache;
 mod limit;
 
 #[doc(hidden)]
 pub use allocator::fit_allocator_to_limits;
 pub use budget::{Budget, Hold, Reservation};
+#[doc(hidden)]
+pub use fair_cache::FairCache;
 pub use limit::{Limit, SHORTAGE_PREFIX, Shortage, check, check_margin};

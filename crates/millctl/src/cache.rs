@@ -1,20 +1,46 @@
 //! `millctl cache`: what is cached where and what is asked for most; pins, eviction, verification.
 
+mod record;
+mod report;
+
 use anyhow::Result;
 use clap::{ArgGroup, Subcommand};
 use serde_json::{Value, json};
 
 use super::exit::Exit;
 use super::output::{Ask, Change, Line};
-use super::prompt::{OfModel, Prompt, PromptForm};
+use super::prompt::{OfModel, Prompt, PromptForm, at_file};
 use super::table::{Cell, Column, Page, Tone, cell, column, failure, list, text, warning, wide, word};
 
 #[derive(Subcommand, Debug)]
 pub enum Cache {
     /// Show how much of a prompt each node has cached
-    #[command(after_help = "Example:\n  millctl cache lookup --prompt 'Once upon a time'")]
-    Lookup(Prompt),
-    /// Show cache usage and hit rates
+    #[command(
+        after_help = "Examples:\n  millctl cache lookup --prompt 'Once upon a time'\n  millctl cache lookup --request @body.json"
+    )]
+    #[command(mut_group("PromptForm", |group| group.arg("request")))]
+    Lookup {
+        #[command(flatten)]
+        prompt: Prompt,
+        /// The JSON body of a request in any API, whose miss is explained too; @FILE reads it from a file
+        #[arg(long)]
+        request: Option<String>,
+    },
+    /// Show the hit rate, prefill time saved, misses by cause, and the hit rate at other cache sizes
+    #[command(after_help = "Example:\n  millctl cache report --tenant acme")]
+    Report {
+        #[command(flatten)]
+        model: OfModel,
+        /// Only this tenant, without the other sizes
+        #[arg(long)]
+        tenant: Option<String>,
+        #[command(flatten)]
+        ask: Ask,
+    },
+    /// Record the traffic as a trace of hashes without text, for millload
+    #[command(after_help = "Example:\n  millctl cache record trace.jsonl --duration 3600")]
+    Record(record::Record),
+    /// Show cache usage and hits by node
     #[command(after_help = "Example:\n  millctl cache stat --watch")]
     Stat {
         #[command(flatten)]
@@ -111,7 +137,16 @@ pub enum Cache {
 pub async fn run(command: Cache) -> Result<()> {
     match command {
         Cache::Stat { model, ask } => ask.show(model.select(json!({"q": "cache_stat"})), stat).await,
-        Cache::Lookup(prompt) => prompt.ask.show(prompt.query("cache_lookup")?, lookup).await,
+        Cache::Lookup { prompt, request: None } => prompt.ask.show(prompt.query("cache_lookup")?, lookup).await,
+        Cache::Lookup { prompt, request: Some(request) } => {
+            let mut query = prompt.query("cache_lookup_request")?;
+            query["request"] = json!(at_file(&request)?);
+            prompt.ask.show(query, lookup).await
+        }
+        Cache::Report { model, tenant, ask } => {
+            ask.show(model.select(json!({"q": "cache_report", "tenant": tenant})), report::page).await
+        }
+        Cache::Record(args) => record::run(args).await,
         Cache::Pin { model, form, tenant, label, ttl, change } => {
             let mut query = json!({"q": "cache", "op": "pin", "tenant": tenant, "label": label, "ttl_s": ttl});
             form.write(&mut query)?;
@@ -216,7 +251,8 @@ fn lookup(found: &Value) -> Page {
     let (blocks, block_tokens) = (text(&found["blocks"]), text(&found["block_tokens"]));
     let head = format!("tokens {tokens}   blocks {blocks} of {block_tokens} tokens   longest cached prefix {longest} tokens");
     let holders = nodes.iter().filter(|node| count(&node["cached_blocks"]) > 0);
-    Page::new().line(head).table(SHARES, &nodes).named("node", "name", holders)
+    let page = Page::new().line(head).table(SHARES, &nodes).named("node", "name", holders);
+    found["cache_miss"]["explanation"].as_str().into_iter().fold(page, Page::line)
 }
 
 fn pinned(answer: &Value) -> Page {

@@ -80,7 +80,7 @@ impl PromptForm {
     }
 }
 
-fn at_file(text: &str) -> Result<String> {
+pub(super) fn at_file(text: &str) -> Result<String> {
     match text.strip_prefix('@') {
         Some(path) => Ok(millrace_files::text::read_verbatim(path.as_ref())?),
         None => Ok(text.to_owned()),

@@ -83,6 +83,7 @@ const REQUESTS: &[Column] = &[
     wide("DECODE", "decode"),
     column("PROMPT", "prompt_tokens"),
     column("CACHED", "cached_tokens"),
+    wide("MISS", "miss_cause"),
     column("OUTPUT", "output_tokens"),
     ms("TTFT MS", "ttft_us"),
     ms("ITL MS", "itl_us"),
@@ -141,7 +142,11 @@ fn request(page: Page, request: &Value) -> Page {
     let page = page
         .cells([cell(id), outcome(&request["outcome"]), cell(format_args!("trace {trace}"))])
         .line(format_args!("tenant {tenant}, model {model}{adapter}, gateway {gateway}{resumed}"))
-        .line(format_args!("{prompt} prompt tokens ({cached} cached), {output} output tokens, {} retries", request["retries"]))
+        .line(format_args!("{prompt} prompt tokens ({cached} cached), {output} output tokens, {} retries", request["retries"]));
+    let page = request["cache_miss"]["explanation"]
+        .as_str()
+        .into_iter()
+        .fold(page, Page::line)
         .line(format_args!("{total} in all, TTFT {ttft}, inter-token latency {itl} (longest {itl_max})"))
         .table(PHASES, &phases);
     list(&request["attempts"]).iter().fold(page, |page, one| attempt(page, one, request["choices"] != 1))

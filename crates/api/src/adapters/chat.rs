@@ -8,13 +8,22 @@ use serde_json::{Value, json};
 use super::choices::Choices;
 use super::parts::content;
 use super::{Answer, Api, Event, Head, Writer, logprobs};
-use crate::chat::{BARRED, Chat, Delta, ToolChoice, UNLISTED};
+use crate::chat::{BARRED, Chat, Delta, ToolChoice};
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::generation::prompt::{Encoding, Prompts};
 use crate::generation::sampling::{Dialect, constraint};
 use crate::generation::{Accepted, Context, Generation};
 use crate::transcript::{Counts, End, Token};
+
+/// Templates' variables for the reasoning of earlier turns, each with the value that keeps it.
+const REASONING_SWITCHES: [(&str, bool); 5] = [
+    ("clear_thinking", false),
+    ("truncate_history_thinking", false),
+    ("drop_thinking", false),
+    ("preserve_thinking", true),
+    ("keep_past_thinking", true),
+];
 
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
     fields.refuse(&["functions", "moderation", "web_search_options", "audio", "return_prompt_text"])?;
@@ -77,6 +86,18 @@ pub(super) fn set_effort(chat: &mut Chat, effort: Option<&str>) {
     }
 }
 
+/// Has the template keep or drop the reasoning of earlier turns, if it has a variable for that. `chat_template_kwargs` takes precedence.
+pub(super) fn keep_reasoning(chat: &mut Chat, keeps: bool) {
+    for (name, value_to_keep) in REASONING_SWITCHES {
+        chat.template_kwargs.entry(name).or_insert((value_to_keep == keeps).into());
+    }
+}
+
+pub(super) fn can_keep_reasoning(context: &Context) -> bool {
+    let traits = context.checkpoint().text.as_ref().and_then(|codec| codec.template_traits(true).ok());
+    traits.is_some_and(|traits| REASONING_SWITCHES.iter().any(|(name, _)| traits.source.contains(name)))
+}
+
 /// Reads `tool_choice` and `parallel_tool_calls`, in the form of this API or the flatter one of Responses.
 pub(super) fn choose_tools(fields: Fields, chat: &mut Chat) -> Result<(), ApiError> {
     chat.parallel_tool_calls = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
@@ -109,11 +130,11 @@ pub(super) fn choose_tools(fields: Fields, chat: &mut Chat) -> Result<(), ApiErr
     Ok(())
 }
 
-/// Hides the tools that are not among `allowed`, and keeps the model from calling them.
+/// Keeps the model from calling the tools that are not among `allowed`. They stay in the prompt, which is cached with them.
 fn bar_others(tools: &mut [Value], allowed: &HashSet<String>) {
     for tool in tools.iter_mut().filter(|tool| tool.is_object()) {
         if !tool["function"]["name"].as_str().is_some_and(|name| allowed.contains(name)) {
-            (tool[BARRED], tool[UNLISTED]) = (true.into(), true.into());
+            tool[BARRED] = true.into();
         }
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
         prompt_logprobs: prompt_top.max(top.filter(|_| echo)),
         ..Dialect::default()
     };
-    let encoding = Encoding::read(context.checkpoint(), fields, "prompt")?;
+    let encoding = Encoding::read(context.checkpoint(), fields, "prompt")?.cached(context);
     let generation = Generation::read(context, fields, Prompts::raw(encoding, items, grammar)?, dialect)?;
     let text = |(item, tokens): (&Value, &Vec<u32>)| match (item.as_str(), &context.checkpoint().text) {
         (Some(text), _) if !encoding.truncates() => Ok(text.to_owned()),

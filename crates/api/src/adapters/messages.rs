@@ -6,7 +6,7 @@ mod tools;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-use super::chat::{set_effort, with_template_fields};
+use super::chat::{can_keep_reasoning, keep_reasoning, set_effort, with_template_fields};
 use crate::chat::{Chat, ToolChoice};
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
@@ -15,14 +15,16 @@ use crate::generation::sampling::{Dialect, constraint};
 use crate::generation::{Accepted, Context, Generation};
 use tools::Toolbox;
 
-/// Claude Code starts its system prompt with this block. It differs in every request, so it would defeat the prefix cache.
-const BILLING_BLOCK: &str = "x-anthropic-billing-header";
+/// Claude Code adds such blocks to tool results. They begin no new turn.
+const REMINDER: &str = "<system-reminder>";
 
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
-    let max_tokens = Some((fields.required("max_tokens", Fields::integer)?, "max_tokens"));
+    // 0 only fills the cache: one token is sampled and left out.
+    let asked = fields.required("max_tokens", Fields::integer)?;
+    let max_tokens = Some((if asked == 0 { 1 } else { asked }, "max_tokens"));
     // Agents send a large fixed `max_tokens`, whatever the model.
     let dialect = Dialect { max_tokens, max_tokens_clamped: true, stop_field: Some("stop_sequences"), ..Dialect::default() };
-    let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?, chat(fields)?)?;
+    let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?, chat(context, fields)?)?;
     let (tokens, window) = (prompts.tokens[0].len(), window(context));
     if tokens >= window {
         // Claude Code reads the two numbers to learn how much to compact.
@@ -30,8 +32,12 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
             format!("{tokens} tokens > {} maximum (the maximum context length is {window} tokens)", window.saturating_sub(1));
         return Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid("messages", message) });
     }
-    let generation = Generation::read(context, fields, prompts, dialect)?;
-    let writer = output::MessageWriter::new(context, &generation);
+    let mut generation = Generation::read(context, fields, prompts, dialect)?;
+    let diagnostics = fields.object("diagnostics")?;
+    let previous = diagnostics.map_or(Ok(None), |diagnostics| diagnostics.string("previous_message_id"))?;
+    generation.extras.compared = previous.map(super::diagnostics::response_number);
+    let mut writer = output::MessageWriter::new(context, &generation);
+    (writer.is_prewarm, writer.diagnostics) = (asked == 0, diagnostics.map(|_| Value::Null));
     Ok((generation, Box::new(writer)))
 }
 
@@ -46,7 +52,8 @@ fn window(context: &Context) -> usize {
 /// Names the field.
 pub fn count_tokens(context: &Context, body: &Object) -> Result<Value, ApiError> {
     let fields = Fields::new(body);
-    let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?.for_counting(), chat(fields)?)?;
+    let prompts =
+        Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?.for_counting(), chat(context, fields)?)?;
     Ok(json!({"input_tokens": prompts.tokens[0].len()}))
 }
 
@@ -66,7 +73,7 @@ pub(super) fn error(error: &ApiError) -> Value {
     json!({"type": "error", "error": {"type": kind, "message": format!("{lead}{}", error.message), "code": error.code}})
 }
 
-fn chat(fields: Fields) -> Result<Chat, ApiError> {
+fn chat(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
     fields.refuse(&["mcp_servers", "container"])?;
     fields.required("messages", Fields::value)?;
     if fields.list("messages")?.is_empty() {
@@ -75,12 +82,21 @@ fn chat(fields: Fields) -> Result<Chat, ApiError> {
     let (mut messages, mut toolbox) = (Vec::new(), Toolbox::read(fields)?);
     if let Some(system) = fields.get("system") {
         let mut parts = text_parts("system", system, &mut toolbox)?;
-        parts.retain(|part| !part["text"].as_str().is_some_and(|text| text.is_empty() || text.starts_with(BILLING_BLOCK)));
+        parts.retain(|part| !part["text"].as_str().is_some_and(str::is_empty));
         messages.extend((!parts.is_empty()).then(|| json!({"role": "system", "content": parts})));
     }
+    let (kept_turns, mut has_reasoning) = (kept_turns(fields)?, false);
+    // Such a template drops all reasoning before a user's message.
+    let joins_any_text = kept_turns.is_some() && !can_keep_reasoning(context);
     for message in fields.list("messages")? {
+        let before = messages.len();
         convert(Fields::within("messages", message)?, &mut toolbox, &mut messages)?;
+        has_reasoning |= messages.last().is_some_and(|last| last.get("reasoning_content").is_some());
+        if has_reasoning && messages.len() > before + 1 {
+            join_text_to_result(&mut messages, joins_any_text);
+        }
     }
+    kept_turns.into_iter().for_each(|turns| drop_older_reasoning(&mut messages, turns));
     // A final assistant message is the beginning of the output.
     let last = messages.last().filter(|last| last["role"] == "assistant" && last.get("tool_calls").is_none());
     let prefilled = last.map(|last| last["content"].as_array().into_iter().flatten().any(|part| part["text"] != ""));
@@ -91,6 +107,7 @@ fn chat(fields: Fields) -> Result<Chat, ApiError> {
     if prefilled == Some(true) {
         (chat.continue_final_message, chat.add_generation_prompt) = (true, false);
     }
+    kept_turns.into_iter().for_each(|_| keep_reasoning(&mut chat, true));
     choose_tools(fields, &mut chat)?;
     chat.tools = toolbox.into_tools(if let ToolChoice::Named(name) = &chat.tool_choice { Some(name) } else { None });
     if let Some(thinking) = fields.object("thinking")? {
@@ -103,6 +120,44 @@ fn chat(fields: Fields) -> Result<Chat, ApiError> {
     }
     chat.constraint = constraint(fields, format)?;
     Ok(chat)
+}
+
+/// The turns whose reasoning `context_management` asks to keep.
+fn kept_turns(fields: Fields) -> Result<Option<usize>, ApiError> {
+    let edits = fields.object("context_management")?.map_or(Ok(&[][..]), |management| management.list("edits"))?;
+    let edit = edits.iter().find(|edit| edit["type"].as_str().is_some_and(|kind| kind.starts_with("clear_thinking")));
+    match edit.map(|edit| &edit["keep"]).filter(|keep| !keep.is_null()) {
+        None => Ok(None),
+        Some(keep) if keep == "all" || keep["type"] == "all" => Ok(Some(usize::MAX)),
+        Some(keep) => {
+            let turns = keep["value"].as_u64().filter(|turns| *turns > 0 && keep["type"] == "thinking_turns");
+            turns
+                .map(|turns| Some(turns as usize))
+                .ok_or_else(|| fields.invalid("context_management", "must keep all, or thinking_turns with a value above 0"))
+        }
+    }
+}
+
+/// A turn is all that the assistant does between two messages of the user.
+fn drop_older_reasoning(messages: &mut [Value], kept_turns: usize) {
+    let turns = messages.rsplit_mut(|message| message["role"] == "user");
+    let reasoned = turns.filter(|turn| turn.iter().any(|message| message.get("reasoning_content").is_some()));
+    reasoned
+        .skip(kept_turns)
+        .flatten()
+        .filter_map(Value::as_object_mut)
+        .for_each(|message| _ = message.shift_remove("reasoning_content"));
+}
+
+/// Moves the text that came beside tool results into the last of them.
+fn join_text_to_result(messages: &mut Vec<Value>, joins_any_text: bool) {
+    let is_reminder = |part: &Value| part["text"].as_str().is_some_and(|text| text.trim_start().starts_with(REMINDER));
+    let joins = |last: &mut Value| {
+        last["role"] == "user" && last["content"].as_array().is_some_and(|parts| joins_any_text || parts.iter().all(is_reminder))
+    };
+    let Some((mut text, result)) = messages.pop_if(joins).zip(messages.last_mut()) else { return };
+    let own = [result["content"].take(), text["content"].take()].into_iter();
+    result["content"] = own.filter_map(|mut parts| parts.as_array_mut().map(std::mem::take)).flatten().collect();
 }
 
 /// Appends a message in chat form. Each tool result becomes a message of its own, before the text beside it.

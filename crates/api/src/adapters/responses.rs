@@ -9,21 +9,64 @@ mod tools;
 use serde_json::{Value, json};
 
 use super::Event;
-use super::chat::{choose_tools, joined_name, set_effort, with_template_fields};
+use super::chat::{choose_tools, joined_name, keep_reasoning, set_effort, with_template_fields};
 use super::logprobs::{self, Names, TextLogprobs};
+use crate::chat::Chat;
 use crate::error::ApiError;
-use crate::fields::Fields;
+use crate::fields::{Fields, Object};
 use crate::generation::prompt::{Encoding, Prompts};
 use crate::generation::sampling::{Dialect, constraint};
-use crate::generation::{Accepted, Context, Generation};
+use crate::generation::{Accepted, Context, Generation, truncation};
 use output::{ResponseWriter, Shape};
-use tools::Toolbox;
 pub(super) use tools::is_hosted;
+use tools::{Targets, Toolbox};
 
 const NO_CONVERSATIONS: &str = "use `previous_response_id`, or send the whole history in `input`";
 const STATELESS: &str = "this server stores no responses, so set `store: false` and send the whole history in `input`";
 
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
+    let (chat, targets) = chat(fields)?;
+    let options = fields.object("prompt_cache_options")?;
+    let prewarm = options.map_or(Ok(false), |options| options.flag("prewarm"))?;
+    let limit = if prewarm { Some(1) } else { fields.integer("max_output_tokens")? };
+    let top = top_logprobs(fields)?;
+    let dialect = Dialect { max_tokens: limit.map(|tokens| (tokens, "max_output_tokens")), logprobs: top, ..Dialect::default() };
+    let prompts = prompts(context, fields, Encoding::read(context.checkpoint(), fields, "input")?, chat)?;
+    let mut generation = Generation::read(context, fields, prompts, dialect)?;
+    let compared = options.map_or(Ok(None), |options| options.string("comparison_response_id"))?;
+    generation.extras.compared = compared.map(super::diagnostics::response_number);
+    let shape = Shape {
+        settings: settings::read(fields, &generation)?,
+        marked: generation.retained_tokens(context, 0),
+        targets,
+        logprobs: top.map(|_| Names::read(context, fields)).transpose()?.map(TextLogprobs::new),
+        prewarm,
+    };
+    Ok((generation, Box::new(ResponseWriter::new(shape))))
+}
+
+/// `POST /v1/responses/input_tokens`.
+///
+/// # Errors
+/// Names the field.
+pub fn count_input_tokens(context: &Context, body: &Object) -> Result<Value, ApiError> {
+    let fields = Fields::new(body);
+    let prompts = prompts(context, fields, Encoding::read(context.checkpoint(), fields, "input")?.for_counting(), chat(fields)?.0)?;
+    Ok(json!({"object": "response.input_tokens", "input_tokens": prompts.tokens[0].len()}))
+}
+
+fn prompts(context: &Context, fields: Fields, encoding: Encoding, chat: Chat) -> Result<Prompts, ApiError> {
+    match fields.string("truncation")? {
+        None | Some("disabled") => Prompts::chat(context, encoding, chat),
+        Some("auto") => {
+            let output_tokens = fields.integer("max_output_tokens")?.and_then(|tokens| tokens.try_into().ok());
+            truncation::fit(context, encoding, &chat, output_tokens.unwrap_or(usize::MAX))
+        }
+        Some(_) => Err(fields.invalid("truncation", "must be auto or disabled")),
+    }
+}
+
+fn chat(fields: Fields) -> Result<(Chat, Targets), ApiError> {
     fields.refuse(&["previous_response_id"]).map_err(stateless)?;
     fields
         .refuse(&["conversation"])
@@ -35,21 +78,15 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
     choose_tools(fields, &mut chat)?;
     let format = fields.object("text")?.map_or(Ok(None), |text| text.object("format"))?;
     chat.constraint = constraint(fields, format.map(|format| (format, "text")))?;
-    set_effort(&mut chat, fields.object("reasoning")?.map_or(Ok(None), |reasoning| reasoning.string("effort"))?);
-    let prewarm = fields.object("prompt_cache_options")?.map_or(Ok(false), |options| options.flag("prewarm"))?;
-    let limit = if prewarm { Some(1) } else { fields.integer("max_output_tokens")? };
-    let top = top_logprobs(fields)?;
-    let dialect = Dialect { max_tokens: limit.map(|tokens| (tokens, "max_output_tokens")), logprobs: top, ..Dialect::default() };
-    let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "input")?, chat)?;
-    let generation = Generation::read(context, fields, prompts, dialect)?;
-    let shape = Shape {
-        settings: settings::read(fields, &generation)?,
-        marked: generation.retained_tokens(context, 0),
-        targets: toolbox.targets,
-        logprobs: top.map(|_| Names::read(context, fields)).transpose()?.map(TextLogprobs::new),
-        prewarm,
-    };
-    Ok((generation, Box::new(ResponseWriter::new(shape))))
+    if let Some(reasoning) = fields.object("reasoning")? {
+        set_effort(&mut chat, reasoning.string("effort")?);
+        match reasoning.string("context")? {
+            None | Some("auto") => {}
+            Some(turns @ ("all_turns" | "current_turn")) => keep_reasoning(&mut chat, turns == "all_turns"),
+            Some(_) => return Err(reasoning.invalid("context", "must be auto, current_turn or all_turns")),
+        }
+    }
+    Ok((chat, toolbox.targets))
 }
 
 /// Either field turns log probabilities on.
@@ -97,6 +134,8 @@ fn convert(item: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) -> Re
     };
     match item_type(item)? {
         "message" => message(item, messages)?,
+        // What another of Codex's agents says.
+        "agent_message" => messages.push(json!({"role": "user", "content": parts(item, "content")?})),
         "function_call" => call(item, (name()?, item.required("arguments", Fields::string)?.into()), messages)?,
         "custom_tool_call" => call(item, (name()?, json!({"input": item.required("input", Fields::string)?})), messages)?,
         "tool_search_call" => call(item, (tools::SEARCH.into(), item.required("arguments", Fields::value)?.clone()), messages)?,
@@ -158,6 +197,8 @@ fn parts(item: Fields, name: &'static str) -> Result<Vec<Value>, ApiError> {
         let mut own = text_part(match part.required("type", Fields::string)? {
             "input_text" | "output_text" | "text" => part.required("text", Fields::string)?,
             "refusal" => part.required("refusal", Fields::string)?,
+            // Only OpenAI's own servers encrypt it.
+            "encrypted_content" => part.required("encrypted_content", Fields::string)?,
             other => return Err(part.unsupported("type", format!("{other:.40} (only text is served)"))),
         });
         part.get("prompt_cache_breakpoint").into_iter().for_each(|marker| own["prompt_cache_breakpoint"] = marker.clone());

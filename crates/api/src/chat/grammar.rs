@@ -59,6 +59,8 @@ pub(super) struct Builder<'a> {
     properties_squared: usize,
     /// Why a tool cannot have a grammar.
     refusal: Option<String>,
+    /// Calls are constrained even where the model chooses whether to make one.
+    is_strict: bool,
 }
 
 impl<'a> Builder<'a> {
@@ -73,7 +75,12 @@ impl<'a> Builder<'a> {
             budget: Default::default(),
             properties_squared: 0,
             refusal: None,
+            is_strict: false,
         }
+    }
+
+    pub fn strict(self, is_strict: bool) -> Self {
+        Self { is_strict, ..self }
     }
 
     /// `tools` are those that may be called, and `answer` is the expression of the request's constraint. `None` if the answer is free.
@@ -91,7 +98,7 @@ impl<'a> Builder<'a> {
     fn start(&mut self, chat: &Chat, tools: &[Tool], thinking: Thinking, answer: Option<String>) -> Option<String> {
         let forced = chat.forces_a_call();
         let several = chat.allows_several_calls() && self.dialect.tools != ToolFormat::Harmony;
-        let strict = tools.iter().any(|tool| tool.strict);
+        let strict = self.is_strict;
         let answer = answer.map(|answer| self.rule(&answer));
         let body = match (thinking, answer) {
             (Thinking::Harmony { in_message }, answer) if forced || strict || answer.is_some() => {

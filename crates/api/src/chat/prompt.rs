@@ -9,6 +9,8 @@ use std::collections::HashMap;
 /// Begins a user message that stands for a developer message of gpt-oss.
 const HARMONY_DEVELOPER: &str = "<|end|><|start|>developer<|message|>";
 
+const NO_CALLS: &str = "Answer in plain text, without calling a function.";
+
 /// `messages` are normalized. The client's text is escaped first, because adapting a chat writes control tokens into its messages.
 pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
     let Some(controls) = text.control_tokens() else { return render_as_given(chat, messages, text, dialect) };
@@ -64,8 +66,8 @@ fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
     };
     if traits.renders_calls {
         messages = adapt_history(messages, dialect);
-    } else if syntax.open == LFM2.open {
-        // Its older templates show tools and results, and expect calls in the content.
+    } else if syntax.open == LFM2.open || traits.renders_tools {
+        // Such templates, as Granite's and LFM2's older ones, may show results but expect calls in the content.
         messages = calls_as_text(&messages, syntax, true);
     }
     if chat.tools.is_empty() {
@@ -83,8 +85,9 @@ fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
     if !traits.renders_calls {
         messages = calls_as_text(&messages, syntax, phi);
     }
-    if chat.tool_choice == ToolChoice::None {
-        return render(&messages, &chat.tools);
+    if chat.tool_choice == ToolChoice::None && messages.last().is_some_and(|last| last["role"] != "assistant") {
+        // Leaving the tools out would change the prompt's start.
+        messages.last_mut().into_iter().for_each(|last| last["content"] = joined(&message_text(last), NO_CALLS, "\n\n"));
     }
     if phi {
         return render(&with_phi_tools(messages, &chat.tools), &chat.tools);

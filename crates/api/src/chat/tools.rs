@@ -4,6 +4,7 @@ use super::ToolChoice;
 use super::schema::{self, SCHEMA_DEPTH_MAX};
 use crate::error::ApiError;
 use serde_json::{Value, json};
+use std::borrow::Cow;
 
 /// Most tools of one request.
 const TOOLS_MAX: usize = 512;
@@ -11,6 +12,8 @@ const TOOLS_MAX: usize = 512;
 const TOOLS_BYTES_MAX: usize = 1 << 20;
 /// Longest function name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
+const TOOL_ORDER: [&str; 2] = ["type", "function"];
+const FUNCTION_ORDER: [&str; 3] = ["name", "description", "parameters"];
 
 /// An adapter sets this flag on a tool that the prompt's list leaves out, because a message defines it. Adding it to the list would
 /// change the beginning of the prompt, and so lose the cached prefix.
@@ -50,17 +53,40 @@ pub(crate) fn is_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_name_char)
 }
 
-/// The tools of the prompt's list, without the adapters' flags; `None` if no tool has one.
-pub(super) fn listed(tools: &[Value]) -> Option<Vec<Value>> {
-    let flagged = tools.iter().any(|tool| tool[UNLISTED] == true || tool[BARRED] == true);
+/// The tools of the prompt's list, without the adapters' flags. Their fields have one order, since templates print them as JSON.
+pub(crate) fn shown(tools: &[Value]) -> Cow<'_, [Value]> {
+    let is_ordered = |object: &Value, order: &[&str]| {
+        object.as_object().is_none_or(|fields| fields.keys().is_sorted_by_key(|key| rank(key, order)))
+    };
+    let is_plain = |tool: &Value| {
+        tool[UNLISTED] != true
+            && tool[BARRED] != true
+            && is_ordered(tool, &TOOL_ORDER)
+            && is_ordered(&tool["function"], &FUNCTION_ORDER)
+    };
+    if tools.iter().all(is_plain) {
+        return tools.into();
+    }
     // Without any list, a template would not explain how to call a tool.
     let none_listed = tools.iter().all(|tool| tool[UNLISTED] == true);
-    let shown = tools.iter().filter(|tool| tool[if none_listed { BARRED } else { UNLISTED }] != true);
     let plain = |tool: &Value| {
-        let fields = tool.as_object().into_iter().flatten().filter(|(key, _)| *key != UNLISTED && *key != BARRED);
-        Value::Object(fields.map(|(key, value)| (key.clone(), value.clone())).collect())
+        let mut tool = ordered(tool, &TOOL_ORDER);
+        tool.get_mut("function").into_iter().for_each(|function| *function = ordered(function, &FUNCTION_ORDER));
+        tool
     };
-    flagged.then(|| shown.map(plain).collect())
+    tools.iter().filter(|tool| tool[if none_listed { BARRED } else { UNLISTED }] != true).map(plain).collect()
+}
+
+fn ordered(object: &Value, order: &[&str]) -> Value {
+    let mut fields: Vec<_> =
+        object.as_object().into_iter().flatten().filter(|(key, _)| *key != UNLISTED && *key != BARRED).collect();
+    fields.sort_by_key(|(key, _)| rank(key, order));
+    Value::Object(fields.into_iter().map(|(key, value)| (key.clone(), value.clone())).collect())
+}
+
+/// Fields that `order` lacks come last, by name.
+fn rank<'k>(key: &'k str, order: &[&str]) -> (usize, &'k str) {
+    (order.iter().position(|name| *name == key).unwrap_or(order.len()), key)
 }
 
 /// Checks all tools and gives those that `choice` lets the model call.

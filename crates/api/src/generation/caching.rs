@@ -22,12 +22,40 @@ const OPENAI_S: u32 = 30 * 60;
 /// Stands for the lifetime in `prompt_cache_options` until [`read`] replaces it.
 const INHERITED: u32 = 0;
 
+/// Claude Code puts this line into its system prompt. It may differ in every request.
+const BILLING_HEADER: &str = "x-anthropic-billing-header";
+/// Beyond so many bytes, a breakpoint at the end of a chat is placed without rendering the chat again.
+const RENDERED_AGAIN_BYTES_MAX: usize = 32 << 10;
+
 /// The prefix of a chat that ends with a marked tool, message or part.
 pub(super) struct Breakpoint {
     messages: usize,
     /// Parts of the last of those messages.
     parts: usize,
     seconds: u32,
+}
+
+/// Removes that line from system messages, and a part or message that has nothing else.
+pub(super) fn drop_billing_header(chat: &mut Chat) {
+    // Whether anything is left.
+    let strip = |text: &mut Value| match text {
+        Value::String(text) if text.contains(BILLING_HEADER) => {
+            *text = text.split_inclusive('\n').filter(|line| !line.starts_with(BILLING_HEADER)).collect();
+            !text.is_empty()
+        }
+        _ => true,
+    };
+    let keeps = |message: &mut Value| {
+        let is_system = matches!(message["role"].as_str(), Some("system" | "developer"));
+        match message.get_mut("content").filter(|_| is_system) {
+            Some(Value::Array(parts)) if !parts.is_empty() => {
+                parts.retain_mut(|part| if part.is_string() { strip(part) } else { part.get_mut("text").is_none_or(strip) });
+                !parts.is_empty()
+            }
+            content => content.is_none_or(strip),
+        }
+    };
+    chat.messages.as_array_mut().into_iter().for_each(|messages| messages.retain_mut(keeps));
 }
 
 /// Removes every breakpoint from a chat, because templates would print it, and gives the last breakpoints in order.
@@ -81,11 +109,19 @@ fn openai_lifetime(marker: &Value, param: &'static str) -> Result<Option<u32>, A
 pub(super) fn prefixes(
     context: &Context,
     codec: &TextCodec,
-    (mut chat, breakpoints): (Chat, Vec<Breakpoint>),
+    (mut chat, mut breakpoints): (Chat, Vec<Breakpoint>),
     (prompt, tokens, images): (&str, &[TokenId], Option<&Images>),
 ) -> Vec<Retain> {
-    (chat.add_generation_prompt, chat.continue_final_message, chat.constraint) = (false, false, None);
     let mut retain = Vec::new();
+    let is_last = |point: &mut Breakpoint| {
+        let messages = chat.messages.as_array().map_or(&[][..], Vec::as_slice);
+        point.messages == messages.len() && messages.last().is_some_and(|last| last["content"].get(point.parts).is_none())
+    };
+    if let Some(Breakpoint { seconds, .. }) = breakpoints.pop_if(|point| prompt.len() > RENDERED_AGAIN_BYTES_MAX && is_last(point))
+    {
+        retain.push(Retain::new(tokens_before(codec, tokens, opening_bytes(context, codec, &chat)), seconds));
+    }
+    (chat.add_generation_prompt, chat.continue_final_message, chat.constraint) = (false, false, None);
     for Breakpoint { messages: count, parts, seconds } in breakpoints.into_iter().rev() {
         let Some(messages) = chat.messages.as_array_mut() else { break };
         messages.truncate(count);
@@ -104,6 +140,17 @@ pub(super) fn prefixes(
     }
     retain.reverse();
     retain
+}
+
+/// What the template adds after the last message to open the answer.
+fn opening_bytes(context: &Context, codec: &TextCodec, chat: &Chat) -> usize {
+    let length = |add_generation_prompt| {
+        let (messages, template_kwargs) = (json!([{"role": "user", "content": "Hi"}]), chat.template_kwargs.clone());
+        Chat { messages, template_kwargs, add_generation_prompt, ..Chat::default() }
+            .plan(codec, context.overrides)
+            .map_or(0, |plan| plan.prompt.len())
+    };
+    length(chat.add_generation_prompt).saturating_sub(length(false))
 }
 
 /// How many of `tokens` end before the last `tail_bytes` of their text.

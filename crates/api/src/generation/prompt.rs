@@ -1,12 +1,16 @@
 //! Turns text, token ids or a chat into prompt tokens. Text far beyond the context is refused before it is tokenized whole.
 
-use millrace_checkpoint::{Checkpoint, Special, TextCodec};
+use std::sync::Arc;
+
+use millrace_checkpoint::{Checkpoint, Special, TextCodec, TokenCache};
+use millrace_control::history::Outline;
+use millrace_core::identity::TenantKey;
 use millrace_core::ids::TokenId;
 use millrace_core::message::{PromptImages, Retain};
 use serde_json::Value;
 
 use super::images::Images;
-use super::{Context, caching};
+use super::{Context, caching, outline};
 use crate::chat::{Chat, Parser};
 use crate::error::ApiError;
 use crate::fields::{Fields, integer};
@@ -29,6 +33,7 @@ pub(crate) struct Prompts {
     pub special: Special,
     pub retain: Vec<Retain>,
     pub images: PromptImages,
+    pub outline: Option<Arc<Outline>>,
 }
 
 /// The fields that change how a prompt is tokenized.
@@ -41,6 +46,7 @@ pub(crate) struct Encoding<'a> {
     truncation: Option<Truncation>,
     /// Text with clearly more tokens is refused.
     tokens_max: usize,
+    token_cache: Option<(&'a TokenCache, TenantKey, &'a str)>,
 }
 
 /// How a long prompt is cut.
@@ -103,11 +109,16 @@ impl<'a> Encoding<'a> {
         let keep = (context - output.unwrap_or(1).clamp(1, context as i64) as usize).max(1);
         let truncation = Truncation::new(fields, keep, true)?.requested(fields, context)?;
         let add_special_tokens = fields.boolean("add_special_tokens")?.unwrap_or(field == "prompt");
-        Ok(Self { checkpoint, fields, field, add_special_tokens, truncation, tokens_max: context })
+        Ok(Self { checkpoint, fields, field, add_special_tokens, truncation, tokens_max: context, token_cache: None })
     }
 
     pub(crate) fn with_truncation(self, truncation: Option<Truncation>) -> Self {
         Self { truncation, ..self }
+    }
+
+    /// Remembers the tokens of the text, for the caller's next request with the same `cache_salt`.
+    pub(crate) fn cached(self, context: &Context<'a>) -> Self {
+        Self { token_cache: context.token_cache.map(|(cache, key)| (cache, key, context.rules.model)), ..self }
     }
 
     /// With another default for `add_special_tokens`.
@@ -141,12 +152,17 @@ impl<'a> Encoding<'a> {
 
     /// `codec` is the model's, or its form for chats.
     pub(crate) fn encode(self, codec: &TextCodec, text: &str) -> Result<Vec<TokenId>, ApiError> {
+        let salt = self.fields.get("cache_salt").and_then(Value::as_str).unwrap_or_default();
+        let remembering = self
+            .token_cache
+            .map(|(cache, key, model)| codec.remembering(cache.scope(key.owner().0, &key.0, model).narrowed(salt.as_bytes())));
+        let cached = remembering.as_ref().unwrap_or(codec);
         let Some(truncation) = self.truncation else {
             self.refuse_oversized(codec, text)?;
-            return Ok(if self.add_special_tokens { codec.encode(text)? } else { codec.encode_bare(text)? });
+            return Ok(if self.add_special_tokens { cached.encode(text)? } else { cached.encode_bare(text)? });
         };
         let added = if self.add_special_tokens { codec.added_around() } else { Default::default() };
-        Ok(truncation.apply(added, &codec.encode_bare(truncation.shortened(codec, text)?)?))
+        Ok(truncation.apply(added, &cached.encode_bare(truncation.shortened(codec, text)?)?))
     }
 
     fn refuse_oversized(self, codec: &TextCodec, text: &str) -> Result<(), ApiError> {
@@ -216,6 +232,7 @@ impl Prompts {
             special,
             retain: Vec::new(),
             images: PromptImages::default(),
+            outline: None,
         })
     }
 
@@ -228,7 +245,9 @@ impl Prompts {
                 chat.template_kwargs.insert(name.clone(), default.clone());
             }
         }
+        caching::drop_billing_header(&mut chat);
         let breakpoints = caching::take_breakpoints(&mut chat)?;
+        let outline = Some(Arc::new(outline::of(&chat)));
         let blame = |error: ApiError| match error.param.as_deref() {
             Some("messages") => ApiError { param: Some(encoding.field.into()), ..error },
             _ => error,
@@ -240,7 +259,7 @@ impl Prompts {
         let plan = chat.plan(codec, context.overrides).map_err(blame)?;
         let images = Images::read(encoding.checkpoint, encoding.fields)?;
         let written = Images::write(images.as_ref(), &plan.prompt);
-        let mut tokens = encoding.encode(codec, &written.text)?;
+        let mut tokens = encoding.cached(context).encode(codec, &written.text)?;
         if tokens.is_empty() {
             return Err(ApiError::invalid(encoding.field, "the prompt is empty"));
         }
@@ -249,7 +268,17 @@ impl Prompts {
         let images = images.map(|images| images.expand(&written, &mut tokens, &mut retain)).transpose()?.unwrap_or_default();
         let special = if plan.markers.is_empty() { Special::Skip } else { Special::KeepOnly(plan.markers) };
         let (grammar, parser) = (plan.grammar, plan.parser);
-        Ok(Self { field: encoding.field, tokens: vec![tokens], continues_prompt, grammar, parser, special, retain, images })
+        Ok(Self {
+            field: encoding.field,
+            tokens: vec![tokens],
+            continues_prompt,
+            grammar,
+            parser,
+            special,
+            retain,
+            images,
+            outline,
+        })
     }
 }
 

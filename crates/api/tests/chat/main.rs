@@ -10,6 +10,7 @@ mod embeddings;
 mod families;
 mod fitting;
 mod limits;
+mod prefixes;
 mod prompts;
 mod scores;
 mod walks;

@@ -54,7 +54,8 @@ fn the_generic_prompt_shows_tools_calls_and_results() {
                <tool_response>\n4 m\n</tool_response>\n<tool_response>\n3 m\n</tool_response>\nSo?<|im_end|>\n<|im_start|>assistant\n";
     assert!(prompt.ends_with(end), "{prompt}");
     let none = plan(&DEMO, &Chat { tool_choice: ToolChoice::None, ..history() });
-    assert!(none.prompt.ends_with(end) && !none.prompt.contains("<tools>") && none.grammar.is_none());
+    let start = prompt.strip_suffix("<|im_end|>\n<|im_start|>assistant\n").unwrap();
+    assert!(none.prompt.starts_with(start) && none.prompt.contains("without calling a function") && none.grammar.is_none());
 }
 
 #[test]

@@ -104,7 +104,8 @@ async fn show(local: &mut Local, screen: &Screen) -> Result<Seen> {
     let mut seen = Seen::default();
     let messages = converse(&talk, screen, &mut seen).await?;
     survive(local, &talk, screen, &mut seen).await?;
-    seen.restored_tokens = restart_nodes(local, &talk, screen, messages).await?;
+    seen.restored_tokens = restart_nodes(local, &talk, screen, messages.clone()).await?;
+    miss(&talk, screen, messages).await?;
     Ok(seen)
 }
 
@@ -151,6 +152,20 @@ async fn restart_nodes(local: &mut Local, talk: &Talk, screen: &Screen, mut mess
     ensure!(cached > 0, "the conversation was not cached after the restart");
     screen.note("The conversation came back from disk.");
     Ok(cached)
+}
+
+/// Puts the time into the system prompt, as agents do by mistake, and shows what the cluster says of the miss.
+async fn miss(talk: &Talk, screen: &Screen, mut messages: Vec<Value>) -> Result<()> {
+    screen.section("A cache miss");
+    screen.aside("The same question, but the system prompt now begins with the time");
+    messages[0]["content"] = json!(format!("It is 12:00. {}", script::SYSTEM));
+    messages.push(json!({"role": "user", "content": script::LAST_QUESTION}));
+    let answer = spoken(talk, screen, json!({"messages": messages, "max_tokens": TURN_TOKENS})).await?;
+    screen.figures(&answer);
+    let miss = &answer.timings["cache_miss"];
+    ensure!(miss["changed"]["part"] == "system", "the miss was not traced to the system prompt: {miss}");
+    screen.note(miss["explanation"].as_str().unwrap_or_default());
+    Ok(())
 }
 
 /// That neither the folder nor a process is there any more.

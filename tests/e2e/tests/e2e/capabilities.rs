@@ -85,7 +85,7 @@ async fn long_sequences_go_or_move_to_nodes_with_a_longer_context() {
     let mut fleet = fleet(&model).await;
     add_node(&mut fleet, 1, &model, &[&format!("--max-model-len={context}")]).await;
     let refused = complete(&fleet, "m", long, json!({})).await;
-    assert!(refused.status == 400 && refused.text.contains(&format!("over the limit of {context}")), "{refused:?}");
+    assert!(refused.status == 400 && refused.text.contains(&format!("maximum context length is {context} tokens")), "{refused:?}");
     assert_eq!(http::send(fleet.proxy, "GET", "/v1/models", "").await.unwrap().ok()["data"][0]["max_model_len"], context);
     add_node(&mut fleet, 2, &model, &[]).await;
     let attempts =

@@ -18,7 +18,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-checkpoint", &["millrace-types", "millrace-files", "millrace-memory"]),
     ("millrace-net", &["millrace-types", "millrace-files"]),
     ("millrace-options", &["millrace-checkpoint", "millrace-types", "millrace-net"]),
-    ("millrace-control", &["millrace-core"]),
+    ("millrace-control", &["millrace-core", "millrace-memory"]),
     ("millrace-api", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-memory"]),
     ("millrace-proxy", &["millrace-net", "millrace-api", "millrace-memory"]),
     (
@@ -199,7 +199,8 @@ fn every_direct_dependency_has_one_version_and_a_reason() {
             versions.entry(name(&metadata, &dep.pkg)).or_default().insert(metadata[&dep.pkg].version.to_string());
         }
     }
-    versions.retain(|_, versions| versions.len() > 1);
+    // Version 1 only encodes, and 0.23 builds the tokenizer.
+    versions.retain(|name, versions| versions.len() > if *name == "tokenizers" { 2 } else { 1 });
     assert!(versions.is_empty(), "more than one version: {versions:?}");
     let manifest = std::fs::read_to_string(repository().join("Cargo.toml")).unwrap();
     let section = manifest.split("[workspace.dependencies]").nth(1).unwrap().split("\n[").next().unwrap();

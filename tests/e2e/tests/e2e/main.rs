@@ -38,6 +38,7 @@ mod e2e {
     mod matrix;
     mod migration;
     mod millctl;
+    mod misses;
     mod models;
     mod operations;
     mod pods;

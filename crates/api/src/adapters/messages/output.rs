@@ -1,5 +1,6 @@
 //! Writes an Anthropic message, whole or as a stream of content blocks.
 
+use millrace_control::history::Diagnosis;
 use serde_json::{Value, json};
 
 use crate::adapters::parts::{Kind, Part, classify};
@@ -22,12 +23,16 @@ pub(super) struct MessageWriter {
     open: Option<Part>,
     /// Blocks that the stream has begun.
     blocks: usize,
+    /// The request only fills the cache, so its one token is left out.
+    pub(super) is_prewarm: bool,
+    /// The field of that name, if the request asks for it.
+    pub(super) diagnostics: Option<Value>,
 }
 
 impl MessageWriter {
     pub(super) fn new(context: &Context, generation: &Generation) -> Self {
         let [marked, marked_long] = [0, LONG_S].map(|seconds| generation.retained_tokens(context, seconds));
-        Self { marked, marked_long, window: super::window(context), open: None, blocks: 0 }
+        Self { marked, marked_long, window: super::window(context), open: None, blocks: 0, is_prewarm: false, diagnostics: None }
     }
 
     /// The three input counts add up to the prompt. Cache creation is what was computed up to the last breakpoint.
@@ -38,20 +43,23 @@ impl MessageWriter {
             "cache_creation_input_tokens": created,
             "cache_read_input_tokens": counts.cached,
             "cache_creation": {"ephemeral_5m_input_tokens": created - long, "ephemeral_1h_input_tokens": long},
-            "output_tokens": counts.output,
+            "output_tokens": if self.is_prewarm { 0 } else { counts.output },
         })
     }
 
     fn message(&self, head: &Head, content: Vec<Value>, finish: Option<&Finish>, counts: Counts) -> Value {
         let (reason, sequence) = finish.map_or((Value::Null, Value::Null), |finish| self.stop_reason(finish, counts));
-        json!({
+        let mut message = json!({
             "id": Api::Messages.response_id(head.id), "type": "message", "role": "assistant", "model": head.model,
             "content": content, "stop_reason": reason, "stop_sequence": sequence, "usage": self.usage(counts),
-        })
+        });
+        self.diagnostics.iter().for_each(|diagnostics| message["diagnostics"] = diagnostics.clone());
+        message
     }
 
     fn stop_reason(&self, finish: &Finish, counts: Counts) -> (Value, Value) {
         let reason = match finish {
+            _ if self.is_prewarm => "max_tokens",
             Finish::Stop | Finish::StopToken(_) => "end_turn",
             Finish::ToolCalls => "tool_use",
             Finish::Length if (counts.prompt + counts.output) as usize >= self.window => "model_context_window_exceeded",
@@ -62,7 +70,7 @@ impl MessageWriter {
     }
 
     fn deltas(&mut self, head: &Head, deltas: Vec<Delta>, events: &mut Vec<Value>) {
-        for delta in deltas {
+        for delta in deltas.into_iter().take(if self.is_prewarm { 0 } else { usize::MAX }) {
             let Some((begins, text)) = classify(self.open.as_ref(), delta) else { continue };
             if let Some(kind) = begins {
                 self.begin_block(head, kind, events);
@@ -97,13 +105,17 @@ impl MessageWriter {
 }
 
 impl Writer for MessageWriter {
+    fn set_diagnosis(&mut self, diagnosis: Diagnosis) {
+        self.diagnostics = Some(crate::adapters::diagnostics::of_message(diagnosis));
+    }
+
     fn whole(&mut self, head: &Head, mut answers: Vec<Answer>, total: Counts) -> Value {
         let answer = answers.remove(0);
         let mut parts = answer.parts();
         if parts.is_empty() {
             parts.push(Part { kind: Kind::Text, text: String::new() });
         }
-        let content = parts.iter().enumerate().map(|(index, part)| block(head, index, part)).collect();
+        let content = parts.iter().enumerate().filter(|_| !self.is_prewarm).map(|(index, part)| block(head, index, part)).collect();
         let mut message = self.message(head, content, Some(&answer.end.finish), total);
         answer.end.timings.into_iter().for_each(|timings| message["millrace"] = timings);
         message
@@ -122,7 +134,7 @@ impl Writer for MessageWriter {
     fn end(&mut self, head: &Head, _: usize, end: End) -> Vec<Event> {
         let mut events = Vec::new();
         self.deltas(head, end.deltas, &mut events);
-        if self.blocks == 0 {
+        if self.blocks == 0 && !self.is_prewarm {
             self.begin_block(head, Kind::Text, &mut events);
         }
         self.end_block(head, &mut events);

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use millrace_control::history::Diagnosis;
 use serde_json::{Value, json};
 
 use super::stored::ResponseId;
@@ -166,6 +167,10 @@ impl ResponseWriter {
 }
 
 impl Writer for ResponseWriter {
+    fn set_diagnosis(&mut self, diagnosis: Diagnosis) {
+        self.shape.settings["prompt_cache_diagnostics"] = crate::adapters::diagnostics::of_response(diagnosis);
+    }
+
     fn set_state(&mut self, is_stored: bool, previous: Option<ResponseId>) {
         (self.shape.settings["store"], self.shape.settings["previous_response_id"]) = (is_stored.into(), json!(previous));
     }

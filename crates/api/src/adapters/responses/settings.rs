@@ -34,7 +34,7 @@ pub(super) fn read(fields: Fields, generation: &Generation) -> Result<Value, Api
         "tools": fields.list("tools")?.iter().filter(|tool| !is_hosted(tool)).map(tool).collect::<Value>(),
         "top_logprobs": logits.logprobs.unwrap_or(0),
         "top_p": number(generation.sampling.top_p),
-        "truncation": "disabled",
+        "truncation": fields.string("truncation")?.unwrap_or("disabled"),
     }))
 }
 

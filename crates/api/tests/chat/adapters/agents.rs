@@ -259,7 +259,8 @@ fn stop_strings_cut_only_content_unless_they_are_markup() {
 fn a_tool_that_is_not_allowed_is_not_called() {
     let allowed = json!({"type": "allowed_tools", "allowed_tools": {"mode": "auto", "tools": [tool("f", json!({}))]}});
     let body = json!({"messages": question(), "tools": [tool("f", json!({})), tool("wipe", json!({}))], "tool_choice": allowed});
-    assert!(!prompt(Api::Chat, &body).contains("wipe"));
+    assert!(prompt(Api::Chat, &body).contains("wipe"));
+    assert!(!accept(Api::Chat, &body).unwrap().0.extras.options.logits.grammar.unwrap().contains("wipe"));
     assert_eq!(respond(Api::Chat, &body, &call("wipe", "{}")).0["choices"][0]["finish_reason"], "stop");
 }
 

@@ -1,0 +1,130 @@
+//! The history of prompts in admin queries: gateways share it, and `cache lookup` explains a request with it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use millrace_api::adapters::{self, Api};
+use millrace_api::generation::Context;
+use millrace_api::request::Rules;
+use millrace_control::history::Summary;
+use millrace_control::types::RequestSpec;
+use millrace_net::shutdown::Shutdown;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::Admin;
+use crate::dispatch::DEFAULT_TENANT;
+use crate::tenant::TenantId;
+
+const FORGET_INTERVAL: Duration = Duration::from_secs(10);
+/// The prompts of one query have about so many tokens.
+const BATCH_TOKENS: u32 = 1 << 20;
+
+/// The body of an HTTP request, and who would send it.
+#[derive(Debug, Deserialize)]
+pub(super) struct Body {
+    request: String,
+    tenant: Option<String>,
+    model: Option<String>,
+}
+
+impl Admin {
+    /// Sends the other gateways the summaries of this one's prompts. A gateway that misses some explains less.
+    pub(crate) async fn share_prompts(self: Arc<Self>, over: Shutdown) {
+        let (cache, mut forget) = (&self.dispatcher.journal().cache, tokio::time::interval(FORGET_INTERVAL));
+        loop {
+            let mut unsent = tokio::select! {
+            unsent = cache.take_unsent() => unsent.into_iter(),
+            _ = forget.tick() => {
+            cache.forget_deleted_tenants();
+            continue;
+            }
+            _ = over.wait() => return,
+            };
+            while unsent.len() > 0 && !self.proposer.roster.others().is_empty() {
+                let (mut batch, mut tokens) = (Vec::new(), 0);
+                while let Some(summary) = (tokens < BATCH_TOKENS).then(|| unsent.next()).flatten() {
+                    tokens += summary.tokens;
+                    batch.push(json!(*summary));
+                }
+                self.ask_others(json!({"q": "prompts", "summaries": batch})).await;
+            }
+        }
+    }
+
+    pub(super) fn add_prompts(&self, summaries: Vec<Summary>) -> Value {
+        let served = summaries.into_iter().filter(|summary| self.models().named(&summary.model).is_some());
+        served.for_each(|summary| self.dispatcher.journal().cache.history.lock().add(Arc::new(summary)));
+        Value::Null
+    }
+
+    pub(super) fn own_prompt(&self, owner: u64, id: u128) -> Value {
+        json!(self.dispatcher.journal().cache.history.lock().summary(owner, id).as_deref())
+    }
+
+    /// Gets the summary of a tenant's response from the other gateways, unless it is here.
+    pub(crate) async fn fetch_prompt(&self, tenant: &TenantId, id: u128) {
+        let history = &self.dispatcher.journal().cache.history;
+        let Some(owner) = tenant.owner.filter(|owner| id != 0 && history.lock().summary(owner.0, id).is_none()) else { return };
+        let answers = self.ask_others(json!({"q": "prompt", "owner": owner.0, "id": format!("{id:032x}")})).await;
+        let found = answers.into_iter().find_map(|(_, answer)| serde_json::from_value::<Summary>(answer?).ok());
+        found.into_iter().for_each(|summary| history.lock().remember(Arc::new(summary)));
+    }
+
+    /// What a request would find on the node that has the most of it, and why no more.
+    pub(super) async fn lookup_request(&self, asked: Body) -> Result<Value, String> {
+        let (spec, model) = self.read_request(asked).await?;
+        let (dispatcher, cache) = (self.bound(Some(&model))?, &self.dispatcher.journal().cache);
+        let (block_tokens, gone) = (dispatcher.model().layout.block_tokens, || format!("not found: tenant {:?}", spec.tenant));
+        let survey = dispatcher.gateway().survey(Instant::now(), &spec).ok_or_else(gone)?;
+        let mut prompt = cache.prompt(&spec, &model, block_tokens, survey).ok_or_else(gone)?;
+        let (block_tokens, tokens, holdings) = (u32::from(block_tokens), prompt.summary.tokens, &prompt.survey.holdings);
+        if let Some(best) = holdings.iter().max_by_key(|holding| holding.blocks).filter(|_| !prompt.found.bypasses_cache) {
+            (prompt.found.node, prompt.found.cached_tokens) =
+                (Some(best.node), best.blocks.min(tokens.saturating_sub(1) / block_tokens) * block_tokens);
+        }
+        let cache_miss = cache.describe(&cache.explain(&prompt));
+        let cluster = self.proposer.cluster.read();
+        let nodes = holdings.iter().filter_map(|holding| {
+Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.blocks, "cached_tokens": holding.blocks * block_tokens}))
+});
+        let nodes: Vec<Value> = nodes.collect();
+        Ok(
+            json!({"prompt_tokens": tokens, "block_tokens": block_tokens, "blocks": tokens / block_tokens, "nodes": nodes, "cache_miss": cache_miss}),
+        )
+    }
+
+    /// The first prompt of a body as a gateway would submit it, and its model.
+    async fn read_request(&self, Body { request, tenant, model }: Body) -> Result<(RequestSpec, String), String> {
+        let usage = |error: millrace_api::error::ApiError| format!("usage: --request: {}", error.message);
+        let tenant = tenant.unwrap_or_else(|| DEFAULT_TENANT.into());
+        let tenant_key =
+            self.proposer.cluster.read().tenant(&tenant).copied().ok_or_else(|| format!("not found: tenant {tenant:?}"))?;
+        let body = millrace_api::fields::parse(request.as_bytes(), request.len()).map_err(usage)?;
+        let name = model.as_deref().or(adapters::model(&body).map_err(usage)?);
+        let offered = name
+            .filter(|name| self.models().named(name).is_none())
+            .and_then(|name| self.dispatcher.gateway().adapter(&tenant, name));
+        let served = offered.as_ref().map_or_else(|| self.served(name), |offered| Ok(&offered.served))?.clone();
+        let (checkpoints, overrides, tokens_max) =
+            (self.checkpoints.clone(), self.config.flags.api.overrides(), self.dispatcher.tokens_max());
+        let read = move || {
+            let rules = Rules { checkpoint: &checkpoints[served.name()], model: served.name(), answer_max: 0, tokens_max };
+            let context = Context {
+                overrides,
+                block_tokens: served.declared.layout.block_tokens.into(),
+                takes_options: true,
+                ..rules.into()
+            };
+            let (mut generation, _) = Api::of_body(&body).read(&context, &body).map_err(usage)?;
+            let mut spec = RequestSpec::new(tenant, generation.prompts.swap_remove(0), generation.sampling);
+            (spec.tenant_key, spec.options, spec.outline) =
+                (Some(tenant_key), generation.extras.options, generation.extras.outline);
+            spec.cache_salt =
+                offered.as_ref().map_or(generation.cache_salt.clone(), |offered| offered.adapter.salt(&generation.cache_salt));
+            spec.options.adapter = offered.map(|offered| offered.adapter);
+            Ok((spec, served.name().to_owned()))
+        };
+        tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?
+    }
+}

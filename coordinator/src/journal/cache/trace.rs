@@ -1,0 +1,87 @@
+//! The rows of a trace, kept only while `millctl cache record` polls for them.
+
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+/// A recorder that has not polled for so long is gone.
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Hash ids that wait for the next poll. A row counts for [`ROW_IDS`] more.
+const IDS_MAX: usize = 1 << 16;
+const ROW_IDS: usize = 8;
+
+/// A line of a Mooncake trace, but with Unix time, and with names to select by.
+#[derive(Debug, Serialize)]
+pub(crate) struct Row {
+    pub timestamp: u64,
+    pub input_length: u32,
+    pub output_length: u32,
+    pub hash_ids: Vec<u64>,
+    pub model: String,
+    pub tenant: String,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Recording {
+    /// Who records, and its last poll.
+    recorder: Option<(u64, Instant)>,
+    rows: Vec<Row>,
+    ids: usize,
+    dropped: u64,
+}
+
+impl Recording {
+    pub(super) fn is_on(&mut self, now: Instant) -> bool {
+        if self.recorder.is_some_and(|(_, polled)| now > polled + POLL_TIMEOUT) {
+            *self = Self::default();
+        }
+        self.recorder.is_some()
+    }
+
+    pub(crate) fn push(&mut self, now: Instant, row: Row) {
+        match self.is_on(now) {
+            true if self.ids < IDS_MAX => {
+                self.ids += row.hash_ids.len() + ROW_IDS;
+                self.rows.push(row);
+            }
+            true => self.dropped += 1,
+            false => {}
+        }
+    }
+
+    /// The rows since the last poll, and how many did not fit; `None` while another recorder polls.
+    pub(crate) fn poll(&mut self, now: Instant, recorder: u64, is_last: bool) -> Option<(Vec<Row>, u64)> {
+        if self.is_on(now) && self.recorder.is_some_and(|(own, _)| own != recorder) {
+            return None;
+        }
+        let taken = std::mem::replace(self, Self { recorder: (!is_last).then_some((recorder, now)), ..Self::default() });
+        Some((taken.rows, taken.dropped))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_are_kept_within_a_bound_and_only_for_one_recorder_that_polls() {
+        let (mut recording, now) = (Recording::default(), Instant::now());
+        let row = || Row {
+            timestamp: 0,
+            input_length: 1,
+            output_length: 1,
+            hash_ids: vec![0; IDS_MAX / 2],
+            model: String::new(),
+            tenant: String::new(),
+        };
+        let poll = |recording: &mut Recording, now, recorder| {
+            recording.poll(now, recorder, false).map(|(rows, dropped)| (rows.len(), dropped))
+        };
+        recording.push(now, row());
+        assert_eq!(poll(&mut recording, now, 1), Some((0, 0)));
+        (0..3).for_each(|_| recording.push(now, row()));
+        assert_eq!([2, 1].map(|recorder| poll(&mut recording, now, recorder)), [None, Some((2, 1))]);
+        recording.push(now, row());
+        assert_eq!(poll(&mut recording, now + 2 * POLL_TIMEOUT, 2), Some((0, 0)));
+    }
+}

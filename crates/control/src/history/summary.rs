@@ -1,0 +1,178 @@
+//! A prompt as hashes under its tenant's key. Without the key they say nothing of its text.
+
+use millrace_core::identity::{Chain, Fingerprint, TenantKey};
+use millrace_core::ids::{BlockHash, Epoch, NodeId, TokenId};
+use millrace_core::route::Candidate;
+use millrace_core::sampling::mix;
+use serde::{Deserialize, Serialize};
+
+use crate::types::RequestSpec;
+
+/// The tokens of a hash id in a trace, and the most between two marks.
+pub const TRACE_BLOCK_TOKENS: u32 = 512;
+/// Marks are at most a prompt's length divided by this apart, so that short prompts have a fine grid.
+const MARK_DIVISOR: u32 = 16;
+/// A prompt that is no chat is recognised by so many last tokens.
+const ENDING_TOKENS: usize = 64;
+
+/// Hashes of the parts of a chat. They have no key yet, so they are not kept beyond their request.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Outline {
+    pub tools: u64,
+    /// The system messages at the start.
+    pub system: u64,
+    /// What else the template gets.
+    pub settings: u64,
+    /// Each of the other messages.
+    pub messages: Vec<u64>,
+}
+
+/// The names of a prompt's full blocks, and what each live node was believed to hold of them.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Survey {
+    pub names: Vec<BlockHash>,
+    pub holdings: Vec<Holding>,
+}
+
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Holding {
+    pub node: NodeId,
+    pub epoch: Epoch,
+    /// Leading blocks.
+    pub blocks: u32,
+}
+
+impl Holding {
+    pub(crate) const fn of(Candidate { view, .. }: &Candidate) -> Self {
+        Self { node: view.node, epoch: view.epoch, blocks: view.prefix_blocks }
+    }
+}
+
+impl Survey {
+    /// The prompt's hash ids in a trace: one for each [`TRACE_BLOCK_TOKENS`], the last of them partial.
+    #[must_use]
+    pub fn hash_ids(&self, summary: &Summary) -> Vec<u64> {
+        let id = |number: u32| {
+            let end = ((number + 1) * TRACE_BLOCK_TOKENS).min(summary.tokens);
+            let name = self.names.get(end.div_ceil(summary.block_tokens) as usize - 1);
+            // JSON tools read 53 bits.
+            mix(name.map_or(summary.end ^ summary.ending, short) ^ u64::from(end)) >> 11
+        };
+        (0..summary.tokens.div_ceil(TRACE_BLOCK_TOKENS)).map(id).collect()
+    }
+}
+
+/// What is remembered of a prompt, and sent to the other gateways.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Summary {
+    /// Its response's, the high half first.
+    pub(super) id: [u64; 2],
+    pub owner: u64,
+    pub model: String,
+    /// Milliseconds since 1970.
+    pub at_ms: u64,
+    pub tokens: u32,
+    /// What a cache without a limit would have hit.
+    pub reusable_tokens: u32,
+    /// The node that computed it, and that node's epoch.
+    pub(super) node: [u64; 2],
+    pub(super) block_tokens: u32,
+    /// The names of the blocks at [`depths`], and of the last full one.
+    pub(super) marks: Vec<u64>,
+    pub(super) end: u64,
+    pub(super) ending: u64,
+    pub(super) adapter: u64,
+    pub(super) salt: u64,
+    pub(super) tools: u64,
+    pub(super) system: u64,
+    pub(super) settings: u64,
+    /// Empty unless it is a chat.
+    pub(super) messages: Vec<u32>,
+}
+
+impl Summary {
+    /// `None` without a tenant's key.
+    #[must_use]
+    pub fn of(spec: &RequestSpec, model: &str, block_tokens: u16, survey: &Survey) -> Option<Self> {
+        let key: TenantKey = spec.tenant_key?;
+        let chain = |salt: &[u8]| Chain::new(key, &Fingerprint::default(), salt);
+        let parts = chain(b"");
+        let keyed = |hash: u64| short(&parts.tail(&[hash as TokenId, (hash >> 32) as TokenId]));
+        let mut summary = Self {
+            owner: key.owner().0,
+            model: model.to_owned(),
+            tokens: spec.tokens.len() as u32,
+            block_tokens: block_tokens.into(),
+            end: survey.names.last().map_or(0, short),
+            ending: short(&parts.tail(&spec.tokens[spec.tokens.len().saturating_sub(ENDING_TOKENS)..])),
+            adapter: spec.options.adapter.as_ref().map_or(0, |adapter| short(&chain(&adapter.digest.0).tail(&[]))),
+            salt: short(&chain(&spec.cache_salt).tail(&[])),
+            marks: depths(block_tokens.into()).map_while(|depth| survey.names.get(depth as usize - 1)).map(short).collect(),
+            ..Self::default()
+        };
+        if let Some(outline) = &spec.outline {
+            [summary.tools, summary.system, summary.settings] = [outline.tools, outline.system, outline.settings].map(keyed);
+            summary.messages = outline.messages.iter().map(|message| keyed(*message) as u32).collect();
+        }
+        Some(summary)
+    }
+
+    /// Names the response, and the node that computes the prompt.
+    pub fn place(&mut self, id: u128, node: NodeId, epoch: Epoch) {
+        (self.id, self.node) = ([(id >> 64) as u64, id as u64], [node.0.into(), epoch.0]);
+    }
+
+    pub(super) fn key_of(owner: u64, id: u128) -> u64 {
+        mix(mix(owner ^ (id >> 64) as u64) ^ id as u64)
+    }
+
+    pub(super) fn key(&self) -> u64 {
+        Self::key_of(self.owner, u128::from(self.id[0]) << 64 | u128::from(self.id[1]))
+    }
+
+    /// Each mark's name, and the tokens up to its end.
+    pub(super) fn marks(&self) -> impl Iterator<Item = (u64, u32)> {
+        self.marks.iter().copied().zip(depths(self.block_tokens).map(|depth| depth.saturating_mul(self.block_tokens)))
+    }
+
+    /// The tokens of its full blocks.
+    pub(super) fn whole_tokens(&self) -> u32 {
+        self.tokens / self.block_tokens.max(1) * self.block_tokens
+    }
+
+    /// Under which a later turn finds it: by its first message, and by its last two.
+    pub(super) fn conversation_keys(&self) -> impl Iterator<Item = u64> {
+        self.opening_key().into_iter().chain(self.ending_keys().take(1))
+    }
+
+    pub(super) fn opening_key(&self) -> Option<u64> {
+        self.messages.first().map(|first| mix(!self.owner ^ u64::from(*first)))
+    }
+
+    /// Those that it and each of its earlier turns would end with, the latest first.
+    pub(super) fn ending_keys(&self) -> impl Iterator<Item = u64> {
+        let pair =
+            |at: usize| u64::from(at.checked_sub(1).map_or(0, |before| self.messages[before])) << 32 | u64::from(self.messages[at]);
+        let endings = (0..self.messages.len()).rev().map(pair).chain(self.messages.is_empty().then_some(self.ending));
+        endings.map(|ending| mix(self.owner ^ ending))
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        size_of::<Self>() + self.model.len() + size_of_val(&self.marks[..]) + size_of_val(&self.messages[..])
+    }
+}
+
+/// The blocks that are sampled, counted from 1. Every prompt has the same ones, so equal prefixes have equal marks.
+fn depths(block_tokens: u32) -> impl Iterator<Item = u32> {
+    let step_max = (TRACE_BLOCK_TOKENS / block_tokens.max(1)).max(1);
+    std::iter::successors(Some(1u32), move |depth| depth.checked_add((1 << (depth / MARK_DIVISOR).max(1).ilog2()).min(step_max)))
+}
+
+pub(super) fn short(name: &BlockHash) -> u64 {
+    u128::from_le_bytes(name.0) as u64
+}
