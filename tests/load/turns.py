@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import os
 import random
 import sys
 import time
@@ -25,6 +26,8 @@ from rounds import argument_parser, head, row
 
 MESSAGE_TOKENS = 350
 CONTEXT = 1_200_000
+# The mock engine needs over a minute for a new prompt of a million tokens.
+NEW_TOKENS_MAX = 200_000
 # Each is one token of SmolLM2.
 WORDS = ["the", "water", "turns", "wheel", "mill", "and", "file", "line", "test", "value", "return", "with", "from"]
 Messages = list[dict[str, str]]
@@ -49,8 +52,8 @@ def conversation(seed: str) -> Iterator[dict[str, str]]:
 def bodies(api: str, tokens: int, is_cached: bool, count: int) -> Iterator[bytes]:
     length = tokens // MESSAGE_TOKENS | 1
     for turn in range(count):
-        seed, more = (f"{api}{tokens}", 2 * turn) if is_cached else (f"{tokens}/{turn}", 0)
-        messages = list(itertools.islice(conversation(seed), length + more))
+        seed, more = (f"{tokens}", 2 * turn) if is_cached else (f"{tokens}/{turn}", 0)
+        messages = [*itertools.islice(conversation(seed), length), *itertools.islice(conversation(api), 1, 1 + more)]
         yield json.dumps({"model": "model", **APIS[api](messages)}).encode()
 
 
@@ -67,7 +70,8 @@ def measure(url: str, pids: list[int], requests: list[bytes]) -> list[float]:
 @contextlib.contextmanager
 def dynamo_frontend(cluster: Cluster, python: str, model: Path) -> Iterator[tuple[str, int]]:
     hosts = ["DYN_TCP_RPC_HOST", "DYN_TCP_RESPONSE_STREAM_HOST", "DYN_EVENT_PLANE_HOST"]
-    env = {**dict.fromkeys(hosts, "127.0.0.1"), "DYN_FILE_KV": str(cluster.folder / "kv"), "DYN_LOG": "error"}
+    env = {**os.environ, **dict.fromkeys(hosts, "127.0.0.1"), "HF_HUB_OFFLINE": "1", "DYN_LOG": "error"}
+    env["DYN_FILE_KV"] = str(cluster.folder / "kv")
     port, found = reserve_port(), ["--discovery-backend", "file"]
     flags = ["--router-mode", "kv", "--http-host", "127.0.0.1", "--http-port", port]
     frontend = [python, "-m", "dynamo.frontend", *found, *flags]
@@ -100,7 +104,9 @@ def main() -> None:
         head("Tokens", "Turn", "API", "Proxy, ms", "Gateway, ms", "Node with mock engine, ms", "Dynamo's frontend, ms")
         cases = [(api, True) for api in APIS] + [("chat/completions", False)]
         for tokens, (api, is_cached) in itertools.product(args.tokens, cases):
-            turns = args.turns if is_cached and tokens < 500_000 else max(2, args.turns // 5)
+            if not is_cached and tokens > NEW_TOKENS_MAX:
+                continue
+            turns = args.turns if is_cached else max(2, args.turns // 5)
             requests = list(bodies(api, tokens, is_cached, turns + 1))
             own = [f"{ms:.1f}" for ms in measure(f"{cluster.url}/v1/{api}", pids, requests)]
             peer = "-"

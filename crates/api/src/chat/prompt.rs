@@ -66,7 +66,7 @@ fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
     };
     if traits.renders_calls {
         messages = adapt_history(messages, dialect);
-    } else if syntax.open == LFM2.open || traits.renders_tools {
+    } else if syntax.open == LFM2.open || traits.renders_tools && !chat.tools.is_empty() {
         // Such templates, as Granite's and LFM2's older ones, may show results but expect calls in the content.
         messages = calls_as_text(&messages, syntax, true);
     }
