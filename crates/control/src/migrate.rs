@@ -114,7 +114,7 @@ impl Gateway {
             Some(target) if self.migrates_live(&target.peer) => request.copy_to(target),
             Some(_) => request.drained(now),
             // The router would not read the KV at the source. A drain must still empty the node.
-            None if has_place && request.moving.is_drain => request.drained(now),
+            None if has_place && request.moving.is_drain && !request.moving.was_declined => request.drained(now),
             None => request.withdraw(now),
         }
     }

@@ -180,7 +180,8 @@ pub fn run_deadline(seed: u64) {
 #[must_use]
 pub fn run_full_target(seed: u64) -> String {
     let _repeat = Repeat(format!("--migration --seed {seed}"));
-    let (mut world, [source, target]) = (World::quiet(seed, false, None), DECODE_HOSTS);
+    // The pool holds a whole sequence for each row, so none is preempted.
+    let (mut world, [source, target]) = (World::quiet_with_slots(seed, 1201, None), DECODE_HOSTS);
     let mut clients = world.ask_for_on(target, &[20; 6], 380);
     clients.extend(world.ask_for_on(source, &[20; 5], 380));
     world.stalls.stall_max_us = Some(500_000);
@@ -226,11 +227,15 @@ fn other(host: Host) -> Host {
 impl World {
     /// A world without faults or clients. The seed decides about windows, block size, page size and each node's pipeline.
     fn quiet(seed: u64, is_elastic: bool, released: Option<Host>) -> Self {
+        Self::quiet_with_slots(seed, if is_elastic { 602 } else { 601 }, released)
+    }
+
+    fn quiet_with_slots(seed: u64, slots: u32, released: Option<Host>) -> Self {
         let mut random = Random::new(seed);
         let drawn = Plan::draw(&mut random);
         let block_tokens = drawn.model.layout.block_tokens.max(4);
         let layout = KvLayout { layers: 2, block_tokens, kv_heads: random.pick(&[32, 128]), head_dim: 1024, ..drawn.model.layout };
-        let (model, slots) = (ModelIdentity { layout, ..drawn.model.clone() }, if is_elastic { 602 } else { 601 });
+        let model = ModelIdentity { layout, ..drawn.model.clone() };
         let mut plan = Plan { model, slots, faults: Faults::NONE, versions: vec![Version::MAX; REPLICAS + 4], ..drawn };
         (plan.batch.block_tokens, plan.batch.slots, plan.batch.fingerprint) = (block_tokens, slots, plan.model.fingerprint());
         (plan.batch.step_tokens_max, plan.batch.rows_max, plan.batch.waiting_max) = (64, 8, 8);

@@ -36,6 +36,8 @@ pub(crate) struct Moving {
     pub is_drain: bool,
     /// The targets of failed copies.
     pub failed: BTreeSet<NodeId>,
+    /// A target had no room, though its reports showed some.
+    pub was_declined: bool,
     /// The node that has the copy, until the next attempt is placed.
     pub target: Option<NodeId>,
     failures: usize,
@@ -99,9 +101,9 @@ impl RequestState {
             (Migration::Next | Migration::Paused, Stage::None) => self.tell_source(Migration::Withdraw),
             (Migration::Declined, _) => {
                 // A target that is full is no reason to stop first: the sequence would wait there.
-                let failures = self.moving.failures;
+                let stage = std::mem::take(&mut self.moving.stage);
+                self.moving.was_declined |= matches!(stage, Stage::Copying(_));
                 self.end_move(now);
-                self.moving.failures = failures;
             }
             (Migration::Failed, _) => self.end_move(now),
             _ => {}

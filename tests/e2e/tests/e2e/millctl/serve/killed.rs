@@ -14,7 +14,8 @@ fn folder(server: &Running) -> PathBuf {
 #[tokio::test]
 async fn the_next_serve_removes_the_folder_of_a_killed_one_and_no_other() {
     let (_turn, machine) = (turns::shared().await, Machine::new(None));
-    let serve = format!("serve {} --http 127.0.0.1:0 --checksum-engine 100 --api-key secret", tiny_model().display());
+    let serve =
+        format!("serve {} --http 127.0.0.1:0 --checksum-engine 100 --api-key secret --temporary-state", tiny_model().display());
     let mut killed = machine.start("millctl", &serve).await;
     let running = machine.start("millctl", &serve).await;
     assert!(folder(&killed).join(".api-keys").exists());
