@@ -17,6 +17,12 @@ const BUILD_FACTOR: u64 = 24;
 const PROBE: &str =
     " It's 12345 o'clock;  WE'LL see\r\n\n\tfn f(x_1) -> Ok<()> {}   \nMu\u{308}hle ﬁ мельница 磨坊。水車 🌊\u{a0}\u{200b} end ";
 
+/// The versions normalize by different editions of Unicode. These ranges have no mark or compatibility form that only one knows:
+/// European and Arabic letters, symbols, Chinese, Japanese, Korean and emoji.
+const fn is_alike_in_both(character: char) -> bool {
+    matches!(character as u32, 0..=0x7bf | 0x1e00..=0x32fe | 0x3300..=0x9fff | 0xac00..=0xffff | 0x1f300..=0x1faff)
+}
+
 #[derive(Default)]
 pub(crate) struct FastEncoder(OnceLock<Option<Encoder>>);
 
@@ -55,6 +61,9 @@ impl Encoder {
 
     /// `None` leaves the text to the other version, which has the error.
     pub(crate) fn encode(&self, text: &str) -> Option<Vec<u32>> {
+        if !text.is_ascii() && !text.chars().all(is_alike_in_both) {
+            return None;
+        }
         Some(guarded(|| self.tokenizer.encode(text, &self.options).wait()).ok()?.first()?.ids().to_vec())
     }
 }

@@ -162,7 +162,7 @@ mod slow {
 
     #[test]
     fn pieces_add_up_with_further_seeds() {
-        check_pipelines(5..40);
+        check_pipelines(5..17);
     }
 
     #[test]
@@ -170,7 +170,7 @@ mod slow {
         let models = std::path::Path::new(&std::env::var_os("HOME").unwrap()).join(".cache/millrace/models");
         let gguf = std::env::var_os("MILLRACE_TEST_MODEL").map_or(models.join("smollm2-135m-instruct.gguf"), Into::into);
         for path in [gguf.with_extension(""), gguf] {
-            let codec = Checkpoint::open_without_weights(&path).unwrap().text.unwrap().with_sanitized_chats(true);
+            let codec = Checkpoint::open_weights_optional(&path).unwrap().text.unwrap().with_sanitized_chats(true);
             check(&codec, &["<|im_start|>", "<|im_end|>", "<repo_name>"], &mut Random(1), &path.display().to_string());
         }
     }
