@@ -7,7 +7,7 @@
 use crate::TextCodec;
 use llguidance::ParserFactory;
 use llguidance::api::TopLevelGrammar;
-use llguidance::toktrie::{TokEnv, TokRxInfo, TokTrie, TokenizerEnv};
+use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
 use millrace_memory::{SHORTAGE_PREFIX, check_margin};
 use serde_json::Value;
 use std::collections::VecDeque;
@@ -135,7 +135,8 @@ impl Shared {
         let words: Vec<Vec<u8>> = (0..count).map(|id| self.word(id)).collect();
         let build = || {
             let trie = TokTrie::from(&TokRxInfo::new(count, end), &words).with_eos_tokens(&self.ends);
-            let tokens: TokEnv = Arc::new(OwnTokens { trie, text: self.text.clone() });
+            // Declared not canonical, so llguidance forces no tokens and the model chooses among all tokenizations.
+            let tokens: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
             ParserFactory::new_simple(&tokens)
         };
         let mut factory = crate::text::guarded(build).map_err(GrammarError::new)?;
@@ -155,25 +156,6 @@ impl Shared {
             bytes.clear();
         }
         bytes
-    }
-}
-
-/// Makes llguidance force the tokenizer's own tokens for text that a grammar prescribes. The next turn's prompt then has the same ones.
-struct OwnTokens {
-    trie: TokTrie,
-    text: TextCodec,
-}
-
-impl TokenizerEnv for OwnTokens {
-    fn tok_trie(&self) -> &TokTrie {
-        &self.trie
-    }
-
-    fn tokenize_bytes(&self, bytes: &[u8]) -> Vec<u32> {
-        // A tokenizer may add a space, normalize, or read text as a special token.
-        let spells = |ids: &Vec<u32>| ids.iter().flat_map(|id| self.trie.token(*id)).eq(bytes);
-        let own = str::from_utf8(bytes).ok().and_then(|text| self.text.encode_plainly(text, false).ok());
-        own.filter(spells).unwrap_or_else(|| self.trie.greedy_tokenize(bytes))
     }
 }
 
