@@ -258,6 +258,12 @@ class Running(unittest.TestCase):
         panels = json.loads((CHART / "files/dashboard.json").read_text())["panels"]
         empty = {target["expr"] for panel in panels for target in panel.get("targets", [])}
         empty |= {name for rule in alerts() for name in re.findall(r"millrace_\w+", rule["expr"])}
+        # These exist only during a fault or with a response store, so their names are checked in the source.
+        pattern = r"millrace_(node_(engine|unreached)|model_slo|responses)_\w+"
+        absent = {name for name in empty if re.fullmatch(pattern, name)}
+        defined = (Path(__file__).parents[2] / "coordinator/src/http/metrics.rs").read_text().replace(".", "_")
+        self.assertEqual([name for name in absent if name.removesuffix("_total") not in defined], [])
+        empty -= absent
         empty |= {"count(up == 1) == 8", "sum(rate(vllm:prefix_cache_hits_total[1m])) > 0"}
 
         def all_have_data():
