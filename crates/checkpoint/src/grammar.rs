@@ -7,7 +7,7 @@
 use crate::TextCodec;
 use llguidance::ParserFactory;
 use llguidance::api::TopLevelGrammar;
-use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
+use llguidance::toktrie::{TokEnv, TokRxInfo, TokTrie, TokenizerEnv};
 use millrace_memory::{SHORTAGE_PREFIX, check_margin};
 use serde_json::Value;
 use std::collections::VecDeque;
@@ -90,6 +90,12 @@ impl Grammars {
         Ok(Matcher { inner, ends: Arc::clone(&self.0.ends), ended: false })
     }
 
+    /// As [`Self::compile`], but text that the grammar prescribes may be spelled in any tokens, not only in the tokenizer's own.
+    #[doc(hidden)]
+    pub fn compile_any_spelling(&self, lark: &str) -> Result<Matcher, GrammarError> {
+        self.compile(&format!("{lark}\n%llguidance {{\"no_forcing\": true}}\n"))
+    }
+
     /// Whether [`Self::compile`] would only have to copy it.
     #[must_use]
     pub fn is_cached(&self, lark: &str) -> bool {
@@ -135,8 +141,7 @@ impl Shared {
         let words: Vec<Vec<u8>> = (0..count).map(|id| self.word(id)).collect();
         let build = || {
             let trie = TokTrie::from(&TokRxInfo::new(count, end), &words).with_eos_tokens(&self.ends);
-            // Declared not canonical, so llguidance forces no tokens and the model chooses among all tokenizations.
-            let tokens: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
+            let tokens: TokEnv = Arc::new(OwnTokens { trie, text: self.text.clone() });
             ParserFactory::new_simple(&tokens)
         };
         let mut factory = crate::text::guarded(build).map_err(GrammarError::new)?;
@@ -156,6 +161,25 @@ impl Shared {
             bytes.clear();
         }
         bytes
+    }
+}
+
+/// Makes llguidance force the tokenizer's own tokens for text that a grammar prescribes. The next turn's prompt then has the same ones.
+struct OwnTokens {
+    trie: TokTrie,
+    text: TextCodec,
+}
+
+impl TokenizerEnv for OwnTokens {
+    fn tok_trie(&self) -> &TokTrie {
+        &self.trie
+    }
+
+    fn tokenize_bytes(&self, bytes: &[u8]) -> Vec<u32> {
+        // A tokenizer may add a space, normalize, or read text as a special token.
+        let spells = |ids: &Vec<u32>| ids.iter().flat_map(|id| self.trie.token(*id)).eq(bytes);
+        let own = str::from_utf8(bytes).ok().and_then(|text| self.text.encode_plainly(text, false).ok());
+        own.filter(spells).unwrap_or_else(|| self.trie.greedy_tokenize(bytes))
     }
 }
 

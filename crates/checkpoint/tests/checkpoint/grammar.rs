@@ -89,3 +89,25 @@ fn a_schema_may_have_as_many_optional_properties_as_the_limit_says() {
     assert!(allowed(&mut matcher).contains(&0));
     assert!(compile(1501).unwrap_err().to_string().contains("1500"));
 }
+
+#[test]
+fn prescribed_text_has_the_tokens_that_the_next_prompt_will_have() {
+    let model = model();
+    let (grammars, text) = (model.grammars().unwrap(), model.text.unwrap());
+    let lark = r#"start: "{\"mill_name\": " /[0-9]/ "}" // no line end"#;
+    let own = text.encode_bare(r#"{"mill_name":"#).unwrap();
+    let mut matcher = grammars.compile(lark).unwrap();
+    for &token in &own {
+        assert_eq!(allowed(&mut matcher), [token]);
+        matcher.advance(token).unwrap();
+    }
+    // An answer that began on an older node, or under a logit bias, is taken over as it is.
+    let letters: Vec<_> = ["{", "\"", "m"].map(|letter| text.token_id(letter).unwrap()).into();
+    let (mut free, mut resumed) = (grammars.compile_any_spelling(lark).unwrap(), grammars.compile(lark).unwrap());
+    for &token in &letters {
+        assert!(allowed(&mut free).contains(&token));
+        free.advance(token).unwrap();
+        resumed.advance(token).unwrap();
+    }
+    assert!(!allowed(&mut resumed).is_empty());
+}

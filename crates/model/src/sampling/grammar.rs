@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use millrace_checkpoint::Matcher;
 use millrace_types::engine::{MaskJob, Masker, TokenMask};
 use millrace_types::ids::TokenId;
+use millrace_types::message::LogitsOptions;
 
 use super::processors::Vocabulary;
 
@@ -24,10 +25,10 @@ fn masks(job: &mut MaskJob, vocab: &Vocabulary) -> Result<Vec<TokenMask>, String
     let began = Instant::now();
     // The options are not held while it works: the engine takes them as a sign that the sequence lives.
     let options = job.options.upgrade().ok_or("the sequence has ended")?;
-    let lark = job.state.is_none().then(|| options.logits.grammar.clone().unwrap_or_default());
+    let logits = job.state.is_none().then(|| options.logits.clone());
     drop(options);
-    if let Some(lark) = lark {
-        job.state.0 = Some(Box::new(Grammar::compile(&lark, vocab)?));
+    if let Some(logits) = logits {
+        job.state.0 = Some(Box::new(Grammar::compile(&logits, vocab)?));
     }
     let grammar = job.state.0.as_mut().and_then(|state| state.downcast_mut::<Grammar>()).ok_or("another engine's job")?;
     grammar.advance(&job.tokens, vocab)?;
@@ -46,9 +47,13 @@ fn masks(job: &mut MaskJob, vocab: &Vocabulary) -> Result<Vec<TokenMask>, String
 }
 
 impl Grammar {
-    pub(crate) fn compile(lark: &str, vocab: &Vocabulary) -> Result<Self, String> {
+    /// Prescribed text gets the tokenizer's own tokens, so that the next turn hits it, unless the request has its own wishes for tokens.
+    pub(crate) fn compile(options: &LogitsOptions, vocab: &Vocabulary) -> Result<Self, String> {
         let grammars = vocab.grammars.as_ref().ok_or("the model has no tokenizer")?;
-        Ok(Self(Some(grammars.compile(lark).map_err(|error| error.to_string())?)))
+        let lark = options.grammar.as_deref().unwrap_or_default();
+        let names_tokens = !(options.logit_bias.is_empty() && options.allowed_tokens.is_empty() && options.bad_words.is_empty());
+        let matcher = if names_tokens { grammars.compile_any_spelling(lark) } else { grammars.compile(lark) };
+        Ok(Self(Some(matcher.map_err(|error| error.to_string())?)))
     }
 
     pub(crate) fn advance(&mut self, output: &[TokenId], vocab: &Vocabulary) -> Result<(), String> {

@@ -81,8 +81,8 @@ impl Processor {
         let output = self.advance(at.row, at.new_tokens, vocab);
         match (at.mask, &options.grammar) {
             (Some(mask), _) => grammar::apply(mask, logits),
-            (None, Some(lark)) => {
-                let mask = self.grammar_mask(lark, output, vocab).map_err(|error| format!("structured output: {error}"))?;
+            (None, Some(_)) => {
+                let mask = self.grammar_mask(options, output, vocab).map_err(|error| format!("structured output: {error}"))?;
                 grammar::apply(&mask, logits);
             }
             (None, None) => {}
@@ -139,10 +139,10 @@ impl Processor {
         self.seen[word] |= 1 << (token % 64);
     }
 
-    fn grammar_mask(&mut self, lark: &str, output: &[TokenId], vocab: &Vocabulary) -> Result<TokenMask, String> {
+    fn grammar_mask(&mut self, options: &LogitsOptions, output: &[TokenId], vocab: &Vocabulary) -> Result<TokenMask, String> {
         let grammar = match &mut self.grammar {
             Some(grammar) => grammar,
-            none => none.insert(Grammar::compile(lark, vocab)?),
+            none => none.insert(Grammar::compile(options, vocab)?),
         };
         grammar.advance(output, vocab)?;
         grammar.mask()
