@@ -6,7 +6,8 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use super::input::{MODEL, serving};
 use super::*;
 
-/// Lets a process grow by `mib` from now on.
+/// Lets a process grow by `mib` from now on. After large work it may also return freed heap and use that again, so a limit that
+/// must refuse something is set before such work.
 fn limit(fleet: &Fleet, name: &str, mib: u64) {
     let status = std::fs::read_to_string(format!("/proc/{}/status", fleet.pid(name))).unwrap();
     let kib: u64 = status.split_once("VmData:").unwrap().1.split_whitespace().next().unwrap().parse().unwrap();
@@ -40,7 +41,6 @@ async fn an_image_beyond_a_nodes_memory_ends_no_node_and_goes_to_a_larger_one() 
     for has_alpha in [false, true] {
         assert_never_fits(&ask(&fleet, &[flat_webp(8000, has_alpha)], None).await, "the node cannot encode an image of 8000x8000");
     }
-    let _ = ask(&fleet, &[flat_webp(2000, false)], None).await.ok();
     nodes.iter().for_each(|node| limit(&fleet, node, 64));
     assert_never_fits(&ask(&fleet, &[flat_webp(2001, false)], None).await, "of 2001x2001");
     let body = json!({"model": MODEL, "prompt": "Hi", "structured_outputs": {"regex": "a+"}});
@@ -52,6 +52,9 @@ async fn an_image_beyond_a_nodes_memory_ends_no_node_and_goes_to_a_larger_one() 
         let _ = reply.ok();
     }
     assert_eq!(images_encoded(&fleet, "prefill-large"), 3);
+    fleet.stop("prefill-large", "TERM").await;
+    nodes.iter().for_each(|node| limit(&fleet, node, 370));
+    let _ = ask(&fleet, &[flat_webp(2000, false)], None).await.ok();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,6 +63,11 @@ async fn a_gateway_makes_work_wait_for_memory_and_refuses_what_never_fits() {
     for tenant in ["a", "b", "c", "d"] {
         keys.push(fleet.json(&format!("tenants create {tenant}")).await["key"].as_str().unwrap().to_owned());
     }
+    limit(&fleet, "coordinator-1", 96);
+    let large = json!({"model": MODEL, "prompt": "Hi", "unknown": " ".repeat(100 << 20)}).to_string();
+    let reply = http::send(fleet.gateways[0], "POST", "/v1/completions", large).await.unwrap();
+    assert_never_fits(&reply, "the server cannot take this request");
+    let _ = ask(&fleet, &[flat_webp(100, true)], None).await.ok();
     limit(&fleet, "coordinator-1", 370);
     assert_never_fits(&ask(&fleet, &[flat_webp(8000, false)], None).await, "image 1 (messages[0].content[0]) does not fit");
     // Each takes 190 MiB to decode. The damaged image after it shows that it was, and spares the nodes.
@@ -73,10 +81,6 @@ async fn a_gateway_makes_work_wait_for_memory_and_refuses_what_never_fits() {
     };
     assert_eq!(scored(16).await.unwrap().status, 200);
     assert_never_fits(&scored(40).await.unwrap(), "the server cannot take this request");
-    limit(&fleet, "coordinator-1", 96);
-    let large = json!({"model": MODEL, "prompt": "Hi", "unknown": " ".repeat(100 << 20)}).to_string();
-    let reply = http::send(fleet.gateways[0], "POST", "/v1/completions", large).await.unwrap();
-    assert_never_fits(&reply, "the server cannot take this request");
     let _ = ask(&fleet, &[flat_webp(100, true)], None).await.ok();
     fleet.usable(1, MODEL, 2).await;
 }
