@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use millrace_core::cluster::NodeState;
 use millrace_core::identity::Chain;
-use millrace_core::ids::{BlockHash, RequestId};
+use millrace_core::ids::{BlockHash, NodeId, RequestId};
 use millrace_core::message::Suspicion;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -266,6 +266,10 @@ impl Gateway {
             }
             return false;
         }
+        if self.follows_silent_node(now, request) {
+            request.hold(now);
+            return false;
+        }
         for death in &mut request.deaths.list {
             death.is_in_group |= self.nodes.data_parallel(&death.node.name, death.node.epoch).is_some();
         }
@@ -292,6 +296,16 @@ impl Gateway {
             }
         }
         false
+    }
+
+    /// Whether another choice of the same prompt runs on a node that has just fallen silent. The prompt may have ended that node, and
+    /// nobody suspects it yet.
+    fn follows_silent_node(&self, now: Instant, request: &RequestState) -> bool {
+        let is_silent = |node: &NodeId| {
+            self.cluster.read().node(*node).is_some_and(|node| node.state.usable() && !self.nodes.is_usable(now, node))
+        };
+        let is_fresh = request.is_untried() && u128::from(request.elapsed_us(now)) < VERDICT_TIMEOUT.as_micros();
+        is_fresh && request.spec().beside.iter().any(is_silent)
     }
 
     /// Releases the equal requests that wait behind a suspect that has passed.

@@ -176,7 +176,12 @@ impl NodeEvent {
 
     /// Whether it decides if the death of its node is blamed on the request.
     pub(crate) fn is_evidence(&self) -> bool {
-        matches!(self, Self::Trial(..)) || matches!(self, Self::Failed(failed) if failed.detail == ENGINE_FAILED)
+        match self {
+            // After an attempt's first token, its decode node is the one that computes it.
+            Self::Token(scored) => scored.token.prefill.is_some(),
+            Self::Failed(failed) => failed.detail == ENGINE_FAILED,
+            other => matches!(other, Self::Trial(..)),
+        }
     }
 }
 
