@@ -165,6 +165,9 @@ fn reason(decision: &Decision, name: &impl Fn(NodeId) -> String) -> String {
         Some(_) if decision.ties > 1 => {
             format!("chosen at random among {} placements of equal cost", decision.ties)
         }
+        Some(next) if next.cost.total_us() < decision.cost.total_us() => {
+            "cheapest of those that have free capacity and meet the SLO".to_owned()
+        }
         Some(next) => {
             let more_us = next.cost.total_us().saturating_sub(decision.cost.total_us());
             let plan = match next.decode {

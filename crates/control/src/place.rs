@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::{Cluster, Config as Settings};
 use millrace_core::identity::{Chain, TenantKey, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, TokenId};
-use millrace_core::message::{self, Frame, Peer, Reads, Ticket};
+use millrace_core::message::{self, Frame, Peer, Reads, Role, Ticket};
 use millrace_core::route::correct::Correction;
 use millrace_core::route::deadline::{Goal, Outlook};
 use millrace_core::route::hot::Hot;
@@ -136,6 +136,9 @@ impl Gateway {
         let decision = &route.decision;
         self.routing.placed(now, &names, hot.hot, decision);
         self.charge_zones(now, &route, tokens.len());
+        if attempt.attempt == 0 {
+            self.served.splitter.lock().admit(tokens.len() as u32);
+        }
         tracing::debug!(
             target: LOG, %attempt, prefill = prefill.name, decode = decode.as_ref().map(|peer| peer.name.as_str()),
             cached_blocks = decision.prefill_cached_blocks, cost_us = decision.cost.total_us(), "placed"
@@ -205,18 +208,17 @@ impl Gateway {
         let slo = slo.filter(|_| !request.is_light() || spec.ttft_max.is_some());
         // Requests with one cache key break ties the same way.
         let seed = Some(spec.options.cache_key).filter(|key| *key != 0 && new).unwrap_or(seed(attempt));
-        let mut route = match split.filter(|_| policy == Policy::Auto && (objective.is_some() || request.holder().is_some())) {
-            Some(split) => {
-                let goal = self.goal(&split, objective, Some(request));
-                let outlook = self.outlook(cluster.config(), &mut nodes, names, Ask { seed, ..ask }, &goal)?;
-                slo.map_or(Ok(()), |slo| Applicant::new(now, self, request, slo).judge(&outlook))?;
-                Route { reads: ReadPlan::of(&nodes, &ask, &outlook.decision), decision: outlook.decision, fallback: None }
-            }
-            None => {
-                let slo = slo.filter(|_| !spec.is_admitted() && (policy != Policy::Auto || !self.serves_late(request)));
-                self.decide(cluster.config(), &mut nodes, names, Ask { seed, slo, ..ask }, policy)?
-            }
-        };
+        let split_used = split.filter(|_| policy == Policy::Auto);
+        let mut goal = self.goal(split_used, objective, Some(request));
+        goal.left_us = slo.filter(|_| split_used.is_some()).map(|slo| slo.ttft_us.saturating_sub(request.elapsed_us(now)));
+        let ask = Ask { seed, slo: slo.filter(|_| split_used.is_some() || !spec.is_admitted()), ..ask };
+        let question = Placing { names, ask, goal, policy };
+        let (mut route, outlook) = self.decide(cluster.config(), &mut nodes, question)?;
+        match slo {
+            Some(slo) if split_used.is_some() => Applicant::new(now, self, request, slo).judge(&outlook)?,
+            Some(_) if policy != Policy::Auto || !self.serves_late(request) => outlook.overload.map_or(Ok(()), Err)?,
+            _ => {}
+        }
         route.fallback.take_if(|_| request.deaths.needs_one_node());
         let Route { decision, reads, .. } = &route;
         // Not the decision's word: that counts what is still being computed, for which the request has to wait.
@@ -322,47 +324,18 @@ impl Gateway {
         }
     }
 
-    fn decide(
-        &self,
-        config: &Settings,
-        nodes: &mut [Candidate],
-        names: &[BlockHash],
-        ask: Ask,
-        policy: Policy,
-    ) -> Result<Route, NoPlace> {
-        let costs = config.costs(CostModel::default());
+    fn decide(&self, config: &Settings, nodes: &mut [Candidate], placing: Placing) -> Result<(Route, Outlook), NoPlace> {
+        let (Placing { names, ask, goal, policy }, costs) = (placing, config.costs(CostModel::default()));
         route::reads::plan(nodes, &costs, &ask);
-        let mut query = Query::new(nodes, costs, ask);
+        // No index lists shared storage, so this is a guess. It keeps a stored history from being refused for the SLO.
+        let stored = ask.slo.map_or(0, |_| self.routing.stored.lock().prefix(names));
+        let guessed = (stored > 0).then(|| reads::with_shared(nodes, &ask, stored));
+        let mut query = Query::new(guessed.as_deref().unwrap_or(nodes), costs, ask);
         (query.policy, query.turn) = (policy, self.served.turns.fetch_add(1, Ordering::Relaxed));
-        let mut decision = query.place();
-        if matches!(decision, Err(NoPlace::Overloaded { .. })) {
-            // Only a guess, so it changes no placement that is possible without it.
-            let blocks = self.routing.stored.lock().prefix(names);
-            if blocks > 0 {
-                let (guessed, mut query) = (reads::with_shared(nodes, &ask, blocks), query);
-                query.nodes = &guessed;
-                decision = query.place();
-            }
-        }
-        let decision = decision?;
+        let outlook = query.outlook(&goal)?;
+        let decision = outlook.decision.clone();
         let fallback = (self.routing.policy() == Policy::Split).then(|| Fallback::of(&query, &decision)).flatten();
-        Ok(Route { reads: ReadPlan::of(nodes, &ask, &decision), decision, fallback })
-    }
-
-    fn outlook(
-        &self,
-        config: &Settings,
-        nodes: &mut [Candidate],
-        names: &[BlockHash],
-        ask: Ask,
-        goal: &Goal,
-    ) -> Result<Outlook, NoPlace> {
-        let costs = config.costs(CostModel::default());
-        route::reads::plan(nodes, &costs, &ask);
-        match self.routing.stored.lock().prefix(names) {
-            0 => Query::new(nodes, costs, ask).outlook(goal),
-            blocks => Query::new(&reads::with_shared(nodes, &ask, blocks), costs, ask).outlook(goal),
-        }
+        Ok((Route { reads: ReadPlan::of(nodes, &ask, &decision), decision, fallback }, outlook))
     }
 
     fn chain(&self, key: &TenantKey, salt: &[u8]) -> Chain {
@@ -417,7 +390,7 @@ impl Gateway {
         self.locate(now, &members, &mut nodes);
         self.routing.senders.close_off(now, &mut nodes);
         self.registry.add_unreported(now, &mut nodes, self.model.layout.block_bytes() as u64);
-        let split = self.assign_roles(cluster.config(), &mut nodes);
+        let split = self.assign_roles(now, cluster.config(), &mut nodes);
         route::groups::link(&mut nodes);
         (nodes, split)
     }
@@ -439,12 +412,11 @@ impl Gateway {
         reads::find_memory_blocks(&cluster, &mut nodes, &names);
         let ask = Ask { slo: objective(cluster.config(), None), ..self.ask(tokens.len(), max_new, &hot) };
         self.share_cores(now, &cluster, &mut nodes, &ask);
-        let route = match split.zip(ask.slo) {
-            Some((split, slo)) => self
-                .outlook(cluster.config(), &mut nodes, &names, ask, &self.goal(&split, Some(slo), None))
-                .map(|Outlook { decision, .. }| Route { reads: ReadPlan::of(&nodes, &ask, &decision), decision, fallback: None }),
-            None => self.decide(cluster.config(), &mut nodes, &names, ask, self.routing.policy()),
-        };
+        let (policy, split) = (self.routing.policy(), split.filter(|_| self.routing.policy() == Policy::Auto));
+        let mut goal = self.goal(split, ask.slo, None);
+        goal.left_us = split.and(ask.slo).map(|slo| slo.ttft_us);
+        let decided = self.decide(cluster.config(), &mut nodes, Placing { names: &names, ask, goal, policy });
+        let route = decided.and_then(|(route, outlook)| outlook.overload.filter(|_| split.is_none()).map_or(Ok(route), Err));
         let cached = |Candidate { view, .. }: &Candidate| CachedAt {
             node: view.node,
             name: cluster.node(view.node).map(|n| n.name.clone()).unwrap_or_default(),
@@ -453,6 +425,15 @@ impl Gateway {
         let nodes = nodes.iter().map(cached).collect();
         Ok(Preview { prompt_tokens: tokens.len(), block_tokens: self.block_tokens(), nodes, hot: hot.hot, route })
     }
+}
+
+/// What the router is asked.
+#[derive(Clone, Copy)]
+struct Placing<'a> {
+    names: &'a [BlockHash],
+    ask: Ask<'a>,
+    goal: Goal,
+    policy: Policy,
 }
 
 /// A route, and what the assignment needs of the applied state.
@@ -483,7 +464,11 @@ fn beside(views: &mut Vec<NodeView>, nodes: &[NodeId], blocks: usize) -> Option<
         return None;
     }
     views.retain(|view| nodes.contains(&view.node));
-    views.iter_mut().for_each(|view| view.prefix_blocks = blocks as u32);
+    for view in views {
+        // Their roles may have changed since the first choice was placed.
+        let role = if nodes.last() == Some(&view.node) { Role::Decode } else { Role::Prefill };
+        (view.role, view.prefix_blocks) = (role, blocks as u32);
+    }
     Some(if nodes.len() == 1 { Policy::Whole } else { Policy::Split })
 }
 

@@ -119,6 +119,7 @@ impl Gateway {
         }
         self.update_capacity(now);
         let (arrival, slo) = self.arrival(request, names);
+        self.served.splitter.lock().offer(arrival.tokens);
         let arrive = |queue: &mut FairQueue| {
             queue.identify(arrival.tenant, key);
             (queue.arrive(now, arrival), queue.last_try(request.id()))

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Config, Node};
-use millrace_core::message::{Assignment, Peer, Role, RoleReport, StepModel};
+use millrace_core::message::{Assignment, Peer, Role, RoleReport};
 use millrace_core::planted::{RoleBug, planted_role};
 use millrace_core::route::Candidate;
 use millrace_core::route::policy::Policy;
@@ -30,6 +30,9 @@ use crate::request::RequestState;
 const RELIEF_TOKENS: u32 = 8;
 /// It moves only to a node whose step then takes at most this share of the TPOT SLO, in percent.
 const RELIEF_PERCENT: u64 = 90;
+/// Without a TPOT SLO, it moves if its steps take at least this long, and another node's would be this many times shorter.
+const SLOW_STEP_US: u64 = 100_000;
+const SLOW_FACTOR: u64 = 8;
 
 /// The two pools of one model.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -104,17 +107,14 @@ impl Gateway {
 
     /// Gives each node its role for the next request. Roles stay as certified, and there is no split, while a node of an older release is
     /// usable: those report no work, and the oldest send KV only to a decode certificate.
-    pub(crate) fn assign_roles(&self, config: &Config, nodes: &mut [Candidate]) -> Option<Split> {
-        // A node that has never decoded a batch is taken to be like one that has.
-        let known = nodes.iter().filter_map(|node| Some(node.report?.step)).find(StepModel::is_known).unwrap_or_default();
-        let reports = nodes.iter_mut().filter_map(|node| node.report.as_mut());
-        reports.filter(|report| !report.step.is_known()).for_each(|report| report.step = known);
+    pub(crate) fn assign_roles(&self, now: Instant, config: &Config, nodes: &mut [Candidate]) -> Option<Split> {
         if planted_role(RoleBug::OlderNodeForgotten) {
             let work = nodes.iter().find_map(|node| node.work);
             nodes.iter_mut().for_each(|node| node.work = node.work.or(work));
         }
         let layout = &self.model.layout;
-        Split::assign(nodes, tpot_slo_us(config), layout.block_tokens.into(), layout.block_bytes() as u64)
+        let block = [layout.block_tokens.into(), layout.block_bytes() as u64];
+        self.served.splitter.lock().assign(self.routing.time(now), nodes, tpot_slo_us(config), block)
     }
 
     /// Whether other requests run. A heartbeat may still show the one sequence that has just ended, so that one does not count.
@@ -141,8 +141,8 @@ impl Gateway {
         }
     }
 
-    /// Whether a request should leave `peer`: sequences have grown there until a step alone misses the TPOT SLO, and another node has
-    /// room and time. One request leaves for each report of that node, and none twice. O(1) for most tokens.
+    /// Whether a request should leave `peer`: a step alone misses the TPOT SLO there or is many times too slow, and another node has
+    /// free capacity. One request leaves for each report of that node, and none twice. O(1) for most tokens.
     pub(crate) fn should_relieve(&self, now: Instant, peer: &Peer, request: &RequestState) -> bool {
         let (delivered, spec) = (request.delivered(), request.spec());
         let is_due =
@@ -151,12 +151,15 @@ impl Gateway {
             return false;
         }
         let (cluster, tokens) = (self.cluster.read(), spec.tokens.len() + delivered as usize);
-        let Some((own, slo_us)) = cluster.current(peer.node, peer.epoch).zip(tpot_slo_us(cluster.config())) else { return false };
-        let is_slow = self.nodes.work(own).is_some_and(|work| work.sequences > 1 && work.token_us(0, 0) > slo_us);
+        let Some(own) = cluster.current(peer.node, peer.epoch) else { return false };
+        let (own_us, slo_us) = (self.nodes.work(own).map_or(0, |work| work.token_us(0, 0)), tpot_slo_us(cluster.config()));
+        let is_slow = own_us > slo_us.unwrap_or(SLOW_STEP_US);
+        let better_us = slo_us.map_or(own_us / SLOW_FACTOR, |slo_us| slo_us / 100 * RELIEF_PERCENT);
         let usable = || self.pool(&cluster).filter(|node| node.node != own.node && self.nodes.is_usable(now, node));
         let is_better = |node: &Node| {
-            let is_fast =
-                self.nodes.work(node).is_some_and(|work| work.token_us(1, tokens as u64) <= slo_us / 100 * RELIEF_PERCENT);
+            // Only a missed SLO is reason enough to try a node that has never decoded.
+            let work = self.nodes.work(node).filter(|work| slo_us.is_some() || work.times.knows_decode);
+            let is_fast = work.is_some_and(|work| work.token_us(1, tokens as u64) <= better_us);
             is_fast && self.may_decode(node) && self.has_room(now, node, tokens)
         };
         is_slow && usable().any(is_better) && usable().all(|node| self.nodes.work(node).is_some()) && self.nodes.take_relief(own)

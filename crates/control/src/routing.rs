@@ -84,7 +84,7 @@ impl Routing {
         }
     }
 
-    fn time(&self, now: Instant) -> Time {
+    pub(crate) fn time(&self, now: Instant) -> Time {
         Time(now.saturating_duration_since(self.started).as_micros() as u64)
     }
 

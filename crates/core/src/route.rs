@@ -1,23 +1,23 @@
-//! Where a request goes: a pure function of what the gateway knows. One number in one unit, predicted microseconds until the
-//! answer is done plus the microseconds that it costs others, over every prefill x decode pair and over every node that can do
-//! it whole. The formula and its terms are in `cost`, how fast nodes are in `speed`, how far predictions were off in [`correct`],
-//! what is asked for often in [`hot`]; the reasons are Mooncake's Algorithm 1, Dynamo's conditional
-//! disaggregation and DistServe's placement, on one scale.
+//! Where a request goes: a pure function of what the gateway knows.
 //!
-//! Under an SLO, nodes that report their work are chosen by [`deadline`] instead. [`split`] gives them their roles in both cases.
+//! [`split`] gives each node its role. `predict` turns a node's step model into times for this request, `plans` pairs the nodes, and
+//! `choose` filters the plans by the SLO and ranks the rest by one sum. [`hot`] counts popular prefixes, and [`correct`] tracks how far
+//! predictions were off.
 //!
 //! Not decided here: what a node holds ([`crate::holders`]), whether it is alive ([`crate::cluster`]), and what to do when the place
 //! turns out to be bad (the gateway asks again and names the node in [`Ask::exclude`]).
 
+mod choose;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 pub mod correct;
-mod cost;
 pub mod deadline;
 pub mod groups;
 pub mod hot;
 pub mod order;
+mod plans;
 pub mod policy;
+mod predict;
 pub mod reads;
 mod speed;
 pub mod split;
@@ -25,9 +25,9 @@ pub mod zones;
 
 #[allow(deprecated)]
 pub use compat::{View, cost, place, read_at};
-pub use cost::Breakdown;
-use cost::{Spread, Terms, predict};
 pub use millrace_types::internal::pairs;
+pub use predict::Breakdown;
+pub(crate) use speed::prefill_rates;
 pub use speed::{CostModel, Speed};
 
 use alloc::vec::Vec;
@@ -35,18 +35,16 @@ use alloc::vec::Vec;
 use crate::ids::{Epoch, NodeId};
 use crate::message::{Load, Role, RoleReport, Work};
 use crate::planted::{Bug, planted};
-use crate::sampling::mix;
 use correct::Correction;
 use hot::Hot;
 use policy::Policy;
 use reads::{Reach, TierView};
 
-/// Nodes of each role that are tried in pairs; of more, those with the best partial cost. A node that can do the request whole is
-/// always tried.
+/// Nodes of each phase that are tried in pairs, at most; of more, those with the best partial cost.
 pub const SIDE_MAX: usize = 64;
 /// Plans that [`Decision::alternatives`] names.
 pub const ALTERNATIVES_MAX: usize = 4;
-/// Plans whose cost is within this share of the best are equally good, unless [`CostModel::tie_percent`] says otherwise: one of them
+/// Plans whose cost exceeds the best by at most this share of its TTFT are equally good, unless [`CostModel::tie_percent`] says otherwise: one of them
 /// falls by the seed, so that gateways which know the same do not all send to the same node.
 pub const TIE_PERCENT: u64 = 3;
 
@@ -142,6 +140,11 @@ impl Candidate {
             group: None,
             other_ranks,
         }
+    }
+
+    /// Its work, once it has a step model.
+    fn timed(&self) -> Option<&Work> {
+        self.work.as_ref().filter(|work| work.times.is_known())
     }
 
     /// Changes the node for a request that leaves `holder`: its KV is read there, whatever that node's state and role, and nowhere else.
@@ -273,16 +276,6 @@ pub enum NoPlace {
     },
 }
 
-/// A possible plan; ordered by cost, then by nodes, which is a total order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Plan {
-    cost_us: u64,
-    prefill: NodeId,
-    decode: Option<NodeId>,
-    /// Its KV goes to another zone.
-    crosses: bool,
-}
-
 impl<'a> Query<'a> {
     /// A query under [`Policy::Auto`].
     #[must_use]
@@ -290,22 +283,14 @@ impl<'a> Query<'a> {
         Self { nodes, costs, ask, policy: Policy::Auto, turn: 0 }
     }
 
-    /// The best place that the policy allows; where it allows none, the best place ([`policy::Fallback`]). Pure, and total: any input
-    /// has an answer. O(nodes^2), at most [`SIDE_MAX`]^2 pairs.
+    /// [`Self::outlook`] for a request that cannot wait at its gateway.
     ///
     /// # Errors
     /// [`NoPlace`] when it can go nowhere. A place that another policy than [`Policy::Auto`] allows is not refused for the SLO, so that
     /// a comparison compares places.
     pub fn place(&self) -> Result<Decision, NoPlace> {
-        if let Some(decision) = self.by_policy() {
-            return Ok(decision);
-        }
-        match attempt(self, self.ask.exclude) {
-            Err(NoPlace::NoNodes | NoPlace::TooBig { .. }) if !self.ask.exclude.is_empty() => {
-                attempt(self, &[]).map(|decision| Decision { exclusion_ignored: true, ..decision })
-            }
-            outcome => outcome,
-        }
+        let outlook = self.outlook(&deadline::Goal::default())?;
+        outlook.overload.map_or(Ok(outlook.decision), Err)
     }
 
     /// The nodes that may be chosen.
@@ -315,148 +300,7 @@ impl<'a> Query<'a> {
         self.nodes.iter().filter(move |n| usable(&n.view) && n.view.serves() && !excluded(&n.view))
     }
 
-    /// What each of them would contribute.
-    fn terms(&self, exclude: &[NodeId]) -> Vec<Terms> {
-        let costs = self.costs.informed(self.nodes);
-        self.eligible(exclude).map(|n| Terms::new(n, &self.ask, &costs)).collect()
-    }
-
     fn views(&self) -> impl Iterator<Item = &'a NodeView> + Clone + use<'a> {
         self.nodes.iter().map(|node| &node.view)
-    }
-}
-
-fn attempt(query: &Query, exclude: &[NodeId]) -> Result<Decision, NoPlace> {
-    let (terms, ask) = (query.terms(exclude), &query.ask);
-    if terms.is_empty() {
-        return Err(NoPlace::NoNodes);
-    }
-    let spread = Spread::of(&terms, ask, &query.costs);
-    let mut options = Options::of(&terms, ask, &spread);
-    if options.plans.is_empty() {
-        let largest_blocks = terms.iter().map(|t| t.total_blocks).max().unwrap_or(0);
-        return Err(NoPlace::TooBig { need_blocks: ask.blocks(ask.max_new.min(2)), largest_blocks });
-    }
-    // A prediction from nothing measured refuses nobody.
-    let measured = query.views().any(|n| n.usable && n.serves() && n.load.prefill_ns_per_token > 0);
-    match options.first_to_meet {
-        Some(late) if measured && !options.met => {
-            let (ttft_us, tpot_us, retry_after_us) = (late.ttft_us, late.tpot_us, late.retry_after_us);
-            Err(NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us })
-        }
-        _ => Ok(decide(&terms, ask, (&spread, query.costs.tie_percent), &mut options.plans)),
-    }
-}
-
-/// Every plan that is possible, and how they stand to the objective.
-struct Options {
-    plans: Vec<Plan>,
-    /// One of them meets it; true when there is none.
-    met: bool,
-    /// Of those that miss it only because of what runs already, the one that will meet it first.
-    first_to_meet: Option<Late>,
-}
-
-/// A plan that misses the objective; ordered by when it will not.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Late {
-    retry_after_us: u64,
-    ttft_us: u64,
-    tpot_us: u64,
-}
-
-impl Options {
-    fn of(terms: &[Terms], ask: &Ask, spread: &Spread) -> Self {
-        let side = |role, blocks| terms.iter().filter(move |t| t.role == role && t.holds(blocks));
-        // Most answers are over long before `max_new`: where no pool of those that decode is known to hold all of it, it ends where the pool ends.
-        let all = ask.blocks(ask.max_new);
-        let decoding = if terms.iter().any(|t| t.role == Role::Decode) { Role::Decode } else { Role::Prefill };
-        let whole = terms.iter().any(|t| t.role == decoding && all <= t.total_blocks);
-        let needed = if whole { all } else { ask.blocks(ask.max_new.min(2)) };
-        let decodes: Vec<_> = side(Role::Decode, needed).collect();
-        let prefills: Vec<_> = side(Role::Prefill, ask.blocks(1)).collect();
-        let one_token = ask.max_new <= 1; // nothing to decode: no reason to move any KV
-        let mut options = Self { plans: Vec::with_capacity(terms.len()), met: ask.slo.is_none(), first_to_meet: None };
-        decodes.iter().for_each(|node| options.add(node, None, ask, spread));
-        if one_token || decodes.is_empty() {
-            side(Role::Prefill, needed).for_each(|node| options.add(node, None, ask, spread));
-        }
-        if !one_token {
-            let prefills = best_of(prefills, Terms::as_prefill_us);
-            let decodes = best_of(decodes, Terms::as_decode_us);
-            options.plans.reserve(prefills.len() * decodes.len());
-            for prefill in prefills {
-                let reached = decodes.iter().filter(|decode| prefill.reaches(decode));
-                reached.for_each(|decode| options.add(prefill, Some(decode), ask, spread));
-            }
-        }
-        options
-    }
-
-    fn add(&mut self, prefill: &Terms, decode: Option<&Terms>, ask: &Ask, spread: &Spread) {
-        let cost = predict(prefill, decode, ask, spread);
-        let crosses = decode.is_some_and(|decode| prefill.zone.link_to(&decode.zone).is_some());
-        self.plans.push(Plan { cost_us: cost.total_us(), prefill: prefill.node, decode: decode.map(|d| d.node), crosses });
-        if let Some(slo) = ask.slo {
-            self.compare(&slo, &cost, prefill, decode.unwrap_or(prefill));
-        }
-    }
-
-    fn compare(&mut self, slo: &Slo, cost: &Breakdown, prefill: &Terms, decode: &Terms) {
-        let (late_us, slow) = (cost.ttft_us.saturating_sub(slo.ttft_us), cost.tpot_us > slo.tpot_us);
-        self.met |= late_us == 0 && !slow;
-        // A prompt that is too long, or a node too slow, for the objective with nothing else to do: to try again would not help.
-        let hopeless = prefill.least_ttft_us(prefill.node == decode.node) > slo.ttft_us || slow && decode.idle;
-        if !hopeless && (late_us > 0 || slow) {
-            let retry_after_us = if slow { late_us.max(decode.one_ends_us) } else { late_us };
-            let late = Late { retry_after_us, ttft_us: cost.ttft_us, tpot_us: cost.tpot_us };
-            self.first_to_meet = Some(self.first_to_meet.map_or(late, |first| first.min(late)));
-        }
-    }
-}
-
-/// At most [`SIDE_MAX`] of one side, by the part of the cost that does not depend on the other.
-fn best_of(mut side: Vec<&Terms>, partial_us: impl Fn(&Terms) -> u64) -> Vec<&Terms> {
-    if side.len() > SIDE_MAX {
-        side.sort_unstable_by_key(|t| (partial_us(t), t.node));
-        side.truncate(SIDE_MAX);
-    }
-    side
-}
-
-/// Picks among the best of the non-empty `plans` and explains it. O(plans): only the best few are sorted.
-fn decide(terms: &[Terms], ask: &Ask, (spread, tie_percent): (&Spread, u32), plans: &mut Vec<Plan>) -> Decision {
-    let find = |node| terms.iter().find(|t| t.node == node).expect("plans are made of these terms");
-    let until_decode_us = |plan: &Plan| {
-        let cost = predict(find(plan.prefill), plan.decode.map(find), ask, spread);
-        cost.queue_us + cost.prefill_us + cost.tail_us + cost.wait_us
-    };
-    zones::keep_sooner(plans, |plan| plan.crosses, until_decode_us);
-    let best_us = plans.iter().map(|plan| plan.cost_us).min().unwrap_or(0);
-    let band_us = best_us.saturating_add(best_us / 100 * u64::from(tie_percent));
-    let ties = plans.iter().filter(|plan| plan.cost_us <= band_us).count();
-    let kept = (ties + ALTERNATIVES_MAX).min(plans.len());
-    plans.select_nth_unstable(kept - 1);
-    let plans = &mut plans[..kept];
-    plans.sort_unstable();
-    let at = (mix(ask.seed) % ties as u64) as usize; // neighbouring seeds pick independently
-    let (prefill, decode) = (find(plans[at].prefill), plans[at].decode.map(find));
-    let others = plans.iter().enumerate().filter(|(i, _)| *i != at).take(ALTERNATIVES_MAX);
-    let alternative = |plan: &Plan| Alternative {
-        prefill: plan.prefill,
-        decode: plan.decode,
-        cost: predict(find(plan.prefill), plan.decode.map(find), ask, spread),
-    };
-    Decision {
-        prefill: prefill.node,
-        decode: decode.map(|d| d.node),
-        prefill_cached_blocks: prefill.reused_blocks,
-        decode_cached_blocks: decode.map_or(0, |d| d.memory_blocks),
-        cost: predict(prefill, decode, ask, spread),
-        prefill_speed: prefill.speed_to(decode),
-        decode_speed: decode.unwrap_or(prefill).speed,
-        ties: ties as u32, // at most SIDE_MAX^2 and the nodes of a view
-        alternatives: others.map(|(_, plan)| alternative(plan)).collect(),
-        exclusion_ignored: false,
     }
 }

@@ -60,7 +60,22 @@ impl Drafts {
     }
 }
 
+/// Sampling under which the simulated model ends its answer by itself, with the token at position `last`. The cluster learns only
+/// `max_new`, as from a client. The position travels in the seed's upper half.
+#[must_use]
+pub fn ending_at(sampling: Sampling, last: u32) -> Sampling {
+    let seed = u64::from(last) << 32 | sampling.seed & u64::from(u32::MAX);
+    Sampling { seed, eos: vec![END_TOKEN], ignore_eos: false, ..sampling }
+}
+
+const END_TOKEN: u32 = 0;
+
 /// The token that the simulated model samples for a position.
 pub(crate) fn token_at(sampling: &Sampling, position: u32, vocab_size: usize) -> u32 {
-    (mix(sampling.seed ^ mix(position.into())) % vocab_size as u64) as u32
+    let token = (mix(sampling.seed ^ mix(position.into())) % vocab_size as u64) as u32;
+    match sampling.eos[..] {
+        [END_TOKEN] if u64::from(position) == sampling.seed >> 32 => END_TOKEN,
+        [END_TOKEN] => token.max(END_TOKEN + 1),
+        _ => token,
+    }
 }

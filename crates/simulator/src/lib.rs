@@ -22,6 +22,8 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 pub use drafts::Drafts;
+#[doc(hidden)]
+pub use drafts::ending_at;
 use millrace_control::gateway::Gateway;
 use millrace_control::types::Output;
 use millrace_core::cluster::{Command, Entry, NodeState};
@@ -130,6 +132,13 @@ impl Simulator {
         (0..simulator.hosts.len()).for_each(|host| simulator.start(host));
         simulator.run_until(0);
         Ok(simulator)
+    }
+
+    /// Tokens of a prompt and its answer, at most.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn context_tokens(&self) -> usize {
+        self.setup.model.spec.max_positions
     }
 
     /// Microseconds since the cluster became ready.

@@ -83,7 +83,9 @@ impl Simulator {
         }
         host.life += 1;
         let (name, role, model, slots) = (host.stats.name.clone(), host.role, self.setup.identity(), host.blocks.host);
-        let join = Join { address: name.clone(), name, role, instance: host.life.into(), pid: host.life, model, slots };
+        // Nodes make the ids of their fetches from it, so no two processes may share one.
+        let instance = (index as u128) << 32 | u128::from(host.life);
+        let join = Join { address: name.clone(), name, role, instance, pid: host.life, model, slots };
         let (engine, mut setup) = (Engine::new(&self.setup, host), NodeSetup::new(join.clone(), self.setup.batch(host)));
         setup.tiers = Some(self.setup.tiers());
         setup.roles.get_or_insert_default().pinned = self.setup.pins_roles;

@@ -1,6 +1,7 @@
 //! Whole clusters with a few requests, whose times follow from the timing model and the bandwidths.
 
 mod groups;
+mod placement;
 mod roles;
 mod zones;
 
@@ -194,9 +195,9 @@ fn prefill_nodes_decode_under_load_unless_roles_are_pinned() {
         let mut setup = setup(3, 1);
         (setup.policy, setup.pins_roles) = (Policy::Auto, pins_roles);
         let mut simulator = Simulator::new(setup).unwrap();
-        for number in 0..60 {
+        for number in 0..240 {
             simulator.submit(number.into(), request(number, 100, 200)).unwrap();
-            while simulator.run_until(u64::from(number) * 50_000).is_some() {}
+            while simulator.run_until(u64::from(number) * 25_000).is_some() {}
         }
         simulator.node_stats()[..3].iter().map(|node| node.decode_tokens).sum::<u64>()
     };
@@ -211,10 +212,14 @@ fn sequences_leave_with_their_kv_when_their_node_outgrows_the_tpot_slo() {
         (setup.policy, setup.device_blocks) = (Policy::Auto, Some(4000));
         setup.settings = vec![("slo.tpot_ms".into(), tpot_ms.to_string())];
         let (mut simulator, mut answers) = (Simulator::new(setup).unwrap(), BTreeMap::<u64, Answer>::new());
-        // They all fit one node at first, and their contexts then grow to thirty times the size.
+        // They all fit the one usable node at first, and their contexts then grow to thirty times the size.
+        simulator.inject("prefill-1", Fault::SetState(NodeState::Cordoned));
         let requests = (0..40).map(|topic| (request(topic, 64, 2000), 30_000));
         for (number, (spec, gap_us)) in (0..).zip(requests) {
             simulator.submit(number, spec).unwrap();
+            if number == 39 {
+                simulator.inject("prefill-1", Fault::SetState(NodeState::Up));
+            }
             let until_us = simulator.now_us() + if number == 39 { 30_000_000 } else { gap_us };
             while let Some((number, output)) = simulator.run_until(until_us) {
                 match output {

@@ -1,6 +1,5 @@
 //! Placement under an SLO: whether a request goes to its best place now, waits at the gateway, or is refused.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use millrace_core::message::Frame;
@@ -8,6 +7,7 @@ use millrace_core::planted::{ScheduleBug, planted_schedule};
 use millrace_core::route::deadline::{Goal, Outlook};
 use millrace_core::route::split::Split;
 use millrace_core::route::{NoPlace, Slo};
+use parking_lot::Mutex;
 
 use crate::gateway::Gateway;
 use crate::queue::Offer;
@@ -15,32 +15,33 @@ use crate::request::RequestState;
 
 /// A new answer counts one in this many.
 const ANSWERS: f32 = 32.0;
+/// Where the mean length starts.
+const FIRST_MEAN_TOKENS: f32 = 128.0;
 
-/// The moving mean of 1 / (tokens after the first) of one model's answers. A wait between two tokens adds so much of itself to the TPOT.
+/// Moving means of one model's answers: of 1 / (tokens after the first), and of their tokens. A wait between two tokens adds the
+/// first share of itself to the TPOT.
 #[derive(Debug)]
-pub(crate) struct Answers(AtomicU32);
+pub(crate) struct Answers(Mutex<(f32, Option<f32>)>);
 
 impl Default for Answers {
     fn default() -> Self {
-        Self(AtomicU32::new(ANSWERS.recip().to_bits()))
+        Self(Mutex::new((ANSWERS.recip(), None)))
     }
 }
 
 impl Answers {
     pub(crate) fn add(&self, tokens: u32) {
         if tokens > 1 {
-            let mean = self.per_token();
-            self.0.store((mean + (((tokens - 1) as f32).recip() - mean) / ANSWERS).to_bits(), Ordering::Relaxed);
+            let ((per_token, mean), tokens) = (&mut *self.0.lock(), tokens as f32);
+            *per_token += ((tokens - 1.0).recip() - *per_token) / ANSWERS;
+            let before = mean.unwrap_or(FIRST_MEAN_TOKENS);
+            *mean = Some(before + (tokens - before) / ANSWERS);
         }
     }
 
     /// Tokens that most answers have at least.
     pub(crate) fn short_tokens(&self) -> u32 {
-        (0.5 / self.per_token()) as u32
-    }
-
-    fn per_token(&self) -> f32 {
-        f32::from_bits(self.0.load(Ordering::Relaxed))
+        (0.5 / self.0.lock().0) as u32
     }
 }
 
@@ -59,10 +60,12 @@ impl From<NoPlace> for NotNow {
 }
 
 impl Gateway {
-    pub(super) fn goal(&self, split: &Split, slo: Option<Slo>, request: Option<&RequestState>) -> Goal {
-        let mut goal = Goal::default();
+    /// Without a split, only the weights of the cost apply.
+    pub(super) fn goal(&self, split: Option<Split>, slo: Option<Slo>, request: Option<&RequestState>) -> Goal {
+        let (mut goal, (per_token, mean)) = (Goal::default(), *self.served.answers.0.lock());
+        let Some(split) = split else { return goal };
         goal.period_us = split.period_us.filter(|_| slo.is_some_and(|slo| slo.tpot_us < u64::MAX));
-        goal.per_token = self.served.answers.per_token().into();
+        (goal.per_token, goal.answer_tokens) = (per_token.into(), mean.map(|mean| mean as u32));
         goal.is_late = request.and_then(RequestState::offer).is_some_and(|offer| offer.is_last);
         goal.holder = request.and_then(RequestState::holder);
         goal
@@ -115,7 +118,9 @@ impl Applicant {
         let is_protected = self.offer.is_some_and(|offer| offer.is_protected);
         let is_served = self.serves_late || is_protected || outlook.alone_us > ttft_us;
         let is_timely = planned_us <= ttft_us || is_protected || is_served && soonest_us > ttft_us;
-        let fits = outlook.fits || self.serves_late && outlook.never_fits;
+        // Blocks that it waits for on its node count as used, so later requests no longer take them.
+        let claims_blocks = outlook.may_wait_for_blocks && self.offer.is_some_and(|offer| offer.is_protected || offer.is_overdue);
+        let fits = outlook.fits || claims_blocks || self.serves_late && outlook.never_fits;
         let refusal = || {
             let retry_after_us = planned_us.saturating_sub(ttft_us);
             NotNow::Refused(NoPlace::Overloaded { ttft_us: planned_us, tpot_us: cost.tpot_us, retry_after_us })

@@ -128,8 +128,7 @@ impl Node {
         self.batch.feed(self.now, SchedulerInput::Stepped(result));
         // A step that fails at once is no fast one: the node would look like the best of all.
         if is_ok {
-            self.rates.metered(self.now, self.batch.speculation_stats().accepted_tokens - accepted_before, elapsed_us);
-            self.rates.stepped(elapsed_us);
+            self.rates.stepped(self.now, self.batch.speculation_stats().accepted_tokens - accepted_before, elapsed_us);
         } else {
             self.rates.failed();
         }

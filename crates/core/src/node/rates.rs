@@ -11,15 +11,11 @@ use crate::engine::{RoundLoad, StepInput, StepRow};
 use crate::ids::Time;
 use crate::internal::StepShape;
 use crate::message::Load;
-use crate::route::CostModel;
+use crate::route::{CostModel, prefill_rates};
 use meter::{Meter, Shape};
 
 /// Weight of a new sample: the last ten or so count.
 const WEIGHT: f64 = 0.2;
-/// What steps lose of their weight in the prompt's curve with each new one. It needs steps of different lengths to be seen: the last thirty or so count.
-const CURVE_WEIGHT: f64 = 0.06;
-/// Steps whose attended contexts differ by less than this, in tokens (one standard deviation), say nothing about attention's share.
-const CURVE_SPREAD_MIN: f64 = 32.0;
 /// Prompt tokens that a step must have for its time to say something about prefill.
 const PREFILL_SAMPLE_TOKENS: usize = 32;
 /// Microseconds without a step after which nothing counts as measured. A node that was slow for a while gets few requests, and would be
@@ -41,54 +37,13 @@ impl Smoothed {
     }
 }
 
-/// The time of one prompt token as a line over the tokens before it: what is left at none, and what each adds. A weighted least squares
-/// fit that forgets, neither part below 0.
-#[derive(Debug, Default)]
-struct Curve {
-    /// Of all steps, older ones counting less.
-    tokens: f64,
-    mean_context: f64,
-    mean_ns: f64,
-    variance: f64,
-    covariance: f64,
-    /// The last slope that was well founded.
-    ns_per_context: f64,
-}
-
-impl Curve {
-    /// A step of `tokens` prompt tokens with `pairs` pairs. It counts by its tokens: a short one's time is mostly what any step costs.
-    fn add(&mut self, tokens: f64, pairs: f64, elapsed_ns: f64) {
-        let (context, ns) = (pairs / tokens, elapsed_ns / tokens);
-        self.tokens = self.tokens * (1.0 - CURVE_WEIGHT) + tokens;
-        let weight = tokens / self.tokens;
-        let (off_context, off_ns) = (context - self.mean_context, ns - self.mean_ns);
-        self.mean_context += weight * off_context;
-        self.mean_ns += weight * off_ns;
-        self.variance = (1.0 - weight) * (self.variance + weight * off_context * off_context);
-        self.covariance = (1.0 - weight) * (self.covariance + weight * off_context * off_ns);
-        if self.variance >= CURVE_SPREAD_MIN * CURVE_SPREAD_MIN {
-            self.ns_per_context = (self.covariance / self.variance).max(0.0);
-        }
-        // never more than the whole: a token costs something by itself
-        self.ns_per_context = self.ns_per_context.min(self.mean_ns / self.mean_context.max(1.0));
-    }
-
-    /// Nanoseconds a token; 0 only when nothing was measured.
-    fn ns_per_token(&self) -> u64 {
-        let alone = self.mean_ns - self.ns_per_context * self.mean_context;
-        if self.tokens == 0.0 { 0 } else { (alone as u64).max(1) }
-    }
-
-    fn ps_per_pair(&self) -> u64 {
-        (self.ns_per_context * 1e3) as u64
-    }
-}
-
 /// Smoothed measurements.
 #[derive(Debug, Default)]
 pub(super) struct Rates {
-    prompts: Curve,
-    decode_us: Smoothed,
+    /// The mean context of the tokens of the last step with a prompt that counts.
+    prompt_context: Option<f64>,
+    /// The last step without prompts.
+    decoding: Option<StepShape>,
     /// Bytes of a stream, and the time by which it lengthened the sending.
     send_bytes: Smoothed,
     send_us: Smoothed,
@@ -119,30 +74,25 @@ impl Rates {
 
     /// Mean time of a prompt token lately; the router's default before the first measurement.
     pub(super) fn prompt_ns_per_token(&self) -> u64 {
-        if self.prompts.tokens == 0.0 { CostModel::default().prefill_ns_per_token } else { self.prompts.mean_ns as u64 }
+        let fitted = |context| (self.meter.fit.curve().prompt_us(1.0, context) * 1e3) as u64;
+        self.prompt_context.map_or(CostModel::default().prefill_ns_per_token, fitted)
     }
 
     pub(super) fn failed(&mut self) {
         self.steps.pop_front();
     }
 
-    /// Comes before [`Self::stepped`] for the same step.
-    pub(super) fn metered(&mut self, now: Time, accepted_drafts: u64, elapsed_us: u64) {
+    pub(super) fn stepped(&mut self, now: Time, accepted_drafts: u64, elapsed_us: u64) {
+        let Some(mut shape) = self.steps.pop_front() else { return };
         // A round lasts as long as its longest prompt, on whichever rank that is.
-        let RoundLoad { prompt_tokens, pairs, .. } = self.other_ranks;
-        if let Some(Shape { step, .. }) = self.steps.front_mut() {
-            (step.prompt_tokens, step.pairs) = (step.prompt_tokens.max(prompt_tokens as f64), step.pairs.max(pairs as f64));
-        }
-        self.steps.front().into_iter().for_each(|shape| self.meter.stepped(now, *shape, accepted_drafts, elapsed_us));
-    }
-
-    pub(super) fn stepped(&mut self, elapsed_us: u64) {
-        let Some(Shape { step, .. }) = self.steps.pop_front() else { return };
+        let (RoundLoad { prompt_tokens, pairs, .. }, step) = (self.other_ranks, &mut shape.step);
+        (step.prompt_tokens, step.pairs) = (step.prompt_tokens.max(prompt_tokens as f64), step.pairs.max(pairs as f64));
         if step.prompt_tokens >= PREFILL_SAMPLE_TOKENS as f64 {
-            self.prompts.add(step.prompt_tokens, step.pairs, elapsed_us as f64 * 1e3);
+            self.prompt_context = Some(step.pairs / step.prompt_tokens);
         } else if step.prompt_tokens == 0.0 && step.sequences > 0.0 {
-            self.decode_us.add(elapsed_us as f64);
+            self.decoding = Some(*step);
         }
+        self.meter.stepped(now, shape, accepted_drafts, elapsed_us);
     }
 
     /// One stream of KV, from its opening until all was acknowledged. Streams overlap, and time that they share counts once.
@@ -162,16 +112,24 @@ impl Rates {
         now.since(self.begun) > FORGET_US
     }
 
+    /// The step model as heartbeats state it; 0 for a phase that is not measured.
+    fn speeds(&self) -> [u64; 3] {
+        let curve = self.meter.fit.curve();
+        let [token_ns, pair_ps] = self.prompt_context.map_or([0; 2], |_| prefill_rates(&curve));
+        [token_ns, pair_ps, self.decoding.map_or(0, |step| (curve.step_us(step) + 0.5) as u64)]
+    }
+
     /// The load of a batch, with what was measured.
     pub(super) fn load(&self, now: Time, batch: &Batch, counts: Counts) -> Load {
         let load = Load { stale_frames: counts.stale_frames, resumes: counts.resumes, ..batch.load() };
         if self.are_old(now) {
             return load;
         }
+        let [prefill_ns_per_token, prefill_ps_per_pair, decode_step_us] = self.speeds();
         Load {
-            prefill_ns_per_token: self.prompts.ns_per_token(),
-            prefill_ps_per_pair: self.prompts.ps_per_pair(),
-            decode_step_us: self.decode_us.rounded(),
+            prefill_ns_per_token,
+            prefill_ps_per_pair,
+            decode_step_us,
             // A link that seems slow is avoided, and would never be measured again.
             send_bytes_per_s: if now.since(self.sent) > FORGET_US { 0 } else { self.send_bytes_per_s() },
             ..load
@@ -199,7 +157,7 @@ mod tests {
             let pairs = pairs(start.into(), u64::from(start) + tokens as u64);
             let us = tokens as f64 * 700.0 + pairs as f64 * 1.2;
             rates.begun(Time(0), &step(start, tokens));
-            rates.stepped((us * if i % 2 == 0 { 0.95 } else { 1.05 }) as u64);
+            rates.stepped(Time(0), 0, (us * if i % 2 == 0 { 0.95 } else { 1.05 }) as u64);
         }
         rates
     }
@@ -207,7 +165,7 @@ mod tests {
     #[test]
     fn the_curve_finds_both_parts() {
         let rates = measured((0..60).map(|i| (i % 7 * 256, 256)));
-        let (ns, ps) = (rates.prompts.ns_per_token() as f64, rates.prompts.ps_per_pair() as f64);
+        let (ns, ps) = (rates.speeds()[0] as f64, rates.speeds()[1] as f64);
         assert!((500e3..900e3).contains(&ns) && (0.9e6..1.5e6).contains(&ps), "{ns} {ps}");
         let whole_us = (2048.0 * ns + 2048.0 * 1024.0 * ps / 1e3) / 1e3;
         let true_us = 2048.0 * 700.0 + 2048.0 * 1024.0 * 1.2;
@@ -227,8 +185,17 @@ mod tests {
     #[test]
     fn prompts_of_one_length_say_nothing_about_attention() {
         let rates = measured([(0, 256); 20]);
-        assert_eq!(rates.prompts.ps_per_pair(), 0);
-        assert!((750_000..950_000).contains(&rates.prompts.ns_per_token()), "{}", rates.prompts.ns_per_token());
+        assert!(rates.speeds()[1] < 1_000, "{} ps of 1,200,000", rates.speeds()[1]);
+        assert!((750_000..950_000).contains(&rates.speeds()[0]), "{}", rates.speeds()[0]);
+    }
+
+    #[test]
+    fn one_stalled_step_does_not_set_a_nodes_speed() {
+        let mut rates = measured((0..20).map(|i| (i % 7 * 256, 256)));
+        let before = rates.speeds()[0];
+        rates.begun(Time(0), &step(0, 256));
+        rates.stepped(Time(0), 0, 10_000_000);
+        assert!(rates.speeds()[0] < before * 11 / 10, "{:?} after {before}", rates.speeds());
     }
 
     #[test]
@@ -236,18 +203,18 @@ mod tests {
         let mut rates = Rates::default();
         for tokens in [40, 512, 40, 40, 40, 40] {
             rates.begun(Time(0), &step(0, tokens));
-            rates.stepped(10_000 + 100 * tokens as u64);
+            rates.stepped(Time(0), 0, 10_000 + 100 * tokens as u64);
         }
-        assert!(rates.prompts.ns_per_token() < 200_000, "{} of 100,000 and a step's own", rates.prompts.ns_per_token());
+        assert!(rates.speeds()[0] < 200_000, "{} of 100,000 and a step's own", rates.speeds()[0]);
     }
 
     #[test]
     fn nothing_measured_is_nothing_known_and_a_decode_step_is_no_prompt() {
         let mut rates = Rates::default();
-        assert_eq!((rates.prompts.ns_per_token(), rates.prompts.ps_per_pair()), (0, 0));
+        assert_eq!((rates.speeds()[0], rates.speeds()[1]), (0, 0));
         rates.begun(Time(0), &step(100, 1));
-        rates.stepped(5_000);
-        assert_eq!((rates.prompts.ns_per_token(), rates.decode_us.rounded()), (0, 5_000));
+        rates.stepped(Time(0), 0, 5_000);
+        assert_eq!((rates.speeds()[0], rates.speeds()[2]), (0, 5_000));
     }
 
     #[test]
@@ -256,8 +223,8 @@ mod tests {
         let is_old = |rates: &Rates, now| rates.are_old(Time(now));
         assert_eq!((is_old(&rates, FORGET_US), is_old(&rates, FORGET_US + 1)), (false, true));
         rates.begun(Time(FORGET_US + 1), &step(0, 256));
-        rates.stepped(256);
-        assert_eq!(rates.prompts.ns_per_token(), 1_000, "the first step counts alone");
+        rates.stepped(Time(0), 0, 256);
+        assert_eq!(rates.speeds()[0], 1_000, "the first step counts alone");
     }
 
     #[test]
@@ -265,9 +232,9 @@ mod tests {
         let mut rates = Rates::default();
         for start in 0..8 {
             rates.begun(Time(0), &step(start * 256, 256));
-            rates.stepped(500_000 - u64::from(start) * 50_000);
+            rates.stepped(Time(0), 0, 500_000 - u64::from(start) * 50_000);
         }
-        assert_eq!(rates.prompts.ps_per_pair(), 0);
-        assert!(rates.prompts.ns_per_token() > 0);
+        assert_eq!(rates.speeds()[1], 0);
+        assert!(rates.speeds()[0] > 0);
     }
 }

@@ -3,7 +3,9 @@
 
 use alloc::vec::Vec;
 
-use super::cost::{Spread, Terms, predict};
+use super::deadline::Goal;
+use super::plans::Plans;
+use super::predict::{Context, Terms};
 use super::reads::{self, Reach, TierView};
 use super::{Ask, Breakdown, Candidate, CostModel, Decision, NoPlace, NodeView, Query};
 use crate::ids::NodeId;
@@ -35,14 +37,10 @@ pub fn place(view: &View, ask: &Ask) -> Result<Decision, NoPlace> {
 #[must_use]
 pub fn cost(view: &View, ask: &Ask, prefill: NodeId, decode: Option<NodeId>) -> Option<Breakdown> {
     let nodes = view.candidates();
-    let spread = Spread::of(&Query::new(&nodes, view.costs, *ask).terms(&[]), ask, &view.costs);
-    let costs = view.costs.informed(&nodes);
-    let terms = |id| nodes.iter().find(|n| n.view.node == id).map(|n| Terms::new(n, ask, &costs));
-    let decode = match decode {
-        Some(decode) => Some(terms(decode)?),
-        None => None,
-    };
-    Some(predict(&terms(prefill)?, decode.as_ref(), ask, &spread))
+    let (query, goal) = (Query::new(&nodes, view.costs, *ask), Goal::default());
+    let context = Context::new(&query, &goal);
+    let terms = |id| nodes.iter().find(|n| n.view.node == id).map(|n| Terms::new(n, &context));
+    Some(Plans::new(&query, &context, &[]).predict(&terms(prefill)?, &terms(decode.unwrap_or(prefill))?).0)
 }
 
 /// The nodes after [`Candidate::leave`].

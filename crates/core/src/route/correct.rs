@@ -1,7 +1,7 @@
 //! How far the predictions for one node have been off lately: for each node and each kind of prediction, the ratio of what was
 //! observed to what was predicted, smoothed and bounded, which later predictions are multiplied by.
 //!
-//! Decides what a ratio is and how long it counts. Not decided here: what is predicted (`cost`), and who observes it (the gateway,
+//! Decides what a ratio is and how long it counts. Not decided here: what is predicted (`predict`), and who observes it (the gateway,
 //! from what nodes and tokens tell it). The idea is Mooncake's corrected estimators; the form is a first-order controller:
 //! an observation is compared with the prediction that was made, *corrected as it was then*, so that the ratio
 //! settles where predictions are right, also for terms that do not grow in proportion to it.

@@ -5,7 +5,7 @@
 //! in the time to come. It may be too high when many prefixes share counters, never too low but for the halving.
 //! It also remembers where such a prefix was sent to be computed and is not known to stand yet, so that a burst does not make
 //! copies everywhere at once.
-//! Not decided here: what a hot prefix is worth (`cost`). Each gateway counts for itself; nothing here is replicated.
+//! Not decided here: what a hot prefix is worth (`predict`). Each gateway counts for itself; nothing here is replicated.
 
 use alloc::collections::BTreeMap;
 use alloc::vec;

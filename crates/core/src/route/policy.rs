@@ -3,15 +3,14 @@
 //!
 //! Not decided here: who wants which rule (the gateway's command line), and the turn, which the gateway counts.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 #[allow(deprecated)]
 pub use super::compat::policy::{place, place_with};
-use super::cost::{Spread, Terms};
-use super::{Decision, NodeView, Options, Plan, Query, decide};
-use crate::ids::NodeId;
+use super::plans::Plan;
+use super::predict::Terms;
+use super::{Decision, NodeView, Query};
 use crate::message::Role;
 
 /// How requests are placed.
@@ -112,41 +111,22 @@ impl Fallback {
     }
 }
 
-impl Query<'_> {
-    /// The best of the plans that a simpler policy allows, if there is any.
-    pub(super) fn by_policy(&self) -> Option<Decision> {
-        if self.policy == Policy::Auto {
-            return None;
+impl Policy {
+    /// Leaves the plans that it allows. `turn` counts placements.
+    pub(super) fn keep(self, plans: &mut Vec<Plan>, nodes: &[Terms], turn: u64) {
+        let load = |at: usize| busy(&nodes[at].candidate.view);
+        if matches!(self, Self::Split | Self::LeastLoaded | Self::RoundRobin) && !plans.iter().all(Plan::is_aggregated) {
+            plans.retain(|plan| !plan.is_aggregated());
         }
-        let (terms, ask) = (self.terms(self.ask.exclude), &self.ask);
-        let spread = Spread::of(&terms, ask, &self.costs);
-        let mut plans = Options::of(&terms, ask, &spread).plans;
-        self.keep(&mut plans, &terms);
-        (!plans.is_empty()).then(|| decide(&terms, ask, (&spread, self.costs.tie_percent), &mut plans))
-    }
-
-    fn keep(&self, plans: &mut Vec<Plan>, terms: &[Terms]) {
-        let cached_blocks: BTreeMap<_, _> = terms.iter().map(|t| (t.node, t.cached_blocks)).collect();
-        let views: BTreeMap<_, _> = self.views().map(|n| (n.node, n)).collect();
-        let cached = |node: NodeId| cached_blocks.get(&node).copied().unwrap_or(0);
-        let load = |node: NodeId| views.get(&node).copied().map_or((0, 0), busy);
-        let prefill = |node: NodeId| views.get(&node).is_some_and(|n| n.role == Role::Prefill);
-        match self.policy {
-            Policy::Auto => {}
-            Policy::Whole => plans.retain(|plan| plan.decode.is_none()),
-            Policy::Split => {
-                split_where_possible(plans);
-                plans.retain(|plan| prefill(plan.prefill));
-            }
-            Policy::Cache => best(plans, |plan| Reverse(cached(plan.prefill))),
-            Policy::LeastLoaded => {
-                split_where_possible(plans);
-                best(plans, |plan| (load(plan.prefill), plan.decode.map(load)));
-            }
-            Policy::RoundRobin => {
-                split_where_possible(plans);
+        match self {
+            Self::Auto => {}
+            Self::Whole => plans.retain(Plan::is_aggregated),
+            Self::Split => plans.retain(|plan| nodes[plan.prefill].role == Role::Prefill),
+            Self::Cache => best(plans, |plan| Reverse(nodes[plan.prefill].cached_blocks)),
+            Self::LeastLoaded => best(plans, |plan| (load(plan.prefill), load(plan.decode))),
+            Self::RoundRobin => {
                 plans.sort_unstable_by_key(|plan| (plan.prefill, plan.decode));
-                in_turn(plans, self.turn);
+                in_turn(plans, turn);
             }
         }
     }
@@ -164,16 +144,9 @@ fn best<K: Ord>(plans: &mut Vec<Plan>, key: impl Fn(&Plan) -> K) {
     }
 }
 
-/// Pairs where there are any: the fleets as they were set up.
-fn split_where_possible(plans: &mut Vec<Plan>) {
-    if plans.iter().any(|plan| plan.decode.is_some()) {
-        plans.retain(|plan| plan.decode.is_some());
-    }
-}
-
 /// Prefill nodes take turns with every request, decode nodes with every round of them, so that all pairs come up.
 fn in_turn(plans: &mut Vec<Plan>, turn: u64) {
-    let mut prefills: Vec<NodeId> = plans.iter().map(|plan| plan.prefill).collect();
+    let mut prefills: Vec<usize> = plans.iter().map(|plan| plan.prefill).collect();
     prefills.dedup();
     if prefills.is_empty() {
         return;

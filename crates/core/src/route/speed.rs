@@ -1,9 +1,10 @@
 //! How fast a node is taken to be: what it measured, or what its peers did, times what its predictions were off by lately.
-//! Turns tokens, pairs and bytes into microseconds; what is added to what is `cost`'s.
+//! Turns tokens, pairs and bytes into microseconds; what is added to what is `predict`'s.
 
 pub(super) use millrace_types::{internal::pairs, limits::term};
 
-use crate::message::Load;
+use crate::internal::StepCurve;
+use crate::message::{Load, StepTimes};
 
 use super::correct::Correction;
 use super::{Candidate, NodeView};
@@ -33,7 +34,7 @@ pub struct CostModel {
     pub slo_percent: u32,
     /// Weight of what a copy of a hot prefix will save, in percent; 0 makes no copies on purpose.
     pub spread_percent: u32,
-    /// Plans within this share of the best are equally good, in percent.
+    /// Plans that cost at most this share of the best one's TTFT more are equally good, in percent.
     pub tie_percent: u32,
 }
 
@@ -148,6 +149,11 @@ impl Speed {
         };
         term((last_us + exposed_us).saturating_add(self.handover_us))
     }
+}
+
+/// A step model's nanoseconds for a prompt token, and its picoseconds for a pair of tokens.
+pub(crate) fn prefill_rates(curve: &StepCurve) -> [u64; 2] {
+    [((curve.token_us() * 1e3 + 0.5) as u64).max(1), (curve.0[StepTimes::PAIR] * 1e6 + 0.5) as u64]
 }
 
 pub(super) fn percent(value_us: u64, percent: u32) -> u64 {

@@ -1,20 +1,22 @@
-//! How many nodes take new sequences. Every gateway computes it from the nodes' reports, so it needs no leader and no timer.
+//! How many nodes take new sequences. Every gateway computes it from the nodes' reports, so it needs no leader.
 //!
 //! The first `k` nodes of a fixed order decode, and all nodes compute prompts in the time that they have left:
 //!
 //! ```text
-//! k maximises   FREE_WORTH * (N - k) + k * speed(load / k)
-//! such that     load / k fills at most FILL of a node's rows, its KV pool and the time of a step
-//! and           the k nodes can receive the KV that the others compute
+//! k minimises   max(decode(k), PREFILL_WEIGHT * prefill(k))
+//! decode(k)   = the largest share that the offered load takes of: a step's time above its floor, rows, KV blocks
+//! prefill(k)  = offered and queued prompt work / the prefill speed that k leaves
+//! such that     the k nodes hold the running sequences, and can receive the KV that the others compute
 //! ```
 //!
-//! Under a loose TPOT SLO that is all nodes, an aggregated cluster. Without an SLO, steps aim at the shortest time that leaves prompts
-//! enough speed.
+//! [`Splitter`] follows a moving mean of that count. Without a TPOT SLO all nodes decode, unless the load is light: the
+//! certificates then hold, and steps aim at the shortest time that leaves prompts enough speed.
 
 use alloc::vec::Vec;
 
 use super::order::Servers;
 use super::{Candidate, HOLD_US, LINK_HEADROOM, TPOT_AIM};
+use crate::ids::Time;
 use crate::internal::{StepCurve, StepShape};
 use crate::message::{Role, StepTimes, Work};
 use crate::planted::{RoleBug, planted_role};
@@ -23,6 +25,18 @@ use crate::planted::{RoleBug, planted_role};
 const FILL: f64 = 0.9;
 /// What a node without sequences is worth, since its prompts need a KV transfer.
 const FREE_WORTH: f64 = 0.9;
+/// Time constants of the mean count, upwards and downwards, and of the offered load.
+const UP_US: f64 = 3e6;
+const DOWN_US: f64 = 10e6;
+const OFFERED_US: f64 = 5e6;
+/// A mean within this distance of halfway between two counts keeps the one that is in use.
+const HYSTERESIS: f64 = 0.15;
+/// The offered load counts as at most this many times the admitted one, so that one tenant's flood cannot set the roles.
+const OFFERED_MAX: f64 = 1.5;
+/// Prompts can wait at the gateway and sequences cannot, so the prefill phase may be the busier one by this much.
+const PREFILL_WEIGHT: f64 = 0.7;
+/// Without an SLO, the certificates' count is kept while its busier phase is below this share.
+const LIGHT: f64 = 0.5;
 /// Counts of decoding nodes that are compared, at most.
 const COUNTS_MAX: usize = 32;
 /// Without an SLO: the share of the prefill speed that prompts should use, and the time in which queued ones should be done.
@@ -47,6 +61,17 @@ pub struct Split {
     pub times: StepTimes,
 }
 
+/// What one gateway remembers of a model's load. Gateways see the same reports, so their means stay together.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Splitter {
+    at: Time,
+    mean: Option<f64>,
+    /// Requests and prompt tokens that have arrived lately, and those that were placed.
+    offered: [f64; 2],
+    placed: [f64; 2],
+}
+
 /// The sums over some nodes.
 #[derive(Clone, Copy, Default)]
 struct Group {
@@ -60,6 +85,7 @@ struct Group {
 }
 
 /// All nodes, and the first `k` of them for each count `k` that is compared.
+#[derive(Default)]
 struct Pool {
     all: Group,
     firsts: Vec<Group>,
@@ -67,6 +93,10 @@ struct Pool {
     used_blocks: f64,
     /// Prompt tokens a microsecond that keep up with the recent prompts and the queued ones.
     demand: f64,
+    /// The share of the nodes' time that recent prompts took, in prompt tokens a microsecond.
+    admitted: f64,
+    /// Offered over admitted: requests, and prompt tokens.
+    offered: [f64; 2],
     /// The link time of one token's KV; 0 until a link is measured.
     send_us: f64,
 }
@@ -76,6 +106,26 @@ impl Split {
     /// `None`, and no change, while a usable node reports no work or a phase has not been timed. O(nodes).
     #[must_use]
     pub fn assign(nodes: &mut [Candidate], tpot_slo_us: Option<u64>, block_tokens: u32, block_bytes: u64) -> Option<Self> {
+        Splitter::default().assign(Time(0), nodes, tpot_slo_us, [block_tokens.into(), block_bytes])
+    }
+}
+
+impl Splitter {
+    /// Counts a new request, whether it will be placed, wait or be refused.
+    pub fn offer(&mut self, tokens: u32) {
+        self.offered = [self.offered[0] + 1.0, self.offered[1] + f64::from(tokens)];
+    }
+
+    /// Counts the first placement of such a request.
+    pub fn admit(&mut self, tokens: u32) {
+        self.placed = [self.placed[0] + 1.0, self.placed[1] + f64::from(tokens)];
+    }
+
+    /// [`Split::assign`], by the offered load and with a steady count. `block` has the tokens and the bytes of a KV block.
+    pub fn assign(&mut self, now: Time, nodes: &mut [Candidate], tpot_slo_us: Option<u64>, block: [u64; 2]) -> Option<Split> {
+        let (passed_us, [block_tokens, block_bytes]) = (now.since(self.at) as f64, block.map(|size| size.max(1) as f64));
+        self.at = self.at.max(now);
+        self.offered.iter_mut().chain(&mut self.placed).for_each(|sum| *sum *= OFFERED_US / (OFFERED_US + passed_us));
         share_times(nodes)?;
         let may_decode = |node: &Candidate| !is_pinned(node) || planted_role(RoleBug::PinIgnored);
         let place = |node: &Candidate| match node.view.role {
@@ -87,21 +137,33 @@ impl Split {
         order.sort_by_key(|(place, _)| *place);
         let [pinned, certified] = [1, 2].map(|end| order.partition_point(|(place, _)| *place < end));
         let decoders = order.iter().map(|(_, at)| &nodes[*at]);
-        let pool = Pool::new(nodes, decoders, [pinned, certified], block_bytes as f64 / f64::from(block_tokens.max(1)));
-        let pool = Pool { used_blocks: pool.used_blocks.min(pool.load.context / f64::from(block_tokens.max(1))), ..pool };
+        let pool = Pool::new(nodes, decoders, [pinned, certified], block_bytes / block_tokens);
+        let offered = [0, 1].map(|at| (self.offered[at] / self.placed[at].max(1.0)).clamp(1.0, OFFERED_MAX));
+        let pool = Pool { used_blocks: pool.used_blocks.min(pool.load.context / block_tokens), offered, ..pool };
         let (count, period_us) = match tpot_slo_us.map(|slo_us| TPOT_AIM * slo_us as f64) {
-            Some(period_us) => (pool.best(pool.firsts.iter(), period_us).map(|(first, _)| first.nodes as usize), Some(period_us)),
+            Some(period_us) => (pool.balanced(period_us), Some(period_us)),
             // Requests that come one at a time run as the operator laid the cluster out.
-            None if pool.load.sequences <= 1.0 && certified > 0 => (Some(certified), pool.affordable(certified).map(|(_, us)| us)),
-            None => pool.affordable(certified).unzip(),
+            None if pool.load.sequences <= 1.0 && certified > 0 => (Some(certified), pool.light_period_us(certified)),
+            None => pool.light_period_us(certified).map(|period_us| (certified, period_us)).unzip(),
         };
+        let sequences = |position: usize| order.get(position).and_then(|(_, at)| nodes[*at].work).map_or(0, |work| work.sequences);
+        // The node in doubt keeps decoding if it has its share of the sequences. All gateways see that alike.
+        let is_in_use = |position: usize| 2.0 * f64::from(sequences(position)) * (position + 1) as f64 > pool.load.sequences;
+        let count = self.steady(passed_us, count.unwrap_or(order.len()), is_in_use).max(pinned);
         for (position, (_, at)) in order.iter().enumerate() {
-            let decodes = count.is_none_or(|count| position < count);
+            let decodes = position < count;
             (nodes[*at].view.role, nodes[*at].lends) = (if decodes { Role::Decode } else { Role::Prefill }, !decodes);
         }
         let usable = || nodes.iter().filter(|node| node.view.usable).filter_map(|node| node.work.as_ref());
         let times = usable().map(|work| &work.times).min_by_key(|times| StepCurve::from(*times).token_us().to_bits())?;
-        Some(Self { period_us: period_us.map(|us| us as u64), servers: servers(usable(), times, period_us), times: *times })
+        Some(Split { period_us: period_us.map(|us| us as u64), servers: servers(usable(), times, period_us), times: *times })
+    }
+
+    fn steady(&mut self, passed_us: f64, count: usize, is_in_use: impl Fn(usize) -> bool) -> usize {
+        let (count, before) = (count as f64, self.mean.unwrap_or(count as f64));
+        let time_us = if count > before { UP_US } else { DOWN_US };
+        let mean = *self.mean.insert(before + (count - before) * (passed_us / time_us).min(1.0));
+        (mean + 0.5 + if is_in_use(mean as usize) { HYSTERESIS } else { -HYSTERESIS }) as usize
     }
 }
 
@@ -182,8 +244,7 @@ impl Pool {
                 firsts.push(first);
             }
         }
-        let mut pool =
-            Self { all: Group::default(), firsts, load: StepShape::default(), used_blocks: 0.0, demand: 0.0, send_us: 0.0 };
+        let mut pool = Self { firsts, ..Self::default() };
         let (mut links, mut bytes_per_s) = (0.0, 0.0);
         for (node, work) in nodes.iter().filter(|node| node.view.usable).filter_map(|node| Some((node, node.work.as_ref()?))) {
             let rate_before = pool.all.rate;
@@ -192,6 +253,7 @@ impl Pool {
             pool.load.context += work.context_tokens as f64;
             pool.used_blocks += if work.sequences > 0 { work.used_blocks.into() } else { 0.0 };
             let share = node.report.map_or(0.0, |report| f64::from(report.prefill_permille) / 1e3);
+            pool.admitted += (pool.all.rate - rate_before) * share;
             pool.demand += (pool.all.rate - rate_before) * (share / UTILIZATION + work.backlog_us as f64 / BACKLOG_US);
             links += f64::from(node.view.load.send_bytes_per_s > 0);
             bytes_per_s += node.view.load.send_bytes_per_s as f64;
@@ -217,25 +279,30 @@ impl Pool {
         first.mean_curve().decode_us((self.load.sequences / first.nodes).max(1.0), self.load.context / first.nodes)
     }
 
-    fn best<'a>(&self, counts: impl Iterator<Item = &'a Group>, period_us: f64) -> Option<(&'a Group, f64)> {
-        counts.filter_map(|first| Some((first, self.spare(first, period_us)?))).max_by(|a, b| a.1.total_cmp(&b.1))
+    /// The share of its capacity that the busier phase uses if `first` decode. `None` if they do not hold the load.
+    fn busy(&self, first: &Group, period_us: f64) -> Option<f64> {
+        let (spare, floor_us) = (self.spare(first, period_us)?, first.mean_curve().decode_us(1.0, 0.0));
+        let time = (self.step_us(first) - floor_us) / (period_us * first.tokens_per_step / first.nodes - floor_us).max(1.0);
+        let decode = time.max(self.load.sequences / first.rows).max(self.used_blocks / first.blocks.max(1.0));
+        let prefill = (UTILIZATION * self.demand + (self.offered[1] - 1.0) * self.admitted) / spare;
+        Some((PREFILL_WEIGHT * prefill).max(decode * self.offered[0]))
     }
 
-    /// The count and the shortest period that meet the demand for prefill. The certificates' count is kept where it does too.
-    fn affordable(&self, certified: usize) -> Option<(usize, f64)> {
-        let most = self.firsts.last()?;
+    /// The count whose busier phase is least busy. Of equals the largest, which moves the least KV.
+    fn balanced(&self, period_us: f64) -> Option<usize> {
+        let busy = self.firsts.iter().rev().filter_map(|first| Some((first.nodes as usize, self.busy(first, period_us)?)));
+        busy.min_by(|a, b| a.1.total_cmp(&b.1)).map(|(count, _)| count)
+    }
+
+    /// The shortest period at which `count` decoding nodes leave prompts enough speed. `None` unless the load is light for them.
+    fn light_period_us(&self, count: usize) -> Option<f64> {
+        let (most, own) = (self.firsts.last()?, self.firsts.iter().find(|first| first.nodes as usize == count)?);
         let step_us = self.step_us(most);
         let shortest_us = step_us * most.nodes / most.tokens_per_step * FIRST_TARGET;
-        let periods = core::iter::successors(Some(shortest_us), |period_us| Some(period_us * TARGET_GROWTH));
+        let mut periods = core::iter::successors(Some(shortest_us), |period_us| Some(period_us * TARGET_GROWTH)).take(TARGETS);
+        let period_us = periods.find(|period_us| self.spare(own, *period_us).is_some_and(|spare| spare >= self.demand))?;
         // Fewer nodes must not decode more slowly than all would with the prompts between their steps.
         let aggregated_us = step_us / (1.0 - (UTILIZATION * self.demand / self.all.rate).min(0.9));
-        let counts: Vec<&Group> = self.firsts.iter().filter(|first| self.step_us(first) <= SLOWER_MAX * aggregated_us).collect();
-        let (best, period_us) = periods.take(TARGETS).find_map(|period_us| {
-            let best = self.best(counts.iter().copied(), period_us);
-            best.filter(|(_, spare)| *spare >= self.demand).map(|(best, _)| (best.nodes as usize, period_us))
-        })?;
-        let own = counts.iter().find(|first| first.nodes as usize == certified);
-        let is_enough = own.and_then(|own| self.spare(own, period_us)).is_some_and(|spare| spare >= self.demand);
-        Some((if is_enough { certified } else { best }, period_us))
+        (self.step_us(own) <= SLOWER_MAX * aggregated_us && self.busy(own, period_us)? < LIGHT).then_some(period_us)
     }
 }

@@ -6,7 +6,6 @@
 //! ```
 
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 
 use super::Speed;
 use super::speed::term;
@@ -82,16 +81,5 @@ impl Zone {
     pub(super) fn backlog_us(&self, other: &Self, ready_us: u64) -> u64 {
         let drain_us = |link: &ZoneLink| term(link.queued_bytes.saturating_mul(1_000_000) / link.bytes_per_s.max(1));
         self.link_to(other).map_or(0, drain_us).saturating_sub(ready_us)
-    }
-}
-
-/// Drops the plans that cross zones, unless they come before the best one that does not, both in their order and in `time`.
-pub(super) fn keep_sooner<P: Copy + Ord, T: Ord>(plans: &mut Vec<P>, crosses: impl Fn(&P) -> bool, time: impl Fn(&P) -> T) {
-    if !plans.iter().any(&crosses) {
-        return;
-    }
-    if let Some(best) = plans.iter().filter(|plan| !crosses(plan)).min().copied() {
-        let best_time = time(&best);
-        plans.retain(|plan| !crosses(plan) || *plan < best && time(plan) < best_time);
     }
 }

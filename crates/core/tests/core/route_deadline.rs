@@ -1,10 +1,10 @@
 //! Which nodes decode and where each phase goes, for nodes whose step takes 10 ms, 0.1 ms for each sequence and 0.05 ms for each token.
 
-use millrace_core::ids::{Epoch, NodeId};
+use millrace_core::ids::{Epoch, NodeId, Time};
 use millrace_core::message::{Load, Role, RoleReport, StepTimes, Work};
 use millrace_core::route::correct::Correction;
 use millrace_core::route::deadline::{Goal, Outlook};
-use millrace_core::route::split::Split;
+use millrace_core::route::split::{Split, Splitter};
 use millrace_core::route::{Ask, Candidate, CostModel, NodeView, Query};
 
 const BLOCK_BYTES: u64 = 1 << 20;
@@ -57,24 +57,88 @@ fn plan(outlook: &Outlook) -> (u32, Option<u32>) {
     (outlook.decision.prefill.0, outlook.decision.decode.map(|node| node.0))
 }
 
+/// The same nodes when each has spent so many thousandths of its time on prompts.
+fn prompted(mut nodes: Vec<Candidate>, permille: u32) -> Vec<Candidate> {
+    nodes.iter_mut().filter_map(|node| node.report.as_mut()).for_each(|report| report.prefill_permille = permille);
+    nodes
+}
+
 #[test]
-fn a_tight_tpot_packs_sequences_and_a_loose_one_aggregates() {
-    assert_eq!(roles(nodes("pppd", 10, 0), Some(15)), "pppd");
-    assert_eq!(roles(nodes("pppd", 70, 0), Some(15)), "dppd", "a node holds 47 sequences in time");
-    assert_eq!(roles(nodes("dddd", 10, 0), Some(15)), "dppp", "the certificates only give the order");
-    assert_eq!(roles(nodes("pppd", 10, 0), Some(500)), "dddd");
+fn the_count_of_decoding_nodes_balances_the_phases() {
+    assert_eq!(roles(prompted(nodes("pppd", 10, 0), 850), Some(15)), "pppd");
+    assert_eq!(roles(prompted(nodes("dddd", 10, 0), 850), Some(15)), "dppp", "the certificates only give the order");
+    assert_eq!(roles(prompted(nodes("pppd", 70, 0), 850), Some(15)), "dppd", "a node holds 47 sequences in time");
+    assert_eq!(roles(prompted(nodes("pppd", 70, 0), 10), Some(15)), "dddd", "idle nodes share the sequences");
+    assert_eq!(roles(prompted(nodes("pppd", 10, 0), 850), Some(500)), "dddd");
+}
+
+/// The count after `seconds` of a load, placed ten times a second.
+fn count_after(splitter: &mut Splitter, seconds: std::ops::Range<u64>, load: &[Candidate]) -> usize {
+    let count = |tenth| {
+        let mut nodes = load.to_vec();
+        splitter.assign(Time(tenth * 100_000), &mut nodes, Some(15_000), [16, BLOCK_BYTES]).expect("all nodes report");
+        nodes.iter().filter(|node| node.view.role == Role::Decode).count()
+    };
+    (seconds.start * 10..seconds.end * 10).map(count).collect::<Vec<_>>().pop().unwrap()
+}
+
+#[test]
+fn the_count_is_steady_and_gateways_come_to_agree() {
+    let (few, many) = (prompted(nodes("pppd", 10, 0), 850), prompted(nodes("pppd", 70, 0), 850));
+    let (mut first, mut second) = (Splitter::default(), Splitter::default());
+    assert_eq!(
+        [count_after(&mut first, 0..20, &few), count_after(&mut first, 20..21, &many)],
+        [1, 1],
+        "a brief rise changes nothing"
+    );
+    assert_eq!([count_after(&mut first, 21..30, &many), count_after(&mut first, 30..32, &few)], [2, 2]);
+    assert_eq!(count_after(&mut second, 31..32, &prompted(nodes("pppd", 70, 0), 10)), 4);
+    assert_eq!([&mut first, &mut second].map(|splitter| count_after(splitter, 32..60, &few)), [1, 1]);
+}
+
+#[test]
+fn refused_requests_count_as_load() {
+    let count = |refused: u32| {
+        let mut splitter = Splitter::default();
+        (0..100).for_each(|_| (splitter.offer(1_000), splitter.admit(1_000)).1);
+        (0..refused).for_each(|_| splitter.offer(1));
+        count_after(&mut splitter, 0..1, &prompted(nodes("pppd", 35, 0), 850))
+    };
+    assert_eq!([0, 50].map(count), [1, 2]);
+}
+
+#[test]
+fn a_prefill_node_keeps_short_answers() {
+    let placed = |answer_tokens| {
+        let (mut nodes, mut goal) = (prompted(nodes("pd", 10, 10_000_000_000), 850), Goal::default());
+        goal.period_us = Split::assign(&mut nodes, Some(15_000), 16, BLOCK_BYTES).expect("all nodes report").period_us;
+        goal.answer_tokens = Some(answer_tokens);
+        plan(&Query::new(&nodes, CostModel::default(), ask(2_000, 32_000)).outlook(&goal).unwrap())
+    };
+    assert_eq!([16, 300].map(placed), [(1, None), (1, Some(2))]);
+}
+
+#[test]
+fn an_slo_that_never_binds_changes_no_plan() {
+    for (sequences, cached_blocks, tokens) in [(0, 0, 100), (30, 0, 4_000), (30, 240, 4_000), (200, 100, 8_000)] {
+        let (mut nodes, mut loose) = (nodes("pdd", sequences, 10_000_000_000), Goal::default());
+        nodes[2].view.prefix_blocks = cached_blocks;
+        (loose.period_us, loose.left_us) = (Some(60_000_000), Some(600_000_000));
+        let query = Query::new(&nodes, CostModel::default(), ask(tokens, 500));
+        assert_eq!(plan(&query.outlook(&loose).unwrap()), plan(&query.outlook(&Goal::default()).unwrap()));
+    }
 }
 
 #[test]
 fn slow_links_need_more_nodes_to_receive() {
     // The KV of a token takes 65 us at 1 GB/s, and computing it 55 us.
-    assert_eq!(roles(nodes("pppd", 10, 1_000_000_000), Some(15)), "ddpd");
+    assert_eq!(roles(prompted(nodes("pppd", 10, 1_000_000_000), 850), Some(15)), "ddpd");
 }
 
 #[test]
 fn pins_bound_the_nodes_that_decode() {
     assert_eq!(roles(nodes("PPpd", 500, 0), Some(15)), "ppdd");
-    assert_eq!(roles(nodes("pDDD", 1, 0), Some(15)), "pddd");
+    assert_eq!(roles(prompted(nodes("pDDD", 1, 0), 850), Some(15)), "pddd");
 }
 
 #[test]
@@ -92,7 +156,7 @@ fn a_node_of_an_older_release_keeps_the_roles_as_certified() {
 
 #[test]
 fn a_short_answer_stays_where_its_transfer_would_miss_the_tpot() {
-    let slow_link = || nodes("PD", 20, 500_000_000);
+    let slow_link = || nodes("PD", 20, 800_000_000);
     assert_eq!(plan(&outlook(slow_link(), 15, (4_000, 1_000))), (1, Some(2)));
     assert_eq!(plan(&outlook(slow_link(), 15, (4_000, 16))), (2, None));
 }
@@ -100,7 +164,7 @@ fn a_short_answer_stays_where_its_transfer_would_miss_the_tpot() {
 #[test]
 fn a_sequence_that_fits_no_decoding_node_takes_the_next_unless_that_is_pinned() {
     let full = |roles| {
-        let mut nodes = nodes(roles, 1, 0);
+        let mut nodes = prompted(nodes(roles, 1, 0), 850);
         nodes[1].work.iter_mut().for_each(|work| work.used_blocks = 9_990);
         outlook(nodes, 15, (4_000, 100))
     };
@@ -130,7 +194,8 @@ fn with_untimed_node(roles: &str, tokens: u64) -> Vec<Candidate> {
 #[test]
 fn a_new_node_is_not_free_while_its_first_step_runs() {
     let behind = outlook(with_untimed_node("dd", 8_192), 50, (2_048, 10)).decision;
-    assert_eq!((behind.prefill, behind.alternatives[0].cost.queue_us / 1_000), (NodeId(2), 449));
+    let other = behind.alternatives.iter().find(|plan| plan.prefill == NodeId(1)).unwrap();
+    assert_eq!((behind.prefill, other.cost.queue_us / 1_000), (NodeId(2), 449));
 }
 
 #[test]

@@ -124,6 +124,35 @@ async fn doctor_names_a_hung_engine_a_slow_one_and_an_slo_that_cannot_be_met() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_last_stream_leaves_a_node_that_has_become_slow() {
+    let blocked = tempfile::tempdir().unwrap();
+    let env = vec![("MILLRACE_CHECKSUM_BLOCK_DIR".into(), blocked.path().display().to_string())];
+    let cluster = Cluster::start_with(Plan { env, ..alone(2, 10_000) }, &["--max-num-seqs=1", "--speculative-tokens=0"]).await;
+    Asked::undisturbed(cluster.http, COMPLETIONS, (0..2).map(|n| body(&cluster, n, 60)).collect()).await;
+    cluster.ctl("config set slo.tpot_ms=100").await;
+    cluster.rests().await;
+    let stream = tokio::spawn(arrivals(cluster.http, body(&cluster, 2, 450)));
+    let decoding = |status: &Value| {
+        status["nodes"].as_array().unwrap().iter().find(|node| node["running"] == 1).map(|node| node["pid"].clone())
+    };
+    let slow = decoding(&cluster.until("cluster status", |status| decoding(status).is_some()).await).unwrap();
+    let file = blocked.path().join(slow.to_string());
+    let throttle = async {
+        loop {
+            std::fs::write(&file, "").unwrap();
+            tokio::time::sleep(Duration::from_millis(400)).await;
+            std::fs::remove_file(&file).unwrap();
+            tokio::time::sleep(Duration::from_millis(8)).await;
+        }
+    };
+    let has_moved = |status: &Value| decoding(status).is_some_and(|pid| pid != slow);
+    tokio::select! { _ = cluster.until("cluster status", has_moved) => {}, () = throttle => {} }
+    drop(std::fs::remove_file(&file));
+    let (answer, times) = stream.await.unwrap();
+    assert!(answer.end == End::Whole && times.len() == 450);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_cannot_send_kv_is_avoided_and_named() {
     let _turn = turns::shared().await;
     let plan = parts::Plan { model: tiny_model(), checksum_us: Some((500, 0)), kv_blocks: 256, step_tokens: 512 };

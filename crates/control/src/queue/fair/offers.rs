@@ -35,6 +35,8 @@ pub(in crate::queue) struct Limit {
 pub(crate) struct Offer {
     /// See [`super::refusals`].
     pub is_protected: bool,
+    /// It has waited for so long that later requests must leave it KV blocks.
+    pub is_overdue: bool,
     /// It cannot be on time and is not overdue, so it goes after all others.
     pub is_last: bool,
     /// A tenant with less service has a request that was deferred.
@@ -235,7 +237,7 @@ impl FairQueue {
         let (waited, is_overdue) = (now.saturating_duration_since(entry.arrived), entry.is_overdue(now));
         let Some(due) = &mut entry.due else { return };
         let is_last = !is_overdue && !due.is_protected && due.limit.ttft.is_some_and(|ttft| waited + due.alone > ttft);
-        due.offer = Some(Offer { is_protected: due.is_protected, is_last, is_passing });
+        due.offer = Some(Offer { is_protected: due.is_protected, is_overdue, is_last, is_passing });
         self.round.open.insert(id, now);
         self.released.push(id);
     }

@@ -98,7 +98,7 @@ pub const SETTINGS: [Spec; 13] = [
         "route.tie_percent",
         Kind::Percent,
         (TIE_PERCENT, 0, 50),
-        "plans within this share of the best tie, and the request's seed picks one",
+        "plans that cost this share of the best's TTFT more still tie, and the request's seed picks one",
     ),
     spec(Setting::HandoverUs, "route.handover_us", Kind::Us, (2_000, 0, 10_000_000), "fixed cost of a KV transfer"),
     spec(

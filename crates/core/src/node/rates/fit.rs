@@ -10,9 +10,13 @@ const KEPT: f64 = 0.9995;
 const RIDGE: f64 = 3e-4;
 /// Steps between two fits, once there have been that many.
 const REFIT_STEPS: u64 = 32;
-/// The weight of a step in the factor that follows changes of speed, and the most that one step counts for there.
+/// The weight of a step in the factor that follows changes of speed, and that factor's bounds. It is a mean of speeds, so one slow
+/// step lowers it by its weight at most.
 const DRIFT_WEIGHT: f64 = 0.05;
-const DRIFT_MAX: f64 = 3.0;
+const FASTER_MAX: f64 = 3.0;
+const SLOWER_MAX: f64 = 100.0;
+/// The idle time in which that factor fades. A node that was slow is then tried again.
+const DRIFT_IDLE_US: f64 = 30e6;
 
 /// The normal equations of one kind of step. Each row ends with its right side.
 #[derive(Clone, Debug, Default)]
@@ -42,16 +46,21 @@ impl Fit {
             self.refit();
         }
         let fitted_us = self.fitted.step_us(shape).max(1.0);
-        let counted_us = elapsed_us.clamp(fitted_us / DRIFT_MAX, fitted_us * DRIFT_MAX);
+        let counted_us = elapsed_us.max(fitted_us / FASTER_MAX);
         for (mean, feature) in self.recent.iter_mut().zip(shape.features()) {
             *mean += DRIFT_WEIGHT * (feature / counted_us - *mean);
         }
         self.recent_weight += DRIFT_WEIGHT * (1.0 - self.recent_weight);
     }
 
+    pub(super) fn idle(&mut self, idle_us: f64) {
+        let kept = DRIFT_IDLE_US / (DRIFT_IDLE_US + idle_us);
+        self.recent.iter_mut().chain([&mut self.recent_weight]).for_each(|mean| *mean *= kept);
+    }
+
     pub(in crate::node) fn curve(&self) -> StepCurve {
         let recent: f64 = self.fitted.0.iter().zip(self.recent).map(|(term, mean)| term * mean).sum();
-        let speed = (recent + 1.0 - self.recent_weight).clamp(1.0 / DRIFT_MAX, DRIFT_MAX);
+        let speed = (recent + 1.0 - self.recent_weight).clamp(1.0 / SLOWER_MAX, FASTER_MAX);
         StepCurve(self.fitted.0.map(|term| term / speed))
     }
 
@@ -130,6 +139,15 @@ mod tests {
         let mut fit = Fit::default();
         (0..2_100).for_each(|number| fit.add(shape(number), true_us(shape(number)) * if number < 2_000 { 1.0 } else { 2.0 }));
         assert!(worst_error(&fit, 2.0) < 0.1, "{}", worst_error(&fit, 2.0));
+    }
+
+    #[test]
+    fn a_node_that_is_many_times_slower_says_so_until_it_has_been_idle() {
+        let mut fit = Fit::default();
+        (0..2_100).for_each(|number| fit.add(shape(number), true_us(shape(number)) * if number < 2_000 { 1.0 } else { 15.0 }));
+        assert!(worst_error(&fit, 15.0) < 0.2, "{}", worst_error(&fit, 15.0));
+        (0..240).for_each(|_| fit.idle(500_000.0));
+        assert!(worst_error(&fit, 1.0) < 0.1, "{}", worst_error(&fit, 1.0));
     }
 
     #[test]

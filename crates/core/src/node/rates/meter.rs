@@ -56,6 +56,7 @@ impl Meter {
     /// Thousandths of the recent time spent on prefill and on decode. Idle time since the last call counts from now on.
     pub(in crate::node) fn shares(&mut self, now: Time, is_computing: bool) -> [u32; 2] {
         if !is_computing {
+            self.fit.idle(now.since(self.ended) as f64);
             (self.shares, self.ended) = (self.decayed(now), now);
         }
         self.shares.map(|share| ((share * 1e3) as u32).min(1000))

@@ -1,0 +1,135 @@
+//! The plans that are possible for a request: a node for its prompt and one for its sequence, which may be the same.
+//! Roles, pins, pool sizes and zones are applied here, and each plan is predicted once.
+
+use alloc::vec::Vec;
+
+use super::policy::Policy;
+use super::predict::{Context, Spread, Terms, predict};
+use super::{Breakdown, Query, SIDE_MAX};
+use crate::ids::NodeId;
+use crate::message::Role;
+use crate::sampling::mix;
+
+/// Nodes of each phase that [`Policy::Auto`] tries in pairs.
+const AUTO_SIDE_MAX: usize = 16;
+/// A prefill node may keep a sequence while answers have at most this many tokens on average. They cannot make up for the pause of a
+/// KV transfer, and soon leave the node free again.
+const SHORT_ANSWER_TOKENS: u32 = 48;
+
+/// Two nodes, by their places in [`Plans::nodes`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Plan {
+    pub prefill: usize,
+    pub decode: usize,
+    pub cost: Breakdown,
+    /// Its sequence has a row, blocks and its TPOT.
+    pub fits: bool,
+    /// It would fit if its decode node had the blocks.
+    pub fits_but_for_blocks: bool,
+    /// Its KV goes to another zone.
+    pub crosses: bool,
+}
+
+impl Plan {
+    pub(super) const fn is_aggregated(&self) -> bool {
+        self.prefill == self.decode
+    }
+}
+
+pub(super) struct Plans<'a> {
+    pub context: &'a Context<'a>,
+    /// The nodes that may be chosen, sorted.
+    pub nodes: Vec<Terms<'a>>,
+    spread: Spread,
+}
+
+impl<'a> Plans<'a> {
+    /// O(nodes).
+    pub(super) fn new(query: &Query<'a>, context: &'a Context<'a>, exclude: &[NodeId]) -> Self {
+        let mut nodes: Vec<_> = query.eligible(exclude).map(|node| Terms::new(node, context)).collect();
+        nodes.sort_unstable_by_key(|terms| terms.node);
+        Self { context, spread: Spread::of(&nodes, context), nodes }
+    }
+
+    pub(super) fn predict(&self, prefill: &Terms, decode: &Terms) -> (Breakdown, bool) {
+        predict(prefill, decode, self.context, &self.spread)
+    }
+
+    pub(super) fn may_prefill(&self, node: &Terms) -> bool {
+        node.holds(self.context.ask.blocks(1)) && self.context.goal.holder.is_none_or(|holder| holder == node.node)
+    }
+
+    /// All plans, but for those of nodes that are far behind the others. O(nodes).
+    pub(super) fn list(&self, policy: Policy) -> Vec<Plan> {
+        let (nodes, ask) = (&self.nodes, self.context.ask);
+        let side_max = if policy == Policy::Auto { AUTO_SIDE_MAX } else { SIDE_MAX };
+        let best = |mut all: Vec<usize>, key: fn(&Terms) -> (bool, u64)| {
+            if all.len() > side_max {
+                // Equal nodes are taken in another order for each request.
+                let mut keyed: Vec<_> = all.iter().map(|&at| (key(&nodes[at]), mix(ask.seed ^ at as u64), at)).collect();
+                keyed.select_nth_unstable(side_max);
+                all = keyed[..side_max].iter().map(|(.., at)| *at).collect();
+            }
+            all
+        };
+        let (decoders, needed) = self.decoders();
+        let mut keepers = decoders.clone();
+        keepers.extend(self.matching(|node| policy == Policy::Auto && node.holds(needed) && self.may_keep(node)));
+        keepers.sort_unstable();
+        keepers.dedup();
+        keepers.retain(|at| self.may_prefill(&nodes[*at]));
+        let keepers = best(keepers, |node| (!node.takes(), node.as_prefill_us() + node.as_decode_us()));
+        let mut plans: Vec<_> = keepers.into_iter().map(|at| self.plan(at, at)).collect();
+        if ask.max_new <= 1 && self.context.goal.holder.is_none() {
+            return plans;
+        }
+        // Nodes of a release without step models take KV only from a prefill node.
+        let is_elastic = policy == Policy::Auto && nodes.iter().all(|node| node.candidate.timed().is_some());
+        let sends = |node: &Terms| node.candidate.can_send && (is_elastic || node.role == Role::Prefill) && self.may_prefill(node);
+        let receivers = decoders.into_iter().filter(|at| is_elastic || nodes[*at].role == Role::Decode).collect();
+        let receivers = best(receivers, |node| (!node.takes(), node.as_decode_us() + node.receive_us()));
+        for prefill in best(self.matching(sends), |node| (!node.has_blocks, node.as_prefill_us())) {
+            let is_reached = |decode: &&usize| **decode != prefill && nodes[prefill].zone().reaches(nodes[**decode].zone());
+            plans.extend(receivers.iter().filter(is_reached).map(|decode| self.plan(prefill, *decode)));
+        }
+        plans
+    }
+
+    fn matching(&self, is_wanted: impl Fn(&Terms) -> bool) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|at| is_wanted(&self.nodes[*at])).collect()
+    }
+
+    /// The nodes that may take the sequence, and the blocks that their pools hold. If none has free capacity, one more joins them.
+    fn decoders(&self) -> (Vec<usize>, u64) {
+        let (nodes, ask) = (&self.nodes, self.context.ask);
+        let is_willing = |node: &Terms| node.role == Role::Decode || node.candidate.lends;
+        // Most answers end long before `max_new`. If no pool is known to hold all of it, it ends where its pool does.
+        let (all, has_willing) = (ask.blocks(ask.max_new), nodes.iter().any(is_willing));
+        let holds_all = nodes.iter().any(|node| (is_willing(node) || !has_willing) && all <= node.total_blocks);
+        let needed = if holds_all { all } else { ask.blocks(ask.max_new.min(2)) };
+        let mut decoders = self.matching(|node| (node.role == Role::Decode || ask.max_new <= 1) && node.holds(needed));
+        if !decoders.iter().any(|at| nodes[*at].takes()) {
+            let lenders = self.matching(|node| node.candidate.lends && node.holds(needed) && (node.takes() || decoders.is_empty()));
+            let is_free = |node: &Terms| node.candidate.report.is_some_and(|report| report.role == Role::Prefill);
+            decoders.extend(lenders.into_iter().min_by_key(|at| (!nodes[*at].takes(), is_free(&nodes[*at]))));
+        }
+        // A pinned prefill node decodes only where no other node can.
+        (if decoders.is_empty() { self.matching(|node| node.holds(needed)) } else { decoders }, needed)
+    }
+
+    /// Whether a prefill node may keep the sequence, because answers are too short to make up for a KV transfer.
+    fn may_keep(&self, node: &Terms) -> bool {
+        let Context { ask, goal, .. } = self.context;
+        let answer = goal.answer_tokens.map_or(ask.max_new, |mean| mean.min(ask.max_new));
+        node.candidate.lends && goal.period_us.is_some() && node.takes() && answer <= SHORT_ANSWER_TOKENS
+    }
+
+    fn plan(&self, prefill: usize, decode: usize) -> Plan {
+        let (from, to) = (&self.nodes[prefill], &self.nodes[decode]);
+        let (cost, keeps_tpot) = self.predict(from, to);
+        let is_over = self.context.ask.max_new <= 1;
+        let fits_but_for_blocks = is_over || to.has_row_and_time && keeps_tpot;
+        let (fits, crosses) = (fits_but_for_blocks && (is_over || to.has_blocks), from.zone().link_to(to.zone()).is_some());
+        Plan { prefill, decode, cost, fits, fits_but_for_blocks, crosses }
+    }
+}

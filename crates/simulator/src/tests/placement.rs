@@ -1,0 +1,49 @@
+//! No request waits beside free capacity, and none starves.
+
+use millrace_control::types::FailureKind;
+
+use super::*;
+
+#[test]
+fn no_request_waits_for_a_row_while_another_node_has_one() {
+    let mut setup = setup(0, 2);
+    setup.sequences_max = 4;
+    let mut simulator = Simulator::new(setup).unwrap();
+    // The shared prefix draws all of them to one node.
+    for number in 0..8 {
+        simulator.submit(number, request(1, 2_000 + number as u32, 2_000)).unwrap();
+        while simulator.run_until((number + 1) * 300_000).is_some() {}
+    }
+    let ttfts_us: Vec<_> = finish(&mut simulator, 8).iter().map(|answer| answer.stats.usage.timings.ttft_us).collect();
+    assert!(ttfts_us.iter().all(|us| *us < 500_000), "{ttfts_us:?}");
+}
+
+#[test]
+fn short_requests_leave_blocks_for_a_long_prompt_that_was_refused() {
+    const LONG: u64 = 1 << 20;
+    let mut setup = setup(0, 1);
+    (setup.device_blocks, setup.host_bytes) = (Some(256), Some(0));
+    setup.settings = vec![("slo.ttft_ms".into(), "2400".into()), ("slo.tpot_ms".into(), "50".into())];
+    let (mut simulator, mut refusals, mut is_due) = (Simulator::new(setup).unwrap(), 0, false);
+    for tick in 0..400 {
+        drop(simulator.submit(tick, request(1 + tick as u32, 1_000, 150)));
+        if tick == 30 || std::mem::take(&mut is_due) {
+            is_due = simulator.submit(LONG + tick, request(LONG as u32 / 16, 12_000, 2)).is_err();
+        }
+        while let Some((number, output)) = simulator.run_until((tick + 1) * 125_000) {
+            match output {
+                Output::Failed { kind: FailureKind::NoCapacity, .. } if number >= LONG => (refusals, is_due) = (refusals + 1, true),
+                Output::Finished { .. } if number >= LONG => return assert!(refusals > 0 && tick < 120, "{refusals} at {tick}"),
+                _ => {}
+            }
+        }
+    }
+    panic!("the long prompt is not served while short ones keep coming");
+}
+
+#[test]
+fn an_answer_ends_by_itself_before_its_limit() {
+    let mut spec = request(1, 100, 4_000);
+    spec.sampling = ending_at(spec.sampling, 100 + 7 - 1);
+    assert_eq!(serve(setup(1, 1), &[spec])[0].tokens.len(), 7);
+}
