@@ -58,6 +58,8 @@ about.placement = a gateway's placement of one request among up to 1,000 nodes
 run.placement = $(call example,placement)
 about.responses = the TTFT that a chain of stored responses adds, and its space
 run.responses = $(call script,responses,$(RESPONSES_ARGS))
+about.roles = four mock nodes that start as 3 + 1 or 1 + 3, against four aggregated ones
+run.roles = $(call script,roles)
 about.routing = routing policies against each other (TRACES=folder; REQUESTS=)
 run.routing = cargo build --release && tests/load/routing.sh "$(release)" '$(model)' $(traces) "$(target_dir)/routing" $(EXPERIMENT_ARGS) $(ARGS)
 about.scale = placement, and then a coordinator with 100 mock node processes
@@ -111,7 +113,7 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity data-parallel engines goodput images isolation memory migration mock-cluster parallel): programs
-$(addprefix bench-,responses scale shared-host speculation tiers tracing turns wan weights): programs
+$(addprefix bench-,responses roles scale shared-host speculation tiers tracing turns wan weights): programs
 $(addprefix bench-,draft-head goodput lora matmul sparse sweep turns): setup
 $(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4
 bench-cuda-capacity bench-cuda-counts: setup-cuda

@@ -93,7 +93,7 @@ def main() -> None:
     run(millload, "plan", "-o", plan, "trace", trace, "--block-tokens=512", "--vocabulary=3..300", "--speed", args.rate)
     shape = f"--prefill {args.prefill} --decode {args.decode} {NODE}"
     head("Cluster", "Met the SLO", "Not completed", "Mean TTFT, ms", "Mean TPOT, ms", "Mean send lag, ms")
-    gpus = ["--model=llama-70b", "--tensor-parallel-size=4", "--gateways=3", "--kv-host-size=0"]
+    gpus = ["--model=llama-70b", "--tensor-parallel-size=4", "--gateways=3", "--kv-host-size=0", "--max-tokens=0"]
     run(millload, "simulate", plan, SLO, *shape.split(), *gpus, "-o", args.out / "simulated")
     simulated = show("Simulated", args.out / "simulated")
     with at_gpu_speed(args.bin, TIMING, LINK_BYTES_PER_S / REAL_BYTES, f"{shape} --coordinators 3") as cluster:

@@ -29,6 +29,7 @@ NODES = 8
 MODELS = {"8b": (1, 1), "70b": (4, 2)}
 # Load: its tight TTFT in ms, about twice what its 90th percentile prompt takes alone.
 TIGHT_TTFT_MS = {"agent": 300, "conversation": 2000, "summarisation": 300, "shifting": 600, "bursty": 300}
+TIGHT_TTFT_MS.update(sessions=5000, code=300, swing=300)
 TIGHT_TPOT_MS = 15
 # The limit that is not the tight one is this many times looser.
 LOOSE = 4
@@ -54,6 +55,18 @@ LIKELY = {
     "70b-summarisation-ttft": (1.25, "aggregated pinned-3 pinned-2"),
     "70b-shifting-ttft": (0.8, "aggregated pinned-3 pinned-2"),
     "70b-bursty-ttft": (1.84, "aggregated pinned-3 pinned-2"),
+    "8b-sessions-tpot": (0.15, "aggregated pinned-1 pinned-2"),
+    "8b-code-tpot": (16.0, "aggregated pinned-3 pinned-5"),
+    "8b-swing-tpot": (6.0, "pinned-3 pinned-2 aggregated"),
+    "70b-sessions-tpot": (0.03, "aggregated pinned-1 pinned-2"),
+    "70b-code-tpot": (1.2, "aggregated pinned-3 pinned-5"),
+    "70b-swing-tpot": (0.9, "pinned-4 pinned-3 pinned-5"),
+    "8b-sessions-ttft": (0.18, "aggregated pinned-1 pinned-2"),
+    "8b-code-ttft": (16.0, "aggregated pinned-3 pinned-5"),
+    "8b-swing-ttft": (10.0, "aggregated pinned-2 pinned-1"),
+    "70b-sessions-ttft": (0.035, "aggregated pinned-1 pinned-2"),
+    "70b-code-ttft": (1.2, "aggregated pinned-3 pinned-5"),
+    "70b-swing-ttft": (1.3, "aggregated pinned-3 pinned-2"),
 }
 STATIC = [f"{mode}-{prefill}" for prefill in range(1, NODES) for mode in ("pinned", "split")]
 STATIC += ["aggregated", *(f"aggregated-{tokens}" for tokens in (256, 384, 512, 1024, 2048))]
@@ -108,7 +121,7 @@ class Benchmark:
         self.unsettled: list[str] = []
 
     def series(self, program: Program, cell: Cell, layout: str, times: int = 1) -> Series:
-        case = cell.case(layout, times * self.args.requests)
+        case = replace(cell.case(layout, times * self.args.requests), half=self.args.half)
         return Series(program, case, f"{cell} {layout}", (self.args.traces, self.args.out))
 
     def layouts(self, program: Program, cell: Cell, names: list[str]) -> list[Series]:
@@ -212,6 +225,7 @@ def arguments() -> argparse.Namespace:
     add("--baseline", type=Path, help="another millload program for the static layouts, such as a release's")
     add("--cached-baseline", action="store_true", help="make no new run of a static layout")
     add("--requests", type=int, default=4000, help="of each run")
+    add("--half", type=int, choices=[0, 1, 2], default=0, help="use only this half of each trace; 0 for all of it")
     add("--double", action="store_true", help=f"repeat with twice the requests; fail on a change of {SETTLED}")
     add("--resolution", type=float, default=1.05, help="interpolate between rates that are this close")
     add("--at", nargs="+", type=float, metavar="FACTOR", help="do not search: run at multiples of the static rate")

@@ -61,6 +61,7 @@ class Case:
     devices: int
     ttft_ms: int | None
     flags: tuple[str, ...]
+    half: int = 0
 
 
 @functools.lru_cache(maxsize=None)
@@ -69,9 +70,9 @@ def digest(path: Path) -> str:
 
 
 @functools.lru_cache(maxsize=None)
-def written(traces: Path, out: Path, load: str, requests: int) -> tuple[Path, list[int]]:
+def written(traces: Path, out: Path, load: str, requests: int, half: int) -> tuple[Path, list[int]]:
     """A load's file, which is named by its content, and the tokens of its prompts."""
-    rows = sizing_traces.trace(traces, load, requests)
+    rows = sizing_traces.trace(traces, load, requests, half)
     text = sizing_traces.text(rows)
     path = out / f"{load}-{requests}-{hashlib.sha256(text.encode()).hexdigest()[:8]}.jsonl"
     if not path.exists():
@@ -149,7 +150,7 @@ class Series:
     def __init__(self, program: Program, case: Case, name: str, folders: tuple[Path, Path]) -> None:
         traces, self.out = folders
         self.program, self.case, self.name = program, case, name
-        self.trace, self.prompts = written(traces, self.out, case.load, case.requests)
+        self.trace, self.prompts = written(traces, self.out, case.load, case.requests, case.half)
         key = hashlib.sha256(repr((self.trace.name, case.flags)).encode()).hexdigest()[:8]
         self.folder = self.out / "runs" / f"{name.replace(' ', '-')}-{key}"
         self.folder.mkdir(parents=True, exist_ok=True)

@@ -7,18 +7,23 @@ The shifting and bursty loads have phases of a fixed length, so a longer run has
 from __future__ import annotations
 
 import csv
+import datetime
 import itertools
 import json
 import random
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import TypeVar
 
-LOADS = ("agent", "conversation", "summarisation", "shifting", "bursty")
+LOADS = ("agent", "conversation", "summarisation", "shifting", "bursty", "sessions", "code", "swing")
 BLOCK_TOKENS = 512
 SHIFT_REQUESTS = 1000
 BURST_REQUESTS = 200
 BURST_RATE = 4
+SWING_REQUESTS = 500
+
+Row = TypeVar("Row")
 
 
 @dataclass(frozen=True)
@@ -31,9 +36,36 @@ class Request:
     hash_ids: list[int]
 
 
-def lengths(path: Path, prompt: str, output: str) -> Iterator[tuple[int, int]]:
-    with path.open() as table:
-        return itertools.cycle([(int(row[prompt]), int(row[output])) for row in csv.DictReader(table)])
+def part(rows: list[Row], half: int) -> list[Row]:
+    """The first half, the second, or with 0 all."""
+    return [rows, rows[: len(rows) // 2], rows[len(rows) // 2 :]][half]
+
+
+def table(path: Path, half: int) -> list[dict[str, str]]:
+    with path.open() as file:
+        return part(list(csv.DictReader(file)), half)
+
+
+def lengths(rows: list[dict[str, str]], prompt: str, output: str) -> Iterator[tuple[int, int]]:
+    return itertools.cycle([(int(row[prompt]), int(row[output])) for row in rows])
+
+
+def timed(rows: list[dict[str, str]]) -> Iterator[Request]:
+    """A table with Azure's columns again and again, at its recorded times."""
+    times = [datetime.datetime.fromisoformat(row["TIMESTAMP"][:26]).timestamp() * 1000 for row in rows]
+    lap_ms = (times[-1] - times[0]) * (1 + 1 / len(times))
+    shapes = ((*shape, 1.0) for shape in lengths(rows, "ContextTokens", "GeneratedTokens"))
+    for at, request in enumerate(unshared(shapes)):
+        yield replace(request, timestamp=at // len(rows) * lap_ms + times[at % len(rows)])
+
+
+def swinging(loads: list[Iterator[Request]]) -> Iterator[Request]:
+    """The loads by turns, at one Poisson rate."""
+    draws, at_ms = random.Random(2), 0.0
+    for at in itertools.count():
+        turn = at // SWING_REQUESTS % len(loads)
+        request, at_ms = next(loads[turn]), at_ms + 1000 * draws.expovariate(1)
+        yield replace(request, timestamp=at_ms, hash_ids=[len(loads) * block + turn for block in request.hash_ids])
 
 
 def unshared(shapes: Iterable[tuple[int, int, float]]) -> Iterator[Request]:
@@ -44,9 +76,9 @@ def unshared(shapes: Iterable[tuple[int, int, float]]) -> Iterator[Request]:
         yield Request(at_ms, prompt, output, list(itertools.islice(ids, -(-prompt // BLOCK_TOKENS))))
 
 
-def recorded(path: Path) -> Iterator[Request]:
+def recorded(path: Path, half: int) -> Iterator[Request]:
     """A trace again and again. Requests of one timestamp are spread until the next, as by `--spread`."""
-    rows = [json.loads(line) for line in path.read_text().splitlines()]
+    rows = part([json.loads(line) for line in path.read_text().splitlines()], half)
     groups = [list(group) for _, group in itertools.groupby(rows, lambda row: row["timestamp"])]
     times = [group[0]["timestamp"] for group in groups]
     times.append(times[-1] + (times[-1] - times[0]) / len(times))
@@ -59,15 +91,22 @@ def recorded(path: Path) -> Iterator[Request]:
                 yield Request(at_ms, row["input_length"], row["output_length"], hashes)
 
 
-def endless(folder: Path, load: str) -> Iterator[Request]:
+def endless(folder: Path, load: str, half: int) -> Iterator[Request]:
     if load == "agent":
-        return recorded(folder / "generated_agent_sessions.jsonl")
+        return recorded(folder / "generated_agent_sessions.jsonl", half)
+    if load == "sessions":
+        return recorded(folder / "claude_code_mix.jsonl", half)
     if load == "conversation":
-        return recorded(folder / "mooncake_conversation_head.jsonl")
+        return recorded(folder / "mooncake_conversation_head.jsonl", half)
+    if load == "code":
+        return timed(table(folder / "generated_code_bursts.csv", half))
+    if load == "swing":
+        return swinging([endless(folder, part_load, half) for part_load in ("agent", "summarisation")])
     if load == "bursty":
-        chats = lengths(folder / "AzureLLMInferenceTrace_conv.csv", "ContextTokens", "GeneratedTokens")
+        chats = lengths(table(folder / "AzureLLMInferenceTrace_conv.csv", half), "ContextTokens", "GeneratedTokens")
         return unshared((*chat, BURST_RATE if at // BURST_REQUESTS % 2 else 1) for at, chat in enumerate(chats))
-    papers = lengths(folder / "vidur_arxiv_summarization_lengths.csv", "num_prefill_tokens", "num_decode_tokens")
+    rows = table(folder / "vidur_arxiv_summarization_lengths.csv", half)
+    papers = lengths(rows, "num_prefill_tokens", "num_decode_tokens")
     if load == "summarisation":
         return unshared((*paper, 1) for paper in papers)
     # Long outputs come first, so that every phase of long prompts, the first too, meets sequences that still decode.
@@ -77,8 +116,8 @@ def endless(folder: Path, load: str) -> Iterator[Request]:
     )
 
 
-def trace(folder: Path, load: str, count: int) -> list[Request]:
-    requests = list(itertools.islice(endless(folder, load), count))
+def trace(folder: Path, load: str, count: int, half: int = 0) -> list[Request]:
+    requests = list(itertools.islice(endless(folder, load, half), count))
     begin, end = requests[0].timestamp, requests[-1].timestamp
     scale = 1000 * count / (end - begin)
     return [replace(request, timestamp=round((request.timestamp - begin) * scale, 3)) for request in requests]

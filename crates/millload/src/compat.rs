@@ -10,10 +10,11 @@ use tokio::sync::watch;
 
 use crate::client::body::Writer;
 use crate::client::default_model;
-use crate::command::execute::{Once, SendArgs, run_plan};
+use crate::command::execute::{Once, SendArgs, run_plan_with};
 use crate::live::Live;
 use crate::plan::Plan;
 use crate::report::{Report, Results, html};
+use crate::retry::Retries;
 use crate::run::{Options, Ran, Stop, replay};
 
 /// Runs a plan and makes its figures.
@@ -21,7 +22,7 @@ use crate::run::{Options, Ran, Stop, replay};
 /// # Errors
 /// The server cannot be found, or the settings make no sense.
 pub fn execute(plan: &Arc<Plan>, send: &SendArgs, once: &Once) -> Result<Results> {
-    run_plan(plan, send, once, None)
+    run_plan_with(plan, send, once, None, Retries::NONE)
 }
 
 /// Runs a plan to its end, or until `stop`. Blocks; `started` is set when the clock starts.
@@ -35,7 +36,7 @@ pub fn run(
     stop: &watch::Receiver<Stop>,
     started: &Arc<OnceLock<Instant>>,
 ) -> Result<Ran> {
-    replay(plan, options, None, live, stop, started)
+    replay(plan, options, &crate::run::Client { tls: None, retries: Retries::NONE }, live, stop, started)
 }
 
 impl Results {

@@ -7,6 +7,7 @@ use millrace_files::table::{self, Names, Table};
 use millrace_files::warn;
 
 use super::rng::Draws;
+use super::time_unit;
 
 /// A distribution of token counts.
 #[derive(Clone, Debug, PartialEq)]
@@ -61,10 +62,15 @@ pub struct Row {
     pub answer: u32,
 }
 
-/// Column names in Azure, BurstGPT and Vidur files.
+/// Column names in Azure, BurstGPT and Vidur files, and in logs of an API's `usage`.
 const PROMPT: Names<'_> = &["ContextTokens", "Request tokens", "num_prefill_tokens"];
 const ANSWER: Names<'_> = &["GeneratedTokens", "Response tokens", "num_decode_tokens"];
 const TIME: Names<'_> = &["arrived_at", "timestamp"];
+const USAGE_PROMPT: Names<'_> = &["prompt_tokens", "input_tokens", "usage.prompt_tokens", "usage.input_tokens"];
+const USAGE_ANSWER: Names<'_> = &["completion_tokens", "output_tokens", "usage.completion_tokens", "usage.output_tokens"];
+const USAGE_TIME: Names<'_> = &["created", "created_at"];
+/// What Anthropic's `input_tokens` leaves out of a prompt.
+pub(crate) const CACHED_INPUT: [&str; 2] = ["cache_read_input_tokens", "cache_creation_input_tokens"];
 /// Added to Unix times before they become floats. It fixes how due times round, and so the digests of existing plans.
 const EPOCH_OFFSET_S: u64 = 719_469 * 86_400;
 
@@ -74,16 +80,26 @@ const EPOCH_OFFSET_S: u64 = 719_469 * 86_400;
 /// # Errors
 /// Names the line that is wrong.
 pub fn read_csv(path: &Path) -> Result<Vec<Row>> {
-    let table = Table::open(path, &[PROMPT, ANSWER])?;
-    let (prompt, answer) = (table.column(PROMPT)?, table.column(ANSWER)?);
-    let time = table.find(TIME)?;
+    let (prompts, answers) = ([PROMPT, USAGE_PROMPT].concat(), [ANSWER, USAGE_ANSWER].concat());
+    let table = Table::open(path, &[&prompts, &answers])?;
+    let first_of = |names, all| table.find(names)?.map_or_else(|| table.column(all), Ok);
+    let (prompt, answer) = (first_of(PROMPT, &prompts)?, first_of(ANSWER, &answers)?);
+    let mut cached = Vec::new();
+    if table.find(&["input_tokens", "usage.input_tokens"])? == Some(prompt) {
+        for name in CACHED_INPUT {
+            cached.extend(table.find(&[name, &format!("usage.{name}")])?);
+        }
+    }
+    let (time, unit) = time_column(&table)?.unzip();
     let (mut rows, mut skipped, mut numeric) = (Vec::new(), Vec::new(), None);
     for row in table.rows() {
         let row = row?;
         // The first row decides between seconds and dates, which have different origins.
         let is_numeric = |column| row.is_number(column) || !row.text(column).contains([':', '-']);
         let at_s = time.map(|column| seconds(&row, column, *numeric.get_or_insert_with(|| is_numeric(column)))).transpose()?;
-        match (row.count(prompt)?, row.count(answer)?) {
+        let mut filled = cached.iter().filter(|column| !row.text(**column).is_empty());
+        let prompt = filled.try_fold(row.count(prompt)?, |sum, column| row.count(*column).map(|more| sum.saturating_add(more)))?;
+        match (prompt, row.count(answer)?) {
             (0, _) | (_, 0) => skipped.push(row.line()),
             (prompt, answer) => rows.push((at_s, prompt, answer)),
         }
@@ -93,13 +109,30 @@ pub fn read_csv(path: &Path) -> Result<Vec<Row>> {
     }
     ensure!(!rows.is_empty(), "{}: no rows", path.display());
     rows.sort_by(|a, b| a.0.unwrap_or(0.0).total_cmp(&b.0.unwrap_or(0.0)));
-    let first = rows[0].0.unwrap_or(0.0);
-    let row =
-        |(at_s, prompt, answer): (Option<f64>, u32, u32)| Row { at_ns: at_s.map(|at| ((at - first) * 1e9) as u64), prompt, answer };
+    let guess = || if numeric == Some(true) { time_unit::seconds(path, rows.iter().filter_map(|row| row.0), 1.0) } else { 1.0 };
+    let (first, unit_ns) = (rows[0].0.unwrap_or(0.0), unit.flatten().unwrap_or_else(guess) * 1e9);
+    let row = |(at_s, prompt, answer): (Option<f64>, u32, u32)| Row {
+        at_ns: at_s.map(|at| ((at - first) * unit_ns) as u64),
+        prompt,
+        answer,
+    };
     Ok(rows.into_iter().map(row).collect())
 }
 
-/// Seconds, or a date and time of day as `2023-11-16 18:15:46.6805900`.
+/// The column of the times, and the seconds of their unit if its name states it.
+fn time_column(table: &Table) -> Result<Option<(usize, Option<f64>)>> {
+    if let Some(column) = table.find(TIME)? {
+        return Ok(Some((column, None)));
+    }
+    for (name, unit) in time_unit::NAMED {
+        if let Some(column) = table.find(&[name])? {
+            return Ok(Some((column, Some(unit))));
+        }
+    }
+    Ok(table.find(USAGE_TIME)?.map(|column| (column, None)))
+}
+
+/// A number, or seconds for a date and time of day as `2023-11-16 18:15:46.6805900`.
 fn seconds(row: &table::Row<'_>, column: usize, numeric: bool) -> Result<f64> {
     if numeric {
         return Ok(row.number(column)?);

@@ -30,6 +30,8 @@ pub mod network;
 pub mod plan;
 pub mod record;
 pub mod report;
+#[doc(hidden)]
+pub mod retry;
 pub mod rng;
 pub mod run;
 pub mod screen;
@@ -37,6 +39,7 @@ pub mod search;
 pub mod served;
 pub mod server;
 pub mod summary;
+mod time_unit;
 pub mod trace;
 pub mod verify;
 pub mod workload;

@@ -19,6 +19,7 @@ use super::clock::{SPIN, until};
 use super::live::Live;
 use super::plan::{Plan, Planned};
 use super::record::{Outcome, Record};
+use super::retry::Retries;
 
 #[allow(deprecated)]
 pub use crate::compat::run;
@@ -60,6 +61,12 @@ pub struct Options {
     pub begin: Option<Instant>,
 }
 
+/// How requests are sent, beyond the released [`Options`].
+pub(crate) struct Client {
+    pub tls: Option<Tls>,
+    pub retries: Retries,
+}
+
 struct Shared {
     plan: Arc<Plan>,
     options: Options,
@@ -68,6 +75,7 @@ struct Shared {
     started: Arc<OnceLock<Instant>>,
     keep_gaps: bool,
     pool: Pool,
+    retries: Retries,
 }
 
 /// What a run gave.
@@ -83,7 +91,7 @@ pub struct Ran {
 pub(crate) fn replay(
     plan: &Arc<Plan>,
     options: &Options,
-    tls: Option<&Tls>,
+    client: &Client,
     live: &Arc<Live>,
     stop: &watch::Receiver<Stop>,
     started: &Arc<OnceLock<Instant>>,
@@ -107,7 +115,8 @@ pub(crate) fn replay(
                 stop: stop.clone(),
                 started: started.clone(),
                 keep_gaps: output <= GAPS_MAX,
-                pool: Pool::new(&options.writer.target, options.idle_max).with_tls(tls),
+                pool: Pool::new(&options.writer.target, options.idle_max).with_tls(client.tls.as_ref()),
+                retries: client.retries,
             };
             let barrier = barrier.clone();
             scope.spawn(move || thread(Arc::new(shared), units, users, &barrier))
@@ -279,7 +288,7 @@ impl Shared {
         record.outcome = if self.live.began() > self.options.in_flight_max as u64 {
             Outcome::Dropped
         } else {
-            self.answered(request, body, &mut record, answer).await
+            self.retried(request, body, &mut record, answer).await
         };
         record.end_ns = self.now_ns();
         self.live.ended(&record);
@@ -292,6 +301,17 @@ impl Shared {
         self.live.began();
         self.live.ended(&record);
         record
+    }
+
+    async fn retried(&self, request: &Planned, body: Bytes, record: &mut Record, answer: &mut Answer) -> Outcome {
+        let mut retries = 0;
+        loop {
+            let outcome = self.answered(request, body.clone(), record, answer).await;
+            match self.retries.wait(request, &outcome, retries) {
+                Some(wait) if self.wait_until(self.now_ns() + wait.as_nanos() as u64).await => retries += 1,
+                _ => return outcome,
+            }
+        }
     }
 
     async fn answered(&self, request: &Planned, body: Bytes, record: &mut Record, answer: &mut Answer) -> Outcome {

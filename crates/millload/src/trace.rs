@@ -1,6 +1,8 @@
 //! Traces in Mooncake's form: each request is a time, two lengths and the ids of its blocks, where an id names the block and all before
 //! it. Every id becomes `block_tokens` tokens, so a trace of 512-token blocks fits a small model with its sharing exactly as it was.
 
+mod published;
+
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
 
@@ -9,19 +11,26 @@ use clap::Args;
 use millrace_files::json::{self, Lenient};
 use millrace_files::warn;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::describe::factor;
+use super::lengths::CACHED_INPUT;
 use super::plan::{Class, Plan, Planned, Role, Slo};
+use super::time_unit;
 use super::workload::{Common, Maker, file_name};
+
+/// The default of `--trace-block`.
+const MOONCAKE_BLOCK: u32 = 512;
 
 /// Which trace, and how it is made smaller.
 #[derive(Args, Clone, Debug)]
 pub struct TraceArgs {
-    /// JSON lines with timestamp (ms), input_length, output_length, hash_ids
+    /// JSON lines with timestamp (ms), input_length, output_length, hash_ids; a usage log; or agent sessions, in a file or a folder
     pub file: PathBuf,
     /// Tokens that an id stands for in the trace
-    #[arg(long, default_value_t = 512)]
+    #[arg(long, default_value_t = MOONCAKE_BLOCK)]
     pub trace_block: u32,
     /// Factor for output lengths; by default that of the prompts, --block-tokens / --trace-block
     #[arg(long)]
@@ -58,31 +67,98 @@ pub struct TraceRow {
 #[derive(Deserialize)]
 #[serde(expecting = "an object with timestamp, input_length, output_length and hash_ids")]
 struct RawRow {
-    timestamp: Lenient<f64>,
-    input_length: Lenient<u64>,
-    output_length: Lenient<u64>,
+    timestamp: Option<Time>,
+    input_length: Option<Lenient<u64>>,
+    output_length: Option<Lenient<u64>>,
+    #[serde(default)]
     hash_ids: Vec<Lenient<u64>>,
     session: Option<Value>,
     delay_ms: Option<Lenient<f64>>,
     cls: Option<String>,
+    #[serde(flatten)]
+    rest: Map<String, Value>,
+}
+
+/// A number, or a date and time of day as Unix milliseconds.
+#[derive(Deserialize)]
+#[serde(try_from = "Value")]
+struct Time(f64);
+
+impl TryFrom<Value> for Time {
+    type Error = String;
+
+    fn try_from(value: Value) -> Result<Self, String> {
+        let text = value.as_str().unwrap_or_default().trim().replacen(' ', "T", 1);
+        let date = [text.clone(), text + "Z"].into_iter().find_map(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
+        let number = Lenient::<f64>::deserialize(&value).ok().map(|number| number.0);
+        let time = number.or(date.map(|date| date.unix_timestamp_nanos() as f64 / 1e6));
+        time.map(Self).ok_or_else(|| format!("{value} is not a number, nor a time such as 2024-01-31T18:15:46Z"))
+    }
+}
+
+impl RawRow {
+    /// Its time, and the seconds of the unit if the row tells it.
+    fn time(&self) -> Result<(f64, Option<f64>)> {
+        if let Some(Time(time)) = self.timestamp {
+            // Qwen-Bailian's traces count seconds.
+            return Ok((time, self.rest.contains_key("parent_chat_id").then_some(1.0)));
+        }
+        let mut names =
+            time_unit::NAMED.map(|(name, unit)| (name, Some(unit))).into_iter().chain([("created", None), ("created_at", None)]);
+        let (value, unit) =
+            names.find_map(|(name, unit)| Some((self.rest.get(name)?, unit))).context("missing field `timestamp`")?;
+        Ok((Time::try_from(value.clone()).map_err(anyhow::Error::msg)?.0, unit))
+    }
+
+    /// A count of an API's `usage`, in the row itself or in a response that it logs.
+    fn usage(&self, name: &str) -> Result<Option<u64>> {
+        let nested = |response: &str| self.rest.get(response)?.get("usage")?.get(name);
+        let own = self.rest.get(name).or_else(|| self.rest.get("usage")?.get(name));
+        let value = own.or_else(|| nested("response")).or_else(|| nested("message")).filter(|value| !value.is_null());
+        value.map(|value| Ok(Lenient::deserialize(value).with_context(|| name.to_owned())?.0)).transpose()
+    }
+
+    fn input_length(&self) -> Result<u64> {
+        if let Some(Lenient(tokens)) = self.input_length {
+            return Ok(tokens);
+        }
+        if let Some(tokens) = self.usage("prompt_tokens")? {
+            return Ok(tokens);
+        }
+        let uncached = self.usage("input_tokens")?.context("missing field `input_length`, `prompt_tokens` or `input_tokens`")?;
+        CACHED_INPUT.iter().try_fold(uncached, |sum, name| Ok(sum.saturating_add(self.usage(name)?.unwrap_or(0))))
+    }
+
+    fn output_length(&self) -> Result<u64> {
+        if let Some(Lenient(tokens)) = self.output_length {
+            return Ok(tokens);
+        }
+        let tokens = self.usage("completion_tokens")?.or(self.usage("output_tokens")?);
+        tokens.context("missing field `output_length`, `completion_tokens` or `output_tokens`")
+    }
 }
 
 impl TryFrom<RawRow> for TraceRow {
     type Error = anyhow::Error;
 
     fn try_from(raw: RawRow) -> Result<Self> {
-        let timestamp = raw.timestamp.0;
-        ensure!(timestamp.abs() * 1e6 < i64::MAX as f64, "timestamp {timestamp:e} is out of range; the unit is milliseconds");
+        let (time, unit) = raw.time()?;
+        let timestamp = unit.map_or(time, |unit| time * (unit * 1e3));
+        ensure!(timestamp.abs() < 1e19, "{}", out_of_range(timestamp));
         Ok(Self {
             timestamp,
-            input_length: raw.input_length.0,
-            output_length: raw.output_length.0,
+            input_length: raw.input_length()?,
+            output_length: raw.output_length()?,
             hash_ids: raw.hash_ids.into_iter().map(|id| id.0).collect(),
             session: raw.session.as_ref().map(session_number).transpose()?,
             delay_ms: raw.delay_ms.map_or(0.0, |delay| delay.0),
             cls: raw.cls,
         })
     }
+}
+
+fn out_of_range(timestamp: f64) -> String {
+    format!("timestamp {timestamp:e} is out of range; the unit is milliseconds")
 }
 
 /// A session's own number, or a hash of its name.
@@ -103,10 +179,37 @@ fn session_name(session: &Value) -> String {
 /// # Errors
 /// Names the line that is wrong.
 pub fn read(path: &Path, rows_max: usize) -> Result<Vec<TraceRow>> {
-    Ok(read_numbered(path, rows_max)?.into_iter().map(|(_, row)| row).collect())
+    Ok(Recorded::read(path, rows_max)?.rows.into_iter().map(|(_, row)| row).collect())
 }
 
-/// The rows with their line numbers.
+/// The rows of a trace with their line numbers, and the tokens of its blocks if it states them.
+#[derive(Default)]
+struct Recorded {
+    rows: Vec<(usize, TraceRow)>,
+    block: Option<u32>,
+}
+
+impl Recorded {
+    /// Times are milliseconds afterwards.
+    fn read(path: &Path, rows_max: usize) -> Result<Self> {
+        if let Some(files) = published::files(path)? {
+            return published::read(&files, rows_max);
+        }
+        let mut rows = read_numbered(path, rows_max)?;
+        let ms = time_unit::seconds(path, rows.iter().map(|(_, row)| row.timestamp), 1e-3) * 1e3;
+        for (line, row) in &mut rows {
+            row.timestamp *= ms;
+            ensure!(
+                row.timestamp.abs() * 1e6 < i64::MAX as f64,
+                "{}: line {line}: {}",
+                path.display(),
+                out_of_range(row.timestamp)
+            );
+        }
+        Ok(Self { rows, block: None })
+    }
+}
+
 fn read_numbered(path: &Path, rows_max: usize) -> Result<Vec<(usize, TraceRow)>, millrace_files::Error> {
     #[derive(Deserialize)]
     struct Named {
@@ -131,7 +234,7 @@ fn read_numbered(path: &Path, rows_max: usize) -> Result<Vec<(usize, TraceRow)>,
 /// Tokens of a row's prompt at `block_tokens` for each id: every block whole but the last, which keeps its share.
 #[must_use]
 pub fn scaled_tokens(row: &TraceRow, trace_block: u32, block_tokens: u32) -> u64 {
-    (row.input_length * u64::from(block_tokens)).div_ceil(u64::from(trace_block)).max(1)
+    row.input_length.saturating_mul(block_tokens.into()).div_ceil(u64::from(trace_block)).max(1)
 }
 
 /// Makes the plan of a trace.
@@ -139,14 +242,38 @@ pub fn scaled_tokens(row: &TraceRow, trace_block: u32, block_tokens: u32) -> u64
 /// # Errors
 /// A row whose ids do not fit its length; what [`read`] finds.
 pub fn plan(args: &TraceArgs) -> Result<Plan> {
-    let common = &args.common;
+    plan_with(args.clone(), false)
+}
+
+/// With `keeps_lengths`, each id becomes as many tokens as it stands for.
+#[doc(hidden)]
+pub fn plan_with(mut args: TraceArgs, keeps_lengths: bool) -> Result<Plan> {
     ensure!(args.trace_block > 0, "--trace-block must be above 0");
-    let mut rows = read_numbered(&args.file, common.requests.unwrap_or(usize::MAX))?;
+    let Recorded { rows, block } = Recorded::read(&args.file, args.common.requests.unwrap_or(usize::MAX))?;
+    if let Some(block) = block {
+        let given = std::mem::replace(&mut args.trace_block, block);
+        ensure!([block, MOONCAKE_BLOCK].contains(&given), "--trace-block {given}: the sessions state a block_size of {block}");
+        if args.common.arrivals.is_none() && rows.iter().any(|(_, row)| row.session != Some(0)) {
+            warn(&args.file, "the sessions have no start times, so all begin at once; choose a rate or a closed loop");
+        }
+    }
+    if keeps_lengths {
+        args.common.block_tokens = args.trace_block;
+    }
+    plan_of(&args, rows)
+}
+
+fn plan_of(args: &TraceArgs, mut rows: Vec<(usize, TraceRow)>) -> Result<Plan> {
+    let common = &args.common;
     ensure!(!rows.is_empty(), "{}: no rows", args.file.display());
     rows.sort_by(|(_, a), (_, b)| a.timestamp.total_cmp(&b.timestamp));
     let (lines, rows): (Vec<usize>, Vec<TraceRow>) = rows.into_iter().unzip();
     if args.by_session && rows.iter().all(|row| row.session.is_none()) {
         warn(&args.file, "--by-session has no effect: no row has a field named `session`");
+    }
+    let has_ids = rows.iter().any(|row| !row.hash_ids.is_empty());
+    if !has_ids {
+        warn(&args.file, "no row has hash_ids, so the prompts share nothing");
     }
     let origin_ms = rows[0].timestamp.min(0.0);
     let what = format!("trace {}, {} tokens for each block of {}", file_name(&args.file), common.block_tokens, args.trace_block);
@@ -159,8 +286,13 @@ pub fn plan(args: &TraceArgs) -> Result<Plan> {
     let mut sessions: HashMap<u32, (usize, u32, u64)> = HashMap::new();
     let mut first_times = Vec::new();
     for (at, row) in rows.iter().enumerate() {
-        let prompt = prompt(&mut maker, args, row)
-            .with_context(|| format!("{}: line {} (row {} by time), hash_ids", args.file.display(), lines[at], at + 1))?;
+        let unshared = |maker: &mut Maker| {
+            let tokens = scaled_tokens(row, args.trace_block, common.block_tokens).min(common.prompt_max.into());
+            Ok(vec![maker.piece(0, at as u64, tokens as u32, Role::User)])
+        };
+        let prompt = if has_ids { prompt(&mut maker, args, row) } else { unshared(&mut maker) };
+        let prompt =
+            prompt.with_context(|| format!("{}: line {} (row {} by time), hash_ids", args.file.display(), lines[at], at + 1))?;
         let out = ((row.output_length as f64 * output_scale).round() as u32).clamp(1, common.output_max.max(1));
         let class = row.cls.as_ref().and_then(|cls| classes.get(cls)).copied().unwrap_or(0);
         let mut planned = Planned { i: 0, due_ns: 0, prompt, out, class, session: None, turn: 0, after_ms: 0 };
@@ -211,7 +343,8 @@ fn classes(known: &mut Vec<Class>, common: &Common, rows: &[TraceRow]) -> HashMa
 fn prompt(maker: &mut Maker, args: &TraceArgs, row: &TraceRow) -> Result<Vec<super::plan::Piece>> {
     let (block, blocks) = (args.common.block_tokens, row.hash_ids.len() as u64);
     let recorded = row.input_length.div_ceil(u64::from(args.trace_block));
-    ensure!(recorded == blocks, "{} tokens are {recorded} blocks of {}, not {blocks}", row.input_length, args.trace_block);
+    let hint = "--trace-block gives the tokens of a block";
+    ensure!(recorded == blocks, "{} tokens are {recorded} blocks of {}, not {blocks}; {hint}", row.input_length, args.trace_block);
     let mut left = scaled_tokens(row, args.trace_block, block).min(u64::from(args.common.prompt_max));
     let (mut pieces, mut before) = (Vec::with_capacity(row.hash_ids.len()), 0);
     for id in &row.hash_ids {
@@ -248,7 +381,7 @@ pub fn agrees(plan: &Plan, rows: &[TraceRow], trace_block: u32) -> Result<()> {
         let row = row.with_context(|| format!("request {i}: its session has fewer rows"))?;
         let tokens = scaled_tokens(row, trace_block, plan.header.block_tokens);
         ensure!(request.prompt_tokens() == tokens, "request {i}: {} tokens, the trace says {tokens}", request.prompt_tokens());
-        ensure!(request.prompt.len() == row.hash_ids.len(), "request {i}: another number of blocks");
+        ensure!(request.prompt.len() == row.hash_ids.len().max(1), "request {i}: another number of blocks");
         for (piece, id) in request.prompt.iter().zip(&row.hash_ids) {
             let (key, name) = (*by_id.entry(*id).or_insert(piece.key), *by_key.entry(piece.key).or_insert(*id));
             ensure!(key == piece.key && name == *id, "request {i}: block {id} has two keys, or a key two blocks");

@@ -16,12 +16,13 @@ use tokio::sync::{oneshot, watch};
 use crate::client::body::{Api, Writer};
 use crate::client::default_model;
 use crate::client::pool::{IDLE_MAX, Pool};
-use crate::client::tls::{self, Tls};
+use crate::client::tls;
 use crate::faults::{self, Site};
 use crate::live::Live;
 use crate::plan::{Plan, Slo};
 use crate::report::Results;
-use crate::run::{Options, Ran, Stop, replay};
+use crate::retry::Retries;
+use crate::run::{Client, Options, Ran, Stop, replay};
 use crate::summary::{About, summarise};
 use crate::{golden, screen};
 
@@ -121,6 +122,16 @@ impl Once {
 
 /// Runs a plan and makes its figures. The CA certificates in `cacert` replace the system's roots.
 pub(crate) fn run_plan(plan: &Arc<Plan>, send: &SendArgs, once: &Once, cacert: Option<&Path>) -> Result<Results> {
+    run_plan_with(plan, send, once, cacert, Retries::default())
+}
+
+pub(crate) fn run_plan_with(
+    plan: &Arc<Plan>,
+    send: &SendArgs,
+    once: &Once,
+    cacert: Option<&Path>,
+    retries: Retries,
+) -> Result<Results> {
     ensure!(once.speed.is_finite() && once.speed > 0.0, "--speed must be above 0");
     ensure!(once.faults.is_empty() || once.site.is_some(), "faults need --cluster DIR");
     let golden = once.golden.as_deref().map(Results::load).transpose()?;
@@ -128,7 +139,7 @@ pub(crate) fn run_plan(plan: &Arc<Plan>, send: &SendArgs, once: &Once, cacert: O
         ensure!(golden.summary.about.plan == plan.digest, "the golden run is of another plan ({})", golden.summary.about.plan);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(watched(plan, send, once, golden.as_ref(), cacert))
+    runtime.block_on(watched(plan, send, once, golden.as_ref(), cacert, retries))
 }
 
 async fn watched(
@@ -137,6 +148,7 @@ async fn watched(
     once: &Once,
     golden: Option<&Results>,
     cacert: Option<&Path>,
+    retries: Retries,
 ) -> Result<Results> {
     let (target, tls) = tls::resolve(&send.url, cacert)?;
     if tls.is_some() {
@@ -167,7 +179,7 @@ async fn watched(
         idle_max: if send.fresh_connections { 0 } else { IDLE_MAX },
         begin: once.begin_unix_s.map(instant_of).transpose()?,
     };
-    let (ran, performed, partial) = generate(plan, options, tls, send, once).await?;
+    let (ran, performed, partial) = generate(plan, options, Client { tls, retries }, send, once).await?;
     let about = About {
         plan: plan.digest.clone(),
         workload: plan.header.workload.clone(),
@@ -198,7 +210,7 @@ async fn watched(
 async fn generate(
     plan: &Arc<Plan>,
     options: Options,
-    tls: Option<Tls>,
+    client: Client,
     send: &SendArgs,
     once: &Once,
 ) -> Result<(Ran, Vec<faults::Done>, bool)> {
@@ -213,7 +225,7 @@ async fn generate(
     };
     let worker = {
         let (plan, live, started) = (plan.clone(), live.clone(), started.clone());
-        std::thread::spawn(move || drop(done.send(replay(&plan, &options, tls.as_ref(), &live, &stop, &started))))
+        std::thread::spawn(move || drop(done.send(replay(&plan, &options, &client, &live, &stop, &started))))
     };
     while started.get().is_none() && !worker.is_finished() {
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -8,11 +8,12 @@ use clap::Args;
 use clap::builder::ArgPredicate;
 
 use super::Verdict;
-use super::execute::{Once, SendArgs, run_plan};
+use super::execute::{Once, SendArgs, run_plan_with};
 use crate::faults::{self, Site, Step};
 use crate::golden::Compared;
 use crate::plan::{Plan, Slo};
 use crate::report::{Report, Results};
+use crate::retry::Retries;
 use crate::summary::{Summary, Validity, summarise};
 
 /// The default of `--url` beside `--cluster`.
@@ -57,6 +58,8 @@ pub struct RunArgs {
     /// Do not fail for the generator's own lag
     #[arg(long)]
     allow_lag: bool,
+    #[command(flatten)]
+    retries: Retries,
     #[command(flatten)]
     send: SendArgs,
     /// CA certificates (PEM) to trust for an https:// URL, instead of the system's
@@ -109,7 +112,7 @@ pub fn main(args: &RunArgs) -> Result<Verdict> {
     if let Some(site) = once.site.as_ref().filter(|_| send.url == URL_OF_CLUSTER) {
         send.url = format!("{}://{}", if args.cacert.is_some() { "https" } else { "http" }, site.address()?);
     }
-    let results = run_plan(&plan, &send, &once, args.cacert.as_deref())?;
+    let results = run_plan_with(&plan, &send, &once, args.cacert.as_deref(), args.retries)?;
     let report = Report::new(&results, &plan);
     report.save(&args.out)?;
     print!("{}", report.text());

@@ -16,7 +16,7 @@ use millrace_options::StepFlags;
 use millrace_simulator::{Pool, Setup, Simulator};
 
 use super::progress::Progress;
-use super::replay::{Options, Replay};
+use super::replay::Replay;
 use super::workload::WorkloadArgs;
 
 /// A search for a rate ends when the rates that pass and fail are this close.
@@ -161,7 +161,7 @@ impl Search<'_> {
             missed += f64::from(about.counts(record) && !good(record, &about.slo(record.class)));
             if missed > misses_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        let records = Replay::new(&mut simulator, self.plan, &Options { speed, ..Options::default() }).run(count);
+        let records = Replay::new(&mut simulator, self.plan, &self.workload.options(speed)).run(count);
         let counted = records.iter().filter(|record| about.counts(record)).count() as f64;
         let passes = missed <= misses_max && missed <= (1.0 - self.attainment) * counted + 1e-9;
         progress.show(if passes { "passes" } else { "fails" });

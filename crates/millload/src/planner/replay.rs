@@ -6,9 +6,11 @@ use std::ops::ControlFlow;
 
 use millload::plan::Plan;
 use millload::record::{Digest, Outcome, Record, ServerTimes};
+use millload::retry::Retries;
 use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec, SubmitError, Usage};
+use millrace_core::message::TOKENS_MAX;
 use millrace_core::sampling::{Sampling, mix};
-use millrace_simulator::{Fault, Simulator};
+use millrace_simulator::{Fault, Simulator, ending_at};
 
 /// How a plan is replayed.
 #[derive(Default)]
@@ -21,6 +23,9 @@ pub struct Options {
     pub class_tenants: bool,
     /// Microsecond, node and fault, in the order of time.
     pub faults: Vec<(u64, String, Fault)>,
+    /// What requests state as their limit, unless their answer is longer; 0 to state the answer's length.
+    pub max_tokens: u32,
+    pub retries: Retries,
 }
 
 pub struct Replay<'a> {
@@ -36,6 +41,7 @@ pub struct Replay<'a> {
     histories: Vec<Vec<Vec<u32>>>,
     answers: Vec<Vec<u32>>,
     records: Vec<Record>,
+    retries: Vec<u32>,
     in_flight: usize,
     /// Ended, and not shown to the caller yet.
     ended: Vec<u32>,
@@ -55,7 +61,20 @@ impl<'a> Replay<'a> {
         let records =
             plan.requests.iter().map(|request| Record { i: request.i, class: request.class, ..Record::default() }).collect();
         let (histories, answers) = (vec![Vec::new(); count], vec![Vec::new(); count]);
-        Self { plan, options, simulator, due, unstarted, next_turns, histories, answers, records, in_flight: 0, ended: Vec::new() }
+        Self {
+            plan,
+            options,
+            simulator,
+            due,
+            unstarted,
+            next_turns,
+            histories,
+            answers,
+            records,
+            retries: vec![0; count],
+            in_flight: 0,
+            ended: Vec::new(),
+        }
     }
 
     /// Runs to the plan's end, or until `on_end`, which sees each request as it ends, breaks. Returns all records, by number.
@@ -85,16 +104,21 @@ impl<'a> Replay<'a> {
 
     fn send(&mut self, i: u32) {
         let (request, now_ns) = (&self.plan.requests[i as usize], self.now_ns());
-        let record = &mut self.records[i as usize];
-        (record.due_ns, record.sent_ns, record.connected_ns) = (now_ns, now_ns, now_ns);
-        let (seed, max_new) = (mix(self.plan.header.seed) ^ u64::from(i), request.out);
+        let (record, retries) = (&mut self.records[i as usize], self.retries[i as usize]);
+        if retries == 0 {
+            (record.due_ns, record.sent_ns, record.connected_ns) = (now_ns, now_ns, now_ns);
+        }
+        let (seed, prompt) = (mix(self.plan.header.seed) ^ u64::from(i), self.plan.prompt(request, &self.histories[i as usize]));
+        let left = self.simulator.context_tokens().min(TOKENS_MAX).saturating_sub(prompt.len());
+        let max_new = request.out.max(left.min(self.options.max_tokens as usize) as u32);
         let sampling = Sampling { temperature: 1.0, top_p: 1.0, top_k: 0, seed, max_new, eos: Vec::new(), ignore_eos: true };
+        let sampling = if max_new > request.out { ending_at(sampling, prompt.len() as u32 + request.out - 1) } else { sampling };
         let class = &self.plan.header.classes[usize::from(request.class)].name;
         let tenant = if self.options.class_tenants { class } else { DEFAULT_TENANT };
-        let mut spec = RequestSpec::new(tenant.into(), self.plan.prompt(request, &self.histories[i as usize]), sampling);
+        let mut spec = RequestSpec::new(tenant.into(), prompt, sampling);
         spec.session = request.session.map_or(0, |session| u64::from(session) + 1);
         self.in_flight += 1;
-        match self.simulator.submit(i.into(), spec) {
+        match self.simulator.submit(u64::from(retries) << 32 | u64::from(i), spec) {
             Ok(()) => {}
             Err(SubmitError::NoCapacity | SubmitError::TooLate { .. }) => self.end(i, Outcome::Status(429)),
             Err(SubmitError::NoNodes { .. } | SubmitError::NotReady(_)) => self.end(i, Outcome::Status(503)),
@@ -133,6 +157,12 @@ impl<'a> Replay<'a> {
     /// A turn that fails takes the later ones with it.
     fn end(&mut self, i: u32, outcome: Outcome) {
         let (now_us, now_ns, at) = (self.simulator.now_us(), self.now_ns(), i as usize);
+        self.in_flight -= 1;
+        let wait = self.options.retries.wait(&self.plan.requests[at], &outcome, self.retries[at]);
+        if let Some(wait) = wait.filter(|_| self.answers[at].is_empty()) {
+            self.retries[at] += 1;
+            return self.due.push(Reverse((now_us + wait.as_micros() as u64, i)));
+        }
         let (record, answer) = (&mut self.records[at], std::mem::take(&mut self.answers[at]));
         (record.end_ns, record.outcome) = (now_ns, outcome);
         if self.options.is_detailed && record.ok() {
@@ -140,7 +170,6 @@ impl<'a> Replay<'a> {
             digest.tokens(&answer);
             record.answer = Some(digest.value());
         }
-        self.in_flight -= 1;
         self.ended.push(i);
         let mut history = std::mem::take(&mut self.histories[at]);
         if let Some(next) = self.next_turns[at].filter(|_| record.ok()) {

@@ -148,7 +148,7 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let steps = faults::parse(&timeline).map_err(anyhow::Error::msg).context("--faults")?;
     let faults = steps.iter().map(|step| fault(step, &simulator.node_stats())).collect::<Result<_>>()?;
     let is_detailed = plan.requests.iter().map(|request| u64::from(request.out)).sum::<u64>() <= GAPS_MAX;
-    let options = Options { speed, is_detailed, class_tenants: args.class_tenants, faults };
+    let options = Options { is_detailed, class_tenants: args.class_tenants, faults, ..args.workload.options(speed) };
     let records = Replay::new(&mut simulator, &plan, &options).run(|_| ControlFlow::Continue(()));
     let (took_s, simulated_s) = (began.elapsed().as_secs_f64(), simulator.now_us() as f64 / 1e6);
 

@@ -6,16 +6,19 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use millload::lengths::read_csv;
 use millload::plan::{Plan, Slo};
+use millload::retry::Retries;
 use millload::summary::About;
-use millload::trace::TraceArgs;
+use millload::trace::{TraceArgs, plan_with};
 use millload::workload::{ArrivalKind, Workload};
 use millrace_files::text::Lines;
 
 use super::flags::{positive, seconds};
+use super::replay::Options;
 
 #[derive(Args, Clone, Debug)]
 pub struct WorkloadArgs {
-    /// A trace in Mooncake's form (JSON lines), an Azure, BurstGPT or Vidur table, or a plan from `millload plan`
+    /// A trace in Mooncake's form (JSON lines), agent sessions (a file or a folder), a usage log, an Azure, BurstGPT or Vidur table,
+    /// or a plan from `millload plan`
     #[arg(value_name = "TRACE")]
     file: PathBuf,
     /// The SLO, for classes without their own: ttft=500ms,tpot=50ms
@@ -36,6 +39,15 @@ pub struct WorkloadArgs {
     /// Turns of a session wait for the previous response and its recorded delay, instead of their recorded time
     #[arg(long, help_heading = "Workload")]
     by_session: bool,
+    /// Hold so many sessions open: when one ends, the next begins. Implies --by-session
+    #[arg(long, visible_alias = "users", value_name = "N", conflicts_with = "rate", help_heading = "Workload")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    max_concurrency: Option<u32>,
+    /// The max_tokens that requests state; outputs still end at their recorded length. 0 states that length, as `millload run` does
+    #[arg(long, default_value_t = 32_000, value_name = "N", help_heading = "Workload")]
+    max_tokens: u32,
+    #[command(flatten, next_help_heading = "Workload")]
+    retries: Retries,
     /// Spread requests that were recorded at the same time evenly until the next recorded time
     #[arg(long, help_heading = "Workload")]
     spread: bool,
@@ -46,13 +58,15 @@ pub struct WorkloadArgs {
 
 impl WorkloadArgs {
     pub fn plan(&self) -> Result<Plan> {
-        let first = Lines::open(&self.file)?.next().transpose()?.map(|line| line.text).unwrap_or_default();
+        let first = if self.file.is_dir() { None } else { Lines::open(&self.file)?.next().transpose()? };
+        let first = first.map(|line| line.text).unwrap_or_default();
         let plan = if first.contains("\"millload_plan\"") {
             let untouched = self.rate.is_none() && self.requests.is_none() && !self.by_session && !self.spread;
             ensure!(untouched, "--rate, --requests, --by-session and --spread apply to a trace; give them to `millload plan`");
+            ensure!(self.max_concurrency.is_none(), "--max-concurrency applies to a trace; give `millload plan` --arrivals closed");
             Plan::load(&self.file)?
         } else {
-            self.of_trace(first.trim_start().starts_with(['{', '[']))?
+            self.of_trace(self.file.is_dir() || first.trim_start().starts_with(['{', '[']))?
         };
         let last_s = plan.requests.iter().map(|request| request.due_ns).max().unwrap_or(0) as f64 / 1e9;
         ensure!(!plan.requests.is_empty(), "{}: no requests", self.file.display());
@@ -67,18 +81,26 @@ impl WorkloadArgs {
         if let Some(rate) = self.rate {
             (common.arrivals, common.rate) = (Some(ArrivalKind::Poisson), rate);
         }
-        let (file, trace_block, by_session) = (self.file.clone(), self.trace_block, self.by_session);
+        if let Some(users) = self.max_concurrency {
+            (common.arrivals, common.users) = (Some(ArrivalKind::Closed), users);
+        }
+        let (file, trace_block, by_session) =
+            (self.file.clone(), self.trace_block, self.by_session || self.max_concurrency.is_some());
         if is_json {
-            common.block_tokens = trace_block;
-            return Workload::Trace(TraceArgs { file, trace_block, output_scale: None, by_session, common }).plan();
+            return plan_with(TraceArgs { file, trace_block, output_scale: None, by_session, common }, true);
         }
         let rows = read_csv(&file)?;
         common.requests = common.requests.map(|requests| requests.min(rows.len()));
-        if self.rate.is_none() {
+        if common.arrivals.is_none() {
             ensure!(rows[0].at_ns.is_some(), "{} has no column arrived_at or timestamp; give --rate", file.display());
             (common.arrivals, common.shape) = (Some(ArrivalKind::Trace), Some(file.clone()));
         }
         Workload::Random { prompt, output, lengths: Some(file), common }.plan()
+    }
+
+    /// How its clients behave at `speed`.
+    pub fn options(&self, speed: f64) -> Options {
+        Options { speed, max_tokens: self.max_tokens, retries: self.retries, ..Options::default() }
     }
 
     /// The description of a simulated run of `plan` at `speed`.

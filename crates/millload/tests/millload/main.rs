@@ -9,6 +9,7 @@ mod helm;
 mod https;
 mod planner;
 mod sizing;
+mod traces;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};

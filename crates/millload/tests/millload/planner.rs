@@ -132,7 +132,7 @@ fn simulated_steps_follow_the_device_and_the_flags_as_on_a_node() {
 #[test]
 fn the_rate_found_for_given_gpus_is_their_limit() {
     let (dir, slo) = (with_trace(), "--slo ttft=100ms");
-    run(&dir, 0, &format!("size trace.jsonl {slo} --devices 1"));
+    run(&dir, 0, &format!("size trace.jsonl {slo} --devices 1 --requests-max 40"));
     let speed = read_json(&dir.path().join("sizing/size.json"))["layouts"][0]["speed"].as_f64().unwrap();
     let attained = |speed: f64| {
         run(&dir, 0, &format!("simulate trace.jsonl {slo} --pin-roles --gateways 3 --speed {speed}"));

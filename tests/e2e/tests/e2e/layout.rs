@@ -279,6 +279,7 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/node/src/serve/storage/directory.rs", "the age of KV records, which must outlive the process"),
     ("coordinator/src/http/stored/objects.rs", "the age of stored responses, which must outlive the process"),
     ("coordinator/src/http/stored/tests.rs", "the same, in its tests"),
+    ("crates/millload/src/trace.rs", "it only parses the dates of a log"),
     ("crates/net/src/pki.rs", "the validity of certificates"),
     ("crates/net/src/renew.rs", "the same"),
     ("crates/net/src/telemetry/trace.rs", "the timestamps of spans"),
