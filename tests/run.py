@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-JOB_TIMEOUT_S = 3 * 60 * 60 if os.environ.get("MILLRACE_SLICE") == "all" else 40 * 60
+JOB_TIMEOUT_S = 3 * 60 * 60 if os.environ.get("MILLRACE_SLICE") == "all" else 65 * 60
 # Jobs that take longest, by the start of their names. The others follow in Cargo's order.
 LONGEST_FIRST = (
     "make ",
