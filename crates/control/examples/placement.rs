@@ -1,9 +1,10 @@
 //! Times a gateway's whole placement of a request as the cluster grows: hashing, the queue, the KV index, the cost model and sending.
 //!
 //! Half of the nodes have each role. All hold the system prompt and have a disk tier, and four requests run for each node.
+//! A timed prompt has 100,000 tokens, of which the gateway has hashed none before.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use millrace_control::decisions::Decisions;
 use millrace_control::drive::Request;
@@ -20,7 +21,8 @@ use millrace_core::sampling::Sampling;
 use millrace_core::version::Version;
 
 const SYSTEM_TOKENS: TokenId = 1024;
-const OWN_TOKENS: TokenId = 1024;
+/// Of the requests that run, and of the timed ones.
+const OWN_TOKENS: [TokenId; 2] = [1024, 100_000 - SYSTEM_TOKENS];
 const RUNNING_PER_NODE: usize = 4;
 const TIMED: usize = 500;
 
@@ -30,11 +32,9 @@ fn main() {
         // Time stands still for the gateway, so that heartbeats stay fresh however slow the host is.
         let (now, running) = (Instant::now(), RUNNING_PER_NODE * nodes);
         let gateway = cluster(now, nodes, has_slo);
-        (0..running).for_each(|number| place(&gateway, now, number));
+        (0..running).for_each(|number| _ = place(&gateway, now, number, OWN_TOKENS[0]));
         let timed = |number| {
-            let began = Instant::now();
-            place(&gateway, now, number);
-            let took = began.elapsed();
+            let took = place(&gateway, now, number, OWN_TOKENS[1]);
             gateway.close(now, RequestId(number as u128));
             took.as_micros()
         };
@@ -92,11 +92,13 @@ fn cluster(now: Instant, nodes: usize, has_slo: bool) -> Gateway {
     gateway
 }
 
-fn place(gateway: &Gateway, now: Instant, number: usize) {
-    let own = (0..OWN_TOKENS).map(|at| at + number as TokenId);
+fn place(gateway: &Gateway, now: Instant, number: usize, own_tokens: TokenId) -> Duration {
+    let own = (0..own_tokens).map(|at| at + number as TokenId);
     let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 256, eos: Vec::new(), ignore_eos: false };
     let (id, spec) =
         (RequestId(number as u128), RequestSpec::new(DEFAULT_TENANT.into(), (0..SYSTEM_TOKENS).chain(own).collect(), sampling));
+    let began = Instant::now();
     let request = Request::submit(now, gateway.clone(), id, spec, &mut ()).expect("the gateway has room");
     assert!(request.state().running().is_some(), "the nodes have room");
+    began.elapsed()
 }

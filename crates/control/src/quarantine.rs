@@ -1,7 +1,9 @@
 //! Requests that end their nodes: when one is blamed, and how long every gateway refuses it. See `docs/design/fault-tolerance.md`.
 //!
 //! Requests count as the same if their tenant, model, adapter, prompt, images and logits options are. The table is in memory. A gateway
-//! repeats its entries to the others, so it needs no quorum and no new log format.
+//! repeats its entries and suspects to the others, so it needs no quorum and no new log format.
+
+mod evidence;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,6 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::error;
 
+use self::evidence::Evidence;
 use crate::gateway::Gateway;
 use crate::migrate::LOG;
 use crate::nodes::FRESH;
@@ -51,6 +54,9 @@ pub struct Quarantined {
     pub nodes: Vec<String>,
     /// How much longer it is refused.
     pub left_ms: u64,
+    /// Set if it is only a suspect. `left_ms` is then 0, so gateways of earlier releases ignore it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    evidence: Vec<Evidence>,
 }
 
 /// What one gateway has done since its start.
@@ -71,7 +77,7 @@ pub struct Quarantine(Mutex<Table>);
 struct Table {
     entries: BTreeMap<BlockHash, Entry>,
     suspects: BTreeMap<BlockHash, Suspect>,
-    next_share: Option<Instant>,
+    last_share: Option<Instant>,
     /// Responses whose quarantine an operator has lifted, and until when another gateway may still list it.
     lifted: BTreeMap<String, Instant>,
     log: LogProgress,
@@ -108,6 +114,8 @@ struct Suspect {
     /// The one whose turn it is; `None` when it has ended, and its deaths wait for a retry.
     tried: Option<RequestId>,
     changed: Instant,
+    /// Another gateway has reported it. It is not passed on, and is forgotten soon after the reports end.
+    is_learned: bool,
 }
 
 impl Quarantine {
@@ -124,6 +132,7 @@ impl Quarantine {
     /// Takes the list of another gateway. It extends no entry, so two gateways cannot keep one alive between them.
     pub fn learn(&self, now: Instant, list: Vec<Quarantined>) {
         let mut table = self.0.lock();
+        list.iter().filter(|about| !about.evidence.is_empty()).for_each(|about| table.learn_suspect(now, about));
         for about in list.into_iter().filter(|about| u128::from(about.left_ms) > SHARE_INTERVAL.as_millis()) {
             if table.lifted.contains_key(&about.request) {
                 continue;
@@ -157,14 +166,14 @@ impl Quarantine {
         let mut table = self.0.lock();
         table.entries.retain(|_, entry| now < entry.until);
         table.lifted.retain(|_, until| now < *until);
-        table.suspects.retain(|_, suspect| {
-            suspect.tried.is_some() || now < suspect.changed + if suspect.deaths.is_empty() { PASSED_TIME } else { QUARANTINE_TIME }
-        });
-        let is_due = table.next_share.is_none_or(|next| now >= next) || table.entries.values().any(|entry| !entry.is_shared);
-        (is_due && !table.entries.is_empty()).then(|| {
-            table.next_share = Some(now + SHARE_INTERVAL);
-            table.list(now)
-        })
+        table.suspects.retain(|_, suspect| suspect.tried.is_some() || now < suspect.changed + suspect.lifetime());
+        let is_new = |suspect: &Suspect| suspect.is_own() && table.last_share.is_none_or(|last| suspect.changed > last);
+        let is_due = table.last_share.is_none_or(|last| now >= last + SHARE_INTERVAL)
+            || table.entries.values().any(|entry| !entry.is_shared)
+            || table.suspects.values().any(is_new);
+        let list = is_due.then(|| [table.list(now), table.own_suspects(now)].concat()).filter(|list| !list.is_empty())?;
+        table.last_share = Some(now);
+        Some(list)
     }
 
     /// The other gateways have these entries, or cannot be reached.
@@ -220,7 +229,8 @@ impl Table {
         self.suspects.remove(&key);
         if request.deaths.suspicion() == Suspicion::Strong {
             self.make_room();
-            self.suspects.insert(key, Suspect { deaths: request.deaths.list.clone(), tried: Some(id), changed: now });
+            self.suspects
+                .insert(key, Suspect { deaths: request.deaths.list.clone(), tried: Some(id), changed: now, is_learned: false });
         }
         true
     }
@@ -313,7 +323,7 @@ impl Gateway {
         let Some(key) = std::mem::take(&mut request.deaths.has_passed).then_some(request.deaths.key).flatten() else { return };
         let mut table = self.routing.quarantine.0.lock();
         if let Some(suspect) = table.suspects.get_mut(&key).filter(|suspect| suspect.tried == Some(request.id())) {
-            *suspect = Suspect { deaths: Vec::new(), tried: None, changed: now };
+            *suspect = Suspect { deaths: Vec::new(), tried: None, changed: now, is_learned: false };
         }
     }
 
@@ -359,6 +369,14 @@ impl Gateway {
         let nodes: Vec<String> = request.deaths.list.iter().map(|death| death.node.name.clone()).collect();
         let (id, tenant) = (request.answer_id(), request.spec().tenant.clone());
         error!(target: LOG, request = %id, tenant, ?nodes, "nodes have died under a request; it is quarantined");
-        Quarantined { key: key.0, request: id.to_string(), tenant, model: self.served.name().to_owned(), nodes, left_ms: 0 }
+        Quarantined {
+            key: key.0,
+            request: id.to_string(),
+            tenant,
+            model: self.served.name().to_owned(),
+            nodes,
+            left_ms: 0,
+            evidence: Vec::new(),
+        }
     }
 }

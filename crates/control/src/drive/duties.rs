@@ -177,7 +177,7 @@ impl Duties {
         if self.sharing.is_none()
             && let Some(list) = self.gateway.routing.quarantine.due(now)
         {
-            self.sharing = Some(list.iter().map(|entry| BlockHash(entry.key)).collect());
+            self.sharing = Some(list.iter().filter(|entry| entry.left_ms > 0).map(|entry| BlockHash(entry.key)).collect());
             self.outputs.push_back(DutiesOutput::Share(list));
         }
         if let Some(entry) = self.gateway.cluster.read().audit().differs_at() {

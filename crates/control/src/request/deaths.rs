@@ -31,7 +31,7 @@ pub(crate) struct Death {
     pub is_reported: bool,
     /// The node was a rank of a data-parallel group, so a suspect on another rank may have ended it.
     pub is_in_group: bool,
-    before_first_token: bool,
+    pub before_first_token: bool,
 }
 
 /// What a request keeps about its deaths.
