@@ -8,24 +8,25 @@
 //! A *paged* slab has more cells than memory. A cell then has bytes only while it is mapped to one of the slab's pages, which lets
 //! sliding-window layers do without most of theirs.
 
+mod pages;
 mod shared;
 mod table;
 
 use std::fs::File;
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use millrace_simd::slab::{CellRef, Place};
-use parking_lot::lock_api::{ArcRwLockReadGuard, ArcRwLockWriteGuard};
-use parking_lot::{MappedRwLockWriteGuard, RawRwLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::MappedRwLockWriteGuard;
 
+use self::pages::Pages;
+pub use self::pages::{SeizedCell, SharedCell};
 pub use self::shared::SharedSlab;
 pub(crate) use self::table::PageTable;
-use crate::piece::{Part, Piece};
+use crate::piece::Piece;
 
 /// Most cells of one slab.
-pub const SLAB_CELLS_MAX: usize = 1 << 24;
+pub const SLAB_CELLS_MAX: usize = 1 << 31;
 /// Most bytes of one slab.
 pub const SLAB_BYTES_MAX: usize = 1 << 42;
 /// Every cell begins on such a boundary: a cache line, and the widest vector.
@@ -96,7 +97,7 @@ impl SlabShape {
 
 /// The cells of a node. See the module text.
 pub struct KvSlab {
-    pages: Vec<Arc<RwLock<Part>>>,
+    pages: Arc<Pages>,
     table: Arc<PageTable>,
     /// Of each slot how often one of its cells was borrowed for writing.
     writes: Arc<[AtomicU64]>,
@@ -104,7 +105,6 @@ pub struct KvSlab {
     slots_per_count: usize,
     cell_bytes: usize,
     layers: usize,
-    piece: Arc<Piece>,
 }
 
 impl KvSlab {
@@ -135,11 +135,11 @@ impl KvSlab {
 
     fn over(shape: SlabShape, file: Option<&File>) -> Result<Arc<Self>, SlabError> {
         let (SlabShape { cell_bytes, layers, .. }, table) = (shape, shape.table()?);
-        let (piece, parts) = Piece::map(cell_bytes, cell_bytes.next_multiple_of(CELL_ALIGN), table.pages_with_spares(), file)
+        let pages = Pages::map(cell_bytes, table.pages_with_spares(), file)
             .map_err(|error| SlabError::NoMemory { bytes: cell_bytes * table.pages(), error: error.to_string() })?;
-        let pages = parts.map(|part| Arc::new(RwLock::new(part))).collect();
+
         let writes = (0..table.cells() / layers).map(|_| AtomicU64::new(0)).collect();
-        Ok(Arc::new(Self { pages, table: Arc::new(table), writes, slots_per_count: 1, cell_bytes, layers, piece }))
+        Ok(Arc::new(Self { pages, table: Arc::new(table), writes, slots_per_count: 1, cell_bytes, layers }))
     }
 
     /// The same cells and locks as twice the slots of half the layers: slot `s` is slots `2 s` and `2 s + 1` there.
@@ -149,9 +149,9 @@ impl KvSlab {
     #[must_use]
     pub fn halved(&self) -> Arc<Self> {
         assert!(self.layers.is_multiple_of(2), "{} layers have no halves", self.layers);
-        let (pages, table, writes, piece) = (self.pages.clone(), self.table.clone(), self.writes.clone(), self.piece.clone());
+        let (pages, table, writes) = (self.pages.clone(), self.table.clone(), self.writes.clone());
         let (slots_per_count, layers) = (2 * self.slots_per_count, self.layers / 2);
-        Arc::new(Self { pages, table, writes, slots_per_count, cell_bytes: self.cell_bytes, layers, piece })
+        Arc::new(Self { pages, table, writes, slots_per_count, cell_bytes: self.cell_bytes, layers })
     }
 
     /// Takes all of its memory now, so that nobody who writes a cell later waits for a page.
@@ -159,12 +159,12 @@ impl KvSlab {
     /// # Errors
     /// [`SlabError::NoMemory`] when the system has not so much, or gives memory only as it is touched.
     pub fn populate(&self) -> Result<(), SlabError> {
-        self.piece.populate().map_err(|error| SlabError::NoMemory { bytes: self.piece.bytes(), error: error.to_string() })
+        self.piece().populate().map_err(|error| SlabError::NoMemory { bytes: self.piece().bytes(), error: error.to_string() })
     }
 
     /// Its memory.
     pub(crate) fn piece(&self) -> &Arc<Piece> {
-        &self.piece
+        self.pages.piece()
     }
 
     /// Bytes of one cell.
@@ -263,7 +263,7 @@ impl KvSlab {
     /// # Panics
     /// When `slot` or `layer` is out of range.
     pub fn read(&self, slot: usize, layer: usize) -> CellRef<'_> {
-        RwLockReadGuard::map(self.cell(slot, layer).read_recursive(), |part| &**part)
+        self.pages.read(self.page(slot, layer))
     }
 
     /// Borrows a cell for writing; waits until no reader and no share is left.
@@ -271,9 +271,9 @@ impl KvSlab {
     /// # Panics
     /// When `slot` or `layer` is out of range.
     pub fn write(&self, slot: usize, layer: usize) -> CellMut<'_> {
-        let guard = self.cell_to_write(slot, layer).write();
+        let guard = self.pages.write(self.page_to_write(slot, layer));
         self.writes[slot / self.slots_per_count].fetch_add(1, Ordering::Release);
-        RwLockWriteGuard::map(guard, |part| &mut **part)
+        guard
     }
 
     /// An owned read guard: whoever holds it sees these bytes unchanged, on any thread, without a copy.
@@ -282,7 +282,7 @@ impl KvSlab {
     /// When `slot` or `layer` is out of range.
     #[must_use]
     pub fn share(&self, slot: usize, layer: usize) -> SharedCell {
-        SharedCell(self.cell(slot, layer).read_arc_recursive())
+        self.pages.share(self.page(slot, layer))
     }
 
     /// An owned write guard, for an engine that brings a cell up to what it holds itself: not counted by [`KvSlab::writes`].
@@ -292,7 +292,7 @@ impl KvSlab {
     /// When `slot` or `layer` is out of range.
     #[must_use]
     pub fn seize(&self, slot: usize, layer: usize) -> SeizedCell {
-        SeizedCell(self.cell_to_write(slot, layer).write_arc())
+        self.pages.seize(self.page_to_write(slot, layer))
     }
 
     /// As [`KvSlab::seize`], but `None` instead of waiting.
@@ -301,7 +301,7 @@ impl KvSlab {
     /// When `slot` or `layer` is out of range.
     #[must_use]
     pub fn try_seize(&self, slot: usize, layer: usize) -> Option<SeizedCell> {
-        self.cell_to_write(slot, layer).try_write_arc().map(SeizedCell)
+        self.pages.try_seize(self.page_to_write(slot, layer))
     }
 
     /// How often a cell of this slot was borrowed by [`KvSlab::write`]. An engine that keeps a copy of its own reads this before it copies, and
@@ -320,17 +320,15 @@ impl KvSlab {
     /// When `slot` or `layer` is out of range.
     #[must_use]
     pub fn place(&self, slot: usize, layer: usize) -> Place {
-        let page = self.table.to_read(self.index(slot, layer));
-        Place::at(self.piece.start().as_ptr().wrapping_add(page * self.cell_bytes.next_multiple_of(CELL_ALIGN)))
+        Place::at(self.pages.bytes(self.page(slot, layer)).cast_const().cast())
     }
 
-    /// The cell's lock.
-    fn cell(&self, slot: usize, layer: usize) -> &Arc<RwLock<Part>> {
-        &self.pages[self.table.to_read(self.index(slot, layer))]
+    fn page(&self, slot: usize, layer: usize) -> usize {
+        self.table.to_read(self.index(slot, layer))
     }
 
-    fn cell_to_write(&self, slot: usize, layer: usize) -> &Arc<RwLock<Part>> {
-        &self.pages[self.table.to_write(self.index(slot, layer))]
+    fn page_to_write(&self, slot: usize, layer: usize) -> usize {
+        self.table.to_write(self.index(slot, layer))
     }
 
     fn index(&self, slot: usize, layer: usize) -> usize {
@@ -354,32 +352,6 @@ fn check(cell_bytes: usize, layers: usize, slots: usize) -> Result<(), SlabError
 /// A cell borrowed for writing.
 pub type CellMut<'a> = MappedRwLockWriteGuard<'a, [u8]>;
 
-/// A cell that stays readable and unwritten until this is dropped, on whichever thread.
-pub struct SharedCell(ArcRwLockReadGuard<RawRwLock, Part>);
-
-impl AsRef<[u8]> for SharedCell {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-/// A cell that nobody else reads or writes until this is dropped, on whichever thread.
-pub struct SeizedCell(ArcRwLockWriteGuard<RawRwLock, Part>);
-
-impl Deref for SeizedCell {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl DerefMut for SeizedCell {
-    fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.0
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -387,7 +359,7 @@ mod tests {
     #[test]
     fn sizes_are_bounded() {
         assert!(matches!(KvSlab::new(0, 1, 1), Err(SlabError::Empty { .. })));
-        assert!(matches!(KvSlab::new(64, 1 << 13, 1 << 13), Err(SlabError::TooLarge { .. })));
+        assert!(matches!(KvSlab::new(64, 1 << 16, 1 << 16), Err(SlabError::TooLarge { .. })));
         assert!(matches!(KvSlab::new(usize::MAX, 2, 2), Err(SlabError::TooLarge { .. })));
         assert!(matches!(KvSlab::new(1, usize::MAX, 2), Err(SlabError::TooLarge { .. })));
     }

@@ -9,7 +9,7 @@ use crate::defaults::CPU_STEP;
 use crate::{NodeFlags, StepFlags, StepSize};
 
 /// The most blocks that `--kv-blocks` takes.
-const BLOCKS_MAX: usize = 1 << 22;
+const BLOCKS_MAX: usize = 1 << 24;
 
 /// The flags, for `#[command(flatten)]` after [`Shared`](crate::Shared) [`NodeFlags`].
 #[derive(Args, Clone, Debug)]

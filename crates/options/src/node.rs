@@ -72,7 +72,7 @@ pub struct NodeFlags {
     pub block_tokens: u16,
     /// Blocks of a node's KV pool; on a GPU those on the device, where the default follows from its memory
     #[arg(long, visible_alias = "num-gpu-blocks-override", help_heading = "KV cache")]
-    #[arg(default_value_t = 2048, value_parser = clap::value_parser!(u32).range(2..=4_194_304))]
+    #[arg(default_value_t = 2048, value_parser = clap::value_parser!(u32).range(2..=16_777_216))]
     pub kv_blocks: u32,
     /// Allocate the KV pool at startup instead of on first use, so that a lack of memory shows at once
     #[arg(long, help_heading = "KV cache")]

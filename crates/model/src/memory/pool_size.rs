@@ -27,7 +27,7 @@ const AUTO_PERCENT: u64 = 80;
 const PAGE_OVERHEAD_BYTES: u64 = 128;
 /// The range of `--kv-blocks`.
 const BLOCKS_MIN: u64 = millrace_checkpoint::spec::GpuNeeds::BLOCKS_MIN;
-const BLOCKS_MAX: u64 = 1 << 22;
+const BLOCKS_MAX: u64 = 1 << 24;
 
 /// Why a model cannot be opened with the requested pool.
 #[derive(Debug, thiserror::Error)]

@@ -1,0 +1,111 @@
+//! A slab's memory, with a lock of eight bytes for each page. A pool of terabytes has hundreds of millions of pages.
+#![allow(unsafe_code)]
+
+use std::fs::File;
+use std::io;
+use std::ops::{Deref, DerefMut};
+use std::ptr::slice_from_raw_parts_mut;
+use std::sync::Arc;
+
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use super::{CELL_ALIGN, CellMut, CellRef};
+use crate::piece::Piece;
+
+pub(super) struct Pages {
+    piece: Arc<Piece>,
+    locks: Box<[RwLock<()>]>,
+    page_bytes: usize,
+}
+
+impl Pages {
+    pub fn map(page_bytes: usize, count: usize, file: Option<&File>) -> io::Result<Arc<Self>> {
+        // No part is made, so the locks alone give access to the bytes.
+        let (piece, _) = Piece::map(page_bytes, page_bytes.next_multiple_of(CELL_ALIGN), count, file)?;
+        Ok(Arc::new(Self { piece, locks: (0..count).map(|_| RwLock::new(())).collect(), page_bytes }))
+    }
+
+    pub const fn piece(&self) -> &Arc<Piece> {
+        &self.piece
+    }
+
+    /// Within the piece for each page that has a lock, and apart from all others.
+    pub fn bytes(&self, page: usize) -> *mut [u8] {
+        let start = self.piece.start().as_ptr().wrapping_add(page * self.page_bytes.next_multiple_of(CELL_ALIGN));
+        slice_from_raw_parts_mut(start, self.page_bytes)
+    }
+
+    pub fn read(&self, page: usize) -> CellRef<'_> {
+        // SAFETY: the guard keeps writers out for as long as the reference lives.
+        RwLockReadGuard::map(self.locks[page].read_recursive(), |()| unsafe { &*self.bytes(page) })
+    }
+
+    pub fn write(&self, page: usize) -> CellMut<'_> {
+        // SAFETY: the guard keeps all others out for as long as the reference lives.
+        RwLockWriteGuard::map(self.locks[page].write(), |()| unsafe { &mut *self.bytes(page) })
+    }
+
+    pub fn share(self: &Arc<Self>, page: usize) -> SharedCell {
+        std::mem::forget(self.locks[page].read_recursive());
+        SharedCell { pages: self.clone(), page }
+    }
+
+    pub fn seize(self: &Arc<Self>, page: usize) -> SeizedCell {
+        std::mem::forget(self.locks[page].write());
+        SeizedCell { pages: self.clone(), page }
+    }
+
+    pub fn try_seize(self: &Arc<Self>, page: usize) -> Option<SeizedCell> {
+        std::mem::forget(self.locks[page].try_write()?);
+        Some(SeizedCell { pages: self.clone(), page })
+    }
+}
+
+/// A cell that stays readable and unwritten until this is dropped, on whichever thread.
+pub struct SharedCell {
+    pages: Arc<Pages>,
+    page: usize,
+}
+
+impl AsRef<[u8]> for SharedCell {
+    fn as_ref(&self) -> &[u8] {
+        // SAFETY: this value holds the page's read lock.
+        unsafe { &*self.pages.bytes(self.page) }
+    }
+}
+
+impl Drop for SharedCell {
+    fn drop(&mut self) {
+        // SAFETY: the guard was forgotten when this value was made. With `send_guard`, any thread may unlock.
+        unsafe { self.pages.locks[self.page].force_unlock_read() }
+    }
+}
+
+/// A cell that nobody else reads or writes until this is dropped, on whichever thread.
+pub struct SeizedCell {
+    pages: Arc<Pages>,
+    page: usize,
+}
+
+impl Deref for SeizedCell {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        // SAFETY: this value holds the page's write lock.
+        unsafe { &*self.pages.bytes(self.page) }
+    }
+}
+
+impl DerefMut for SeizedCell {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        // SAFETY: as above, and `self` is borrowed mutably.
+        unsafe { &mut *self.pages.bytes(self.page) }
+    }
+}
+
+impl Drop for SeizedCell {
+    fn drop(&mut self) {
+        // SAFETY: as for a shared cell.
+        unsafe { self.pages.locks[self.page].force_unlock_write() }
+    }
+}
