@@ -26,6 +26,9 @@ about.cuda-counts = launches and copies in a decode step on the null device (ARG
 run.cuda-counts = cargo build --release --workspace --example steps && MILLRACE_BIN="$(release)" python3 -B tests/cuda/counts.py $(ARGS)
 about.data-parallel = two data-parallel ranks against two tensor-parallel ranks, on a random MoE model (writes 2 GB)
 run.data-parallel = $(call script,data_parallel)
+about.disk = a node with up to 30 million blocks on its disk, and its disk rates beside fio's (needs fio; writes 7 GB)
+run.disk = cargo build --release --example fill_disk && \
+	$(call script,disk,--fill "$(release)/examples/fill_disk" --model '$(demo_model)')
 about.draft-head = decode steps with an MTP head against plain ones, on a random model of 1B parameters (writes 2.6 GB)
 run.draft-head = $(call example,draft_head,$(DRAFT_HEAD_ARGS))
 about.engines = our engine beside vLLM, llama.cpp and OpenVINO on SmolLM2-1.7B (MODEL=; installs 28 GB once)
@@ -112,9 +115,9 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 
 cached: bench-cached
 
-$(addprefix bench-,cache-curve cuda-capacity data-parallel engines goodput images isolation memory migration mock-cluster parallel): programs
+$(addprefix bench-,cache-curve cuda-capacity data-parallel disk engines goodput images isolation memory migration mock-cluster parallel): programs
 $(addprefix bench-,responses roles scale shared-host speculation tiers tracing turns wan weights): programs
-$(addprefix bench-,draft-head goodput lora matmul sparse sweep turns): setup
+$(addprefix bench-,disk draft-head goodput lora matmul sparse sweep turns): setup
 $(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4
 bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))

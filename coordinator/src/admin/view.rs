@@ -37,6 +37,10 @@ fn hits_json(hits: &Hits) -> Value {
     json!({"memory": hits.memory, "disk": hits.disk, "shared": hits.shared, "peer": hits.peer, "forwarded": hits.forwarded})
 }
 
+fn with_writes(store: &StoreLoad, per_day: Option<f64>) -> Value {
+    with(store_json(store), json!({"drive_writes_per_day": per_day.map(|writes| (writes * 100.0).round() / 100.0)}))
+}
+
 fn store_json(store: &StoreLoad) -> Value {
     json!({
         "up": store.up, "error": (!store.error.is_empty()).then_some(&store.error), "blocks": store.blocks, "bytes": store.bytes,
@@ -213,11 +217,12 @@ impl Admin {
                 let digest = format!("{:032x}", tally.digest);
                 let tiers = self.proposer.nodes.tiers(&node.name, node.epoch).unwrap_or_default();
                 hits.add(&tiers.hits);
+                let [disk, shared] = self.proposer.nodes.drive_writes_per_day(std::time::Instant::now(), &node.name, node.epoch);
                 json!({
                     "name": node.name, "model": self.model_of(node), "blocks": tally.blocks, "seq": tally.seq, "digest": digest,
                     "refused": tally.refused, "hits": hits_json(&tiers.hits), "retained_blocks": tiers.retained_blocks,
-                    "served_blocks": tiers.served_blocks, "disk": tiers.disk.as_ref().map(store_json),
-                    "shared": tiers.shared.as_ref().map(store_json),
+                    "served_blocks": tiers.served_blocks, "disk": tiers.disk.as_ref().map(|store| with_writes(store, disk)),
+                    "shared": tiers.shared.as_ref().map(|store| with_writes(store, shared)),
                 })
             })
             .collect();

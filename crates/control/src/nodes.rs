@@ -116,6 +116,8 @@ struct Process {
     /// `None` until its first heartbeat.
     load: Option<Load>,
     tiers: Option<TierLoad>,
+    /// The first such report since `linked`.
+    first_tiers: Option<TierLoad>,
     details: NodeDetails,
     role: Option<RoleReport>,
     work: Option<work::Reported>,
@@ -200,6 +202,7 @@ impl Nodes {
         match processes.iter_mut().find(|p| p.instance == instance) {
             Some(process) => {
                 (process.link, process.linked, process.heard, process.answered) = (link, now, now, now);
+                process.first_tiers = None;
             }
             None => {
                 if processes.len() >= INSTANCES_MAX {
@@ -215,6 +218,7 @@ impl Nodes {
                     config: None,
                     link,
                     tiers: None,
+                    first_tiers: None,
                     details: NodeDetails::default(),
                     role: None,
                     work: None,
@@ -318,7 +322,24 @@ impl Nodes {
 
     /// The process on this link reported its tiers.
     pub fn reported_tiers(&self, name: &str, link: LinkId, tiers: TierLoad) {
-        self.with_link(name, link, |process| process.tiers = Some(tiers));
+        self.with_link(name, link, |process| {
+            process.first_tiers.get_or_insert_with(|| tiers.clone());
+            process.tiers = Some(tiers);
+        });
+    }
+
+    /// How often a day a process writes the size of its disk and of its shared storage, on average since its link came up.
+    #[must_use]
+    pub fn drive_writes_per_day(&self, now: Instant, name: &str, epoch: Epoch) -> [Option<f64>; 2] {
+        let table = self.table.read();
+        let Some(Process { tiers: Some(last), first_tiers: Some(first), linked, .. }) = table.process(name, epoch) else {
+            return [None; 2];
+        };
+        let days = now.saturating_duration_since(*linked).as_secs_f64().max(1.0) / 86_400.0;
+        [(&first.disk, &last.disk), (&first.shared, &last.shared)].map(|(first, last)| {
+            let (first, last) = first.as_ref().zip(last.as_ref())?;
+            Some(last.written_bytes.saturating_sub(first.written_bytes) as f64 / last.bytes_max.max(1) as f64 / days)
+        })
     }
 
     /// What incarnation `epoch` of `name` last reported of its tiers. A node of protocol 2 has none.

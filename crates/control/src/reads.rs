@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Node, NodeState};
+use millrace_core::holders;
 use millrace_core::identity::Owner;
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
 use millrace_core::message::{Reads, Source, Tier, TierLoad};
@@ -57,10 +58,10 @@ pub(crate) fn find_memory_blocks(cluster: &Cluster, nodes: &mut [Candidate], nam
         let held = &names[..names.len().min(view.prefix_blocks as usize)];
         let mut in_pool = |name: &BlockHash| {
             let holders = holders.entry(*name).or_insert_with(|| cluster.holders().tiers_of(name));
-            holders.binary_search(&(view.node, Tier::Disk)).is_err()
+            holders.binary_search_by_key(&view.node, |(node, _)| *node).is_ok_and(|at| holders[at].1 != Tier::Disk)
         };
         let is_all = tiers.load.disk.is_none() || held.last().is_none_or(&mut in_pool);
-        tiers.memory_blocks = if is_all { held.len() } else { held.partition_point(in_pool) } as u32;
+        tiers.memory_blocks = if is_all { held.len() } else { holders::search(held.len(), |at| in_pool(&held[at])) } as u32;
     }
 }
 

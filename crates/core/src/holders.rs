@@ -16,7 +16,7 @@ mod tests;
 
 pub(crate) use image::Held;
 pub use image::HoldersError;
-pub use prefix::Prefix;
+pub use prefix::{Prefix, search};
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

@@ -20,6 +20,7 @@ mod group;
 mod head;
 mod io;
 mod leaving;
+mod listing;
 mod loads;
 mod migrating;
 mod note;
@@ -389,8 +390,8 @@ impl Node {
         self.look_on();
         self.drain_batch();
         let (now, batch, rates, counts) = (self.now, &self.batch, &self.rates, self.counts);
-        let held = || (self.tiers.held(batch), batch.pool_stats().cached as usize);
-        self.uplinks.advance(now, || rates.load(now, batch, counts), held, &mut self.effects);
+        self.uplinks.advance(now, || rates.load(now, batch, counts), &mut self.effects);
+        self.publish();
         self.report_role();
         self.report_work();
         self.note_freed();
@@ -425,6 +426,7 @@ impl Node {
     fn stop(&mut self) {
         if self.stopping.is_none() {
             self.stopping = Some(Stopping { last: self.now.after(self.shutdown_timeout_us), quiet: self.now });
+            self.tiers.stores.iter_mut().for_each(crate::tier::Store::flush);
             self.pass_on();
             if !self.is_empty() || self.tiers.succession.is_under_way() || self.group.is_some() {
                 self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Drain { node, epoch });

@@ -64,6 +64,8 @@ struct Cached {
     pinned: bool,
     /// Slot of the block before it; stays put, since a parent outlives its children.
     parent: Option<u32>,
+    /// Blocks before it in its chain.
+    depth: u32,
     /// Cached blocks right after this one.
     children: u32,
     /// Those of them that are in use.
@@ -127,7 +129,8 @@ impl Pool {
         Self {
             entries: alloc::vec![Entry::default(); slots as usize],
             free: (0..slots).rev().collect(),
-            by_name: HashMap::new(),
+            // With this much room the table never grows, which would stall the node.
+            by_name: HashMap::with_capacity(2 * slots as usize),
             leaves: BTreeSet::new(),
             evictable: 0,
             pins: HashSet::new(),
@@ -228,9 +231,10 @@ impl Pool {
         };
         let pinned = self.born_pinned(parent, &name);
         self.pinned += u32::from(pinned);
+        let depth = parent.and_then(|parent| self.entries[parent as usize].block).map_or(0, |parent| parent.depth + 1);
         let entry = &mut self.entries[slot as usize];
         assert!(entry.block.is_none(), "slot {slot} holds another block already: content never changes within a generation");
-        entry.block = Some(Cached { name, owner, pinned, parent, children: 0, busy_children: 0 });
+        entry.block = Some(Cached { name, owner, pinned, parent, depth, children: 0, busy_children: 0 });
         self.by_name.insert(name, slot);
         self.ops.push_back(BlockOp::Stored(name));
         self.requeue_window(slot);

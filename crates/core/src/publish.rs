@@ -1,6 +1,6 @@
 //! How a node tells the coordinator what its pool caches: deltas in order, one on the way at a time, each repeated until the
 //! log has applied it; a snapshot when the log and the node disagree about where they are. Each second, between two deltas, it says
-//! what the whole cache comes to, computed from the pool itself and not from what was said, so that a defect anywhere on the way shows.
+//! what the whole cache comes to, computed apart from what was said, so that a defect on the way shows.
 //!
 //! Stop and wait is enough: a delta carries up to [`DELTA_OPS_MAX`] operations and the log takes milliseconds.
 
@@ -106,10 +106,15 @@ impl Publisher {
     /// The log and the node disagree: everything waiting is replaced by a snapshot.
     pub fn want_snapshot(&mut self, epoch: Epoch) {
         if epoch == self.epoch && !matches!(self.flight, Flight::Snapshot(..)) {
-            self.pending.clear();
-            self.oldest = None;
-            self.flight = Flight::Wanted;
+            self.start_over();
         }
+    }
+
+    /// The same, also while a snapshot is on its way.
+    pub(crate) fn start_over(&mut self) {
+        self.pending.clear();
+        self.oldest = None;
+        self.flight = Flight::Wanted;
     }
 
     /// Whether what is on the way is due again: whoever passes it on does not seem to reach the log.
@@ -181,7 +186,16 @@ impl Publisher {
     /// what waits to be told is taken back.
     #[must_use]
     pub fn digest(&self, blocks: &[BlockHash]) -> CacheDigest {
-        let (mut digest, mut count) = (blocks.iter().fold(0, toggle), blocks.len() as u64);
+        self.digest_of((blocks.len() as u64, blocks.iter().fold(0, toggle)))
+    }
+
+    /// Whether it takes operations, and fewer than so many wait.
+    pub(crate) fn has_room_for(&self, ops: usize) -> bool {
+        self.flight != Flight::Wanted && self.pending.len() < ops
+    }
+
+    /// [`Self::digest`], from the number of the blocks and their XOR.
+    pub(crate) fn digest_of(&self, (mut count, mut digest): (u64, u128)) -> CacheDigest {
         let in_flight = match &self.flight {
             Flight::Delta(delta, _) => delta.ops.as_slice(),
             _ => &[],

@@ -8,12 +8,15 @@ mod index;
 mod quotas;
 pub mod record;
 mod retention;
+pub mod run;
 mod store;
 mod sweep;
 #[cfg(test)]
 mod tests;
 
+use alloc::boxed::Box;
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 #[allow(deprecated)]
@@ -25,9 +28,18 @@ pub(crate) use retention::Retention;
 pub(crate) use store::{Event, Store};
 pub use sweep::{Step, Sweep, Want};
 
+use self::index::Listed;
+use self::run::{FoundRun, Location, RunRead, RunWrite};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Generation, Slot};
 use crate::message::Evict;
+
+/// The size of a full run.
+const RUN_BYTES: u64 = 64 << 20;
+/// Most turns of an agent follow the one before within this time.
+const WRITE_DELAY_US: u64 = 30_000_000;
+/// A smaller pool evicts too soon for a delay to save writes.
+const DELAYING_POOL_BYTES: u64 = 4 << 30;
 
 /// A kind of storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,6 +96,26 @@ pub struct TierConfig {
     pub bare_record_bytes: Option<u64>,
     /// The rate to which the driver holds its reads.
     pub read_bytes_per_s: Option<u64>,
+    /// The most records in a [`run`] on the disk. With 0 the driver gets no job for runs.
+    pub run_blocks: usize,
+    /// Bytes of a record that has only [window pages](run::RunPages::Window).
+    pub window_record_bytes: u64,
+    /// How long a chain is idle before it is written to a disk with runs.
+    pub write_delay_us: u64,
+    /// The most blocks that the node lists in the cluster's KV index. With `None` it lists all.
+    pub index_share: Option<u32>,
+}
+
+impl TierConfig {
+    /// The default of [`Self::index_share`]. The KV index has room for 128 such shares.
+    pub const INDEX_SHARE: u32 = 1 << 18;
+
+    /// Turns on runs and sets the defaults, for records of `record_bytes` and a pool of `pool_bytes`.
+    pub fn use_runs(&mut self, record_bytes: u64, pool_bytes: u64) {
+        self.run_blocks = (RUN_BYTES / record_bytes.max(1)).clamp(1, run::BLOCKS_MAX as u64) as usize;
+        self.write_delay_us = if pool_bytes < DELAYING_POOL_BYTES { 0 } else { WRITE_DELAY_US };
+        self.index_share = Some(Self::INDEX_SHARE);
+    }
 }
 
 /// Identifies a record, and places it in its chain.
@@ -141,6 +173,21 @@ pub struct Opened {
     pub mark: u64,
     /// A disk's records.
     pub found: Vec<Found>,
+    listed: Option<Box<Listed>>,
+}
+
+impl Opened {
+    /// Builds the index of a disk's runs and window records, which takes the place of [`Self::found`]. O(blocks): do not call this
+    /// on the node's event loop.
+    pub fn index_runs(&mut self, runs: Vec<FoundRun>, windows: Vec<Key>, window_record_bytes: u64) {
+        self.listed = Some(Box::new(Listed::new(runs, windows, window_record_bytes)));
+    }
+
+    /// The size of all that was found.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.listed.as_ref().map_or_else(|| self.found.iter().map(|found| found.bytes).sum(), |listed| listed.index.bytes())
+    }
 }
 
 /// Work for the driver of a tier. Each job gets exactly one [`Done`]. All but reads and probes take effect in order.
@@ -190,6 +237,22 @@ pub enum Job {
     },
     /// As [`Job::Probe`], for the [longest prefix](crate::layout::Windows::longest_hit) whose records have the windows before its end.
     ProbeHit(AttemptId, Vec<Key>),
+    /// Store the leading blocks that can be copied: [`Done::WrittenRun`] or [`Done::Full`].
+    WriteRun(Arc<RunWrite>),
+    /// [`Done::Read`].
+    ReadRun(RunRead),
+    /// Delete this record, and those after it in its run: [`Done::Removed`]. [`Job::Remove`] deletes whole runs.
+    Truncate(Key, Location),
+    /// Delete the window records of these blocks: [`Done::Removed`].
+    RemoveWindows(Vec<Key>),
+}
+
+impl Job {
+    /// Whether it may run beside the jobs that take effect in order.
+    #[must_use]
+    pub const fn is_read(&self) -> bool {
+        matches!(self, Self::Read { .. } | Self::ReadRun(_) | Self::Probe(..) | Self::ProbeHit(..))
+    }
 }
 
 /// The result of a [`Job`]. An error is the system's message.
@@ -214,6 +277,8 @@ pub enum Done {
     Full(Key, String),
     /// A write has replaced a bare record.
     Extended(Key),
+    /// How many leading blocks of the oldest [`Job::WriteRun`] are stored.
+    WrittenRun(Result<usize, String>),
 }
 
 /// How a read ended.
@@ -230,13 +295,15 @@ pub enum Read {
     Failed(String),
     /// The record was intact, and had no window pages.
     Bare,
+    /// The same, and the block's window record is missing or damaged.
+    WindowLost,
 }
 
 impl Read {
     /// Whether the record's pages were copied.
     #[must_use]
     pub const fn is_intact(&self) -> bool {
-        matches!(self, Self::Hit | Self::Bare)
+        matches!(self, Self::Hit | Self::Bare | Self::WindowLost)
     }
 }
 

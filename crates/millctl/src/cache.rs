@@ -219,7 +219,8 @@ const TIERS: &[Column] = &[
     column("DROPPED", "dropped_blocks").by(warning),
     column("DAMAGED", "damaged_blocks").by(warning),
     wide("READ", "read_bytes").by(size),
-    wide("WRITTEN", "written_bytes").by(size),
+    column("WRITTEN", "written_bytes").by(size),
+    column("DWPD", "drive_writes_per_day"),
     column("ERROR", "error"),
 ];
 

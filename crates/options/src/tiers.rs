@@ -15,6 +15,12 @@ pub struct TierOptions {
     /// Size of --kv-disk, such as 100GiB [default: 10GiB]
     #[arg(long, value_name = "SIZE", requires = "kv_disk")]
     pub kv_disk_size: Option<ByteSize>,
+    /// A directory on another drive, which takes an equal part of --kv-disk-size; may be repeated
+    #[arg(long, value_name = "PATH", requires = "kv_disk", conflicts_with = "kv_disk_slots")]
+    pub kv_extra_disk: Vec<PathBuf>,
+    /// Write a prefix to --kv-disk once it has been idle this long, or is ten times as old [default: 30, or 0 with a KV pool under 4 GiB]
+    #[arg(long, value_name = "SECONDS")]
+    pub kv_write_delay: Option<u16>,
     /// Let N nodes share --kv-disk: each locks its own directory in it, and a further one serves without a disk until it can take one over
     #[arg(long, env = "MILLRACE_KV_DISK_SLOTS", value_name = "N", requires = "kv_disk")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
@@ -31,6 +37,9 @@ pub struct TierOptions {
     /// Limit a node's reads from --kv-disk and --kv-shared to this many bytes a second
     #[arg(long, value_name = "SIZE")]
     pub kv_read_rate: Option<ByteSize>,
+    /// Most blocks that a node lists in the cluster's KV index; a larger cache lists every nth block of a prefix [default: 262144]
+    #[arg(long, value_name = "BLOCKS", value_parser = clap::value_parser!(u32).range(16..=1 << 24))]
+    pub kv_index_share: Option<u32>,
     /// Decode nodes do not read --kv-shared on behalf of prefill nodes
     #[arg(long)]
     pub no_dual_path: bool,

@@ -93,6 +93,10 @@ pub struct NodeStats {
     pub sent_bytes: u64,
     /// The part of it that went to other zones.
     pub cross_zone_bytes: u64,
+    /// KV written to its disk.
+    pub disk_written_bytes: u64,
+    /// KV written to shared storage.
+    pub shared_written_bytes: u64,
     /// Preemptions in its current process.
     pub preemptions: u64,
     /// The drafts of its current process.

@@ -87,7 +87,7 @@ impl Simulator {
         let instance = (index as u128) << 32 | u128::from(host.life);
         let join = Join { address: name.clone(), name, role, instance, pid: host.life, model, slots };
         let (engine, mut setup) = (Engine::new(&self.setup, host), NodeSetup::new(join.clone(), self.setup.batch(host)));
-        setup.tiers = Some(self.setup.tiers());
+        setup.tiers = Some(self.setup.tiers(slots));
         setup.roles.get_or_insert_default().pinned = self.setup.pins_roles;
         setup.zone.clone_from(&host.zone);
         setup.device = engine.cache.as_ref().map(|cache| cache.report());

@@ -95,6 +95,10 @@ pub struct Setup {
     pub disk_bytes: u64,
     /// `--kv-shared-size`; 0 for no shared storage.
     pub shared_bytes: u64,
+    /// `--kv-write-delay`, in microseconds; `None` for the default.
+    pub write_delay_us: Option<u64>,
+    /// `--kv-index-share`; `None` for the default.
+    pub index_share: Option<u32>,
     /// At which a node reads each of the two, and at which it writes.
     pub storage_bytes_per_s: f64,
     /// Of a node's network interface, in each direction.
@@ -135,6 +139,8 @@ impl Setup {
             host_bytes: None,
             disk_bytes: 0,
             shared_bytes: 0,
+            write_delay_us: None,
+            index_share: None,
             storage_bytes_per_s: 5e9,
             link_bytes_per_s: 12.5e9,
             zones: crate::Zones::default(),
@@ -245,12 +251,15 @@ impl Setup {
         }
     }
 
-    pub(crate) fn tiers(&self) -> TierConfig {
+    pub(crate) fn tiers(&self, pool_blocks: u32) -> TierConfig {
         let (real_bytes, record_bytes) = (self.model.layout.block_bytes() as u64, self.nominal_layout().block_bytes() as u64);
         let limits = |bytes: u64| (bytes > 0).then(|| Limits::new(bytes / real_bytes * record_bytes, None));
         let mut config = TierConfig::default();
         (config.disk, config.shared) = (limits(self.disk_bytes), limits(self.shared_bytes));
         (config.forwards, config.record_bytes) = (true, record_bytes);
+        config.use_runs(real_bytes, u64::from(pool_blocks) * real_bytes);
+        config.write_delay_us = self.write_delay_us.unwrap_or(config.write_delay_us);
+        config.index_share = self.index_share.or(config.index_share);
         config
     }
 }

@@ -187,6 +187,10 @@ bugs! {
     FailedLoadComputed,
     /// A sweep deletes every record whose parent its one listing lacks.
     ListingTakenForSnapshot,
+/// A run takes a block from a slot that the pool has given to another.
+EvictedBlockWritten,
+/// A block that leaves a node's share stays in the KV index.
+WithdrawalUnsaid,
 }
 
 bugs! {

@@ -120,7 +120,7 @@ impl World {
         if !cluster.current(number, epoch).is_some_and(|node| node.state.usable()) {
             return Some(format!("I6: epoch {epoch} of {} is not current, or drained", host.name));
         }
-        let mut cached = node.machine.held_blocks();
+        let mut cached = node.machine.listed_blocks();
         cached.sort_unstable();
         let indexed = cluster.holders().blocks_of(number);
         let drift = cached != indexed;

@@ -112,7 +112,7 @@ impl Mutant {
             Self::Cluster(bug) => breaks(bug),
             Self::Tier(TierBug::LoadGateLeftOpen) => &["I1", "I2", "I5"],
             Self::Tier(TierBug::ServedFreedEarly) => &["I5"],
-            Self::Tier(TierBug::DiskLossUnsaid) => &["I6"],
+            Self::Tier(TierBug::DiskLossUnsaid | TierBug::WithdrawalUnsaid) => &["I6"],
             Self::Tier(TierBug::EvictionMissesDisk | TierBug::MissedEvictionIgnored) => &["I8"],
             Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
             Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],

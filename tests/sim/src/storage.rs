@@ -1,10 +1,11 @@
 //! Each host's disk and the shared storage, with the jobs of `millrace_core::tier` carried out on real records.
 
+mod runs;
 mod sweeps;
 
 use std::collections::BTreeMap;
 
-use millrace_core::ids::{BlockHash, Time};
+use millrace_core::ids::{AttemptId, BlockHash, Generation, Time};
 use millrace_core::layout::Windows;
 use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
@@ -80,6 +81,10 @@ pub struct Storage {
     pub damaged: u64,
     /// Writes that found their file system full.
     pub full_writes: u64,
+    /// Runs of which the pool evicted a block before it was copied.
+    pub cut_runs: u64,
+    /// Damaged records that were written again.
+    pub repairs: u64,
     /// How long a job takes, microseconds.
     job_us: (u64, u64),
     /// Nodes that write to shared storage.
@@ -87,7 +92,9 @@ pub struct Storage {
     format: Format,
     /// Where records may be bare.
     windows: Option<Windows>,
+    /// Disks of single records, and those of runs. Only one kind is used.
     disks: Vec<Records>,
+    run_disks: Vec<runs::Disk>,
     shared: Records,
     /// When each record last came into being on shared storage, as a serial number.
     births: BTreeMap<BlockHash, (u64, Key)>,
@@ -111,10 +118,16 @@ impl Storage {
             (random.below(one_in) > 0).then(|| Limits::new(bytes, random.chance(500).then_some(bytes / 4)))
         };
         (config.disk, config.shared) = (limits(4), limits(2));
+        config.run_blocks = random.pick(&[0, 1, 3, 8, 128]);
+        config.write_delay_us = random.pick(&[0, 0, 2_000, 100_000]);
+        config.index_share = random.pick(&[None, None, Some(16), Some(64), Some(1000)]);
         Self {
             config,
             damaged: 0,
             full_writes: 0,
+            cut_runs: 0,
+            repairs: 0,
+            run_disks: vec![runs::Disk::default(); hosts.end],
             job_us: plan.layer_us,
             writers: hosts.len() as u32,
             format,
@@ -140,6 +153,8 @@ impl Storage {
             *limits = Limits::new(scaled(limits.bytes), Some(scaled(limits.tenant_bytes)));
         }
         (config.record_bytes, config.bare_record_bytes) = (self.record_bytes(), self.bare_bytes().map(|bytes| bytes as u64));
+        config.window_record_bytes =
+            self.windows.as_ref().map_or(0, |windows| self.format.bytes_with(windows.window_pages() as u16) as u64);
         self.config = config;
     }
 
@@ -165,11 +180,11 @@ impl Storage {
     }
 
     pub fn records(&self, host: Host) -> u64 {
-        self.disks[host].len() as u64
+        (self.disks[host].len() + self.run_disks[host].records()) as u64
     }
 
     pub fn is_empty(&self) -> bool {
-        self.shared.is_empty() && self.disks.iter().all(Records::is_empty)
+        self.shared.is_empty() && self.disks.iter().all(Records::is_empty) && self.run_disks.iter().all(runs::Disk::is_empty)
     }
 
     /// Whether all records before this one have been on shared storage since before it was written.
@@ -188,7 +203,11 @@ impl Storage {
     /// Flips a bit of a record, or puts another record's bytes in its place.
     pub fn rot(&mut self, host: Host, random: &mut Random) {
         let page = self.format.page(random.below(self.format.layers().into()) as u16);
-        let records = self.of(host, random.pick(&[Medium::Disk, Medium::Shared]));
+        let medium = random.pick(&[Medium::Disk, Medium::Shared]);
+        if self.has_runs(medium) {
+            return self.run_disks[host].rot(random, page);
+        }
+        let records = self.of(host, medium);
         let other = records.values().next().map(|(bytes, _)| bytes.clone()).filter(|_| random.chance(300));
         let at = random.below(records.len().max(1) as u64) as usize;
         match (records.values_mut().nth(at), other) {
@@ -206,6 +225,10 @@ impl Storage {
         *if random.chance(500) { &mut health.failing_until } else { &mut health.hanging_until } = until;
     }
 
+    fn has_runs(&self, medium: Medium) -> bool {
+        medium == Medium::Disk && self.config.run_blocks > 0
+    }
+
     fn of(&mut self, host: Host, medium: Medium) -> &mut Records {
         if medium == Medium::Disk { &mut self.disks[host] } else { &mut self.shared }
     }
@@ -217,7 +240,9 @@ impl Storage {
     fn open(&mut self, now: Time, host: Host, medium: Medium) -> Opened {
         let mut opened = Opened::default();
         (opened.id, opened.mark) = (u64::from(medium == Medium::Shared), *self.mark(host, medium));
-        if medium == Medium::Disk {
+        if self.has_runs(medium) {
+            self.run_disks[host].open(now, self.config.window_record_bytes, &mut opened);
+        } else if medium == Medium::Disk {
             opened.found = self.list(now, host, medium);
         }
         opened
@@ -249,7 +274,7 @@ impl Storage {
     pub fn submit(&mut self, now: Time, host: Host, job: &Job, random: &mut Random) -> u64 {
         let health = &mut self.health[host];
         let done = health.ordered.max(health.hanging_until).max(now).after(random.between(self.job_us));
-        if !matches!(job, Job::Read { .. } | Job::Probe(..) | Job::ProbeHit(..)) {
+        if !job.is_read() {
             health.ordered = done;
         }
         done.since(now)
@@ -269,6 +294,7 @@ impl Storage {
         let done = match job {
             Job::Open => Done::Opened(result.map(|()| self.open(now, host, medium))),
             Job::Mark(index) => Done::Touched(result.map(|()| *self.mark(host, medium) = index)),
+            job if self.has_runs(medium) => return self.run_on_disk(access, job, result),
             Job::Write { key, .. } | Job::WriteBare { key, .. } if self.is_full(host, medium, &key) => {
                 self.full_writes += 1;
                 Done::Full(key, "no space left".into())
@@ -291,21 +317,10 @@ impl Storage {
             Job::Read { key, gate, block, .. } if failing => Done::Read(key, gate, block, Read::Failed("I/O error".into())),
             Job::Read { key, gate, generation, block } => {
                 let record = self.of(host, medium).get(&key).map(|(bytes, _)| bytes.clone());
-                let read = match record {
-                    None => Read::Missing,
-                    Some(record) if self.format.verify(&key, &record) => {
-                        let cells = self.cells(&key, &record, block);
-                        let intact = cells.iter().all(|cell| digest(&key.name, cell.layer, &cell.words) == cell.digest);
-                        assert!(intact, "I2: a damaged record is copied into the pool");
-                        access.node.record_arrives(gate, generation, &cells);
-                        if Some(record.len()) == self.bare_bytes() { Read::Bare } else { Read::Hit }
-                    }
-                    Some(_) => {
-                        self.of(host, medium).remove(&key);
-                        self.damaged += 1;
-                        Read::Damaged
-                    }
-                };
+                let read = record.map_or(Read::Missing, |record| self.load(access, &key, (gate, generation, block), &record));
+                if read == Read::Damaged {
+                    self.of(host, medium).remove(&key);
+                }
                 Done::Read(key, gate, block, read)
             }
             Job::Probe(load, keys) => Done::Probed(load, keys.partition_point(|key| self.shared.contains_key(key)) as u32),
@@ -317,11 +332,31 @@ impl Storage {
         Progress::Done
     }
 
+    /// Verifies a record, and copies it through a gate.
+    fn load(
+        &mut self,
+        access: &mut Access<'_>,
+        key: &Key,
+        (gate, generation, block): (AttemptId, Generation, u32),
+        record: &[u8],
+    ) -> Read {
+        if !self.format.verify(key, record) {
+            self.damaged += 1;
+            return Read::Damaged;
+        }
+        let cells = self.cells(key, record, block);
+        let intact = cells.iter().all(|cell| digest(&key.name, cell.layer, &cell.words) == cell.digest);
+        assert!(intact, "I2: a damaged record is copied into the pool");
+        access.node.record_arrives(gate, generation, &cells);
+        if Some(record.len()) == self.bare_bytes() { Read::Bare } else { Read::Hit }
+    }
+
     /// Now and then the power fails before all of a record is on the disk.
     fn write(&mut self, access: &mut Access<'_>, medium: Medium, key: Key, (mut record, stamp): (Vec<u8>, Time)) -> Progress {
         let (host, is_torn) = (access.host, access.fault(2));
         if is_torn {
-            record[access.random.below(self.format.page(0).end as u64) as usize..].fill(0);
+            let intact = access.random.below(self.format.page(0).end.min(record.len()) as u64) as usize;
+            record[intact..].fill(0);
         }
         let (before, len) = (self.of(host, medium).get(&key).map(|(bytes, _)| bytes.len()), record.len());
         if medium == Medium::Disk || before.is_none_or(|before| before <= len) {

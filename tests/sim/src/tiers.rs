@@ -49,6 +49,10 @@ pub struct Reached {
     pub stopped_steps: u64,
     /// Writes that found their file system full.
     pub full_writes: u64,
+    /// Runs of which the pool evicted a block before it was copied.
+    pub cut_runs: u64,
+    /// Damaged records that were written again.
+    pub repairs: u64,
 }
 
 enum Event {
@@ -135,7 +139,13 @@ fn run_world(mut world: World, seed: u64, steps: u64) -> Reached {
     }
     world.rest();
     assert!(world.storage.is_empty(), "I8: records are left after everything was evicted");
-    Reached { damaged: world.storage.damaged, full_writes: world.storage.full_writes, ..world.reached }
+    Reached {
+        damaged: world.storage.damaged,
+        full_writes: world.storage.full_writes,
+        cut_runs: world.storage.cut_runs,
+        repairs: world.storage.repairs,
+        ..world.reached
+    }
 }
 
 impl World {
@@ -413,13 +423,18 @@ impl World {
         let name = HOSTS[host].0;
         let Some(node) = &self.hosts[host].node else { return Some(format!("I3: {name} is not running")) };
         let (load, mut held) = (node.machine.tier_load(), node.machine.held_blocks());
+        let mut listed = node.machine.listed_blocks();
         held.sort_unstable();
+        listed.sort_unstable();
+        let share = self.storage.config.index_share.map_or(usize::MAX, |share| share as usize);
         let on_disk = load.disk.as_ref().map_or(0, |disk| disk.blocks);
         let wrong = [
             (load.stores().any(|(_, store)| !store.up), "I3: a tier stays down"),
             (self.queue.values().any(|event| matches!(event, Event::Storage(..))), "I1: storage stays busy"),
             (on_disk != self.storage.records(host), "I6: the disk holds other records than its node knows of"),
-            (held != self.indexed(host), "I6: the index lists other blocks than the node holds"),
+            (listed != self.indexed(host), "I6: the index has other blocks than the node lists"),
+            (listed.iter().any(|name| held.binary_search(name).is_err()), "I6: the node lists a block that it lacks"),
+            (listed.len() > share, "I7: the node lists more than its share"),
         ];
         node.unrest().or_else(|| wrong.iter().find(|(wrong, _)| *wrong).map(|(_, what)| format!("{what}: {name}")))
     }

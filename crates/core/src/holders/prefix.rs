@@ -5,6 +5,8 @@
 //! because a conversation that goes on is held whole. What holds even where the index lacks blocks (refused at the bound): a node that
 //! is said to hold `n` blocks has the first and the `n`-th in the index and not the one after. A gap between them is not seen; the
 //! pool that holds the `n`-th block holds those before it.
+//!
+//! The bisection divides at multiples of powers of two. So for a node that lists only every 2^k-th block, it finds the last of those.
 
 use alloc::vec::Vec;
 
@@ -33,8 +35,25 @@ struct Group {
 
 impl Group {
     const fn middle(&self) -> usize {
-        usize::midpoint(self.low, self.high)
+        probe(self.low, self.high)
     }
+}
+
+/// The block in `low..high` that ends the prefix whose length has the most factors of two.
+const fn probe(low: usize, high: usize) -> usize {
+    let bit = (low ^ high).ilog2();
+    (high >> bit << bit) - 1
+}
+
+/// How many of so many leading blocks a node `holds`, by the search that [`Holders::prefixes`] makes.
+#[doc(hidden)]
+pub fn search(blocks: usize, mut holds: impl FnMut(usize) -> bool) -> usize {
+    let (mut low, mut high) = (0, blocks);
+    while low < high {
+        let at = probe(low, high);
+        (low, high) = if holds(at) { (at + 1, high) } else { (low, at) };
+    }
+    low
 }
 
 struct Run {

@@ -100,6 +100,20 @@ fn without_chains_a_prefix_still_ends_where_a_block_is_missing() {
 }
 
 #[test]
+fn a_sparse_chain_is_found_up_to_its_last_listed_block() {
+    let chain: Vec<BlockHash> = (0..300).map(block).collect();
+    for (held, stride) in (1..=300).flat_map(|held: usize| [1, 4, 64].map(|stride| (held, stride))) {
+        let (mut holders, node) = (Holders::default(), NodeId(1));
+        let grid = Vec::from_iter((0..held).filter(|at| *at == 0 || (at + 1) % stride == 0).map(|at| chain[at]));
+        holders.replace_node(node, 1, &grid);
+        assert_eq!(holders.prefix_lengths(&chain), [(node, (held / stride * stride).max(1) as u32)]);
+        let to_end = (0..7).filter(|bit| held >> bit > 0).map(|bit| chain[(held >> bit << bit) - 1]);
+        holders.replace_node(node, 2, &Vec::from_iter(grid.into_iter().chain(to_end)));
+        assert_eq!(holders.prefix_lengths(&chain), [(node, held as u32)]);
+    }
+}
+
+#[test]
 fn prefix_runs_end_at_each_nodes_first_gap() {
     let mut holders = with_nodes(9);
     stored(&mut holders, 1, 0..4);

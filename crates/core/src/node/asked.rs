@@ -31,7 +31,7 @@ impl Node {
 
     /// A new incarnation greets with itself; links made under the old one end.
     fn on_joined(&mut self, node: NodeId, epoch: Epoch) {
-        let pool_is_empty = self.held_blocks().is_empty();
+        let pool_is_empty = self.batch.pool_stats().cached == 0 && self.tiers.disk().is_none_or(|disk| disk.len() == 0);
         if !self.uplinks.on_joined(node, epoch, pool_is_empty) {
             return;
         }

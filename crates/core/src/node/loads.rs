@@ -84,6 +84,8 @@ struct Part {
     /// The end of what may still arrive.
     end: usize,
     generation: Generation,
+    /// The first block whose window the gate takes.
+    window_from: usize,
     /// For storage: the next block to read, and the reads in flight.
     next: usize,
     reading: usize,
@@ -445,6 +447,7 @@ impl Node {
             asked,
             end,
             generation,
+            window_from: self.batch.load_window_from(id),
             next,
             reading,
             holder: holder.clone(),
@@ -496,7 +499,8 @@ impl Node {
             let chain = &loads[&part.load].chain;
             while part.next < part.end && store.may_read() {
                 let key = Key::of(chain.owner, &chain.names, part.next);
-                store.read(self.now, Job::Read { key, gate: *gate, generation: part.generation, block: part.next as u32 });
+                let job = Job::Read { key, gate: *gate, generation: part.generation, block: part.next as u32 };
+                store.read_record(self.now, job, part.next >= part.window_from);
                 (part.next, part.reading) = (part.next + 1, part.reading + 1);
             }
         }

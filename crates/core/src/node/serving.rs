@@ -79,6 +79,11 @@ impl Node {
             return self.effects.push_back(NodeOutput::Send(link, Frame::Fetching(id, Some(0))));
         };
         self.retain(owner, &chain.names, &[]);
+        self.tiers
+            .store_mut(Medium::Disk)
+            .into_iter()
+            .zip(chain.names.last())
+            .for_each(|(disk, last)| disk.on_fetched(self.now, last));
         let has_head = self.shares_head(head);
         self.effects.extend(has_head.then_some(NodeOutput::Send(link, Frame::SameHead(id))));
         let (from, told, layers) = (from as usize, self.now, self.grid(0, has_head).layers);

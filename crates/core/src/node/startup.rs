@@ -3,6 +3,7 @@
 //! It scans its storage, joins, and publishes what it found. Gateways of protocol 4 are told to wait for that. Older ones route to
 //! every member, so their assignments are refused as if the pool were full: they place the request again and blame no node.
 
+use super::listing::Listing;
 use super::{LinkNo, Node, NodeOutput};
 use crate::ids::Time;
 use crate::message::Frame;
@@ -58,7 +59,8 @@ impl Node {
         }
         // Heartbeats cause the turn that notices the timeout.
         let Startup::Indexing { until } = self.startup else { return };
-        let applied = self.uplinks.publisher.as_ref().and_then(Publisher::settled);
+        let is_listed = !self.tiers.listing.as_ref().is_some_and(Listing::is_scanning);
+        let applied = self.uplinks.publisher.as_ref().and_then(Publisher::settled).filter(|_| is_listed);
         if applied.is_some() || now >= until {
             self.startup = Startup::Ready;
             // The router reads a disk only if it has the node's report of it.

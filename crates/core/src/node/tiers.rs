@@ -3,6 +3,7 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use super::listing::Listing;
 use super::loads::Loads;
 use super::overlap::Overlap;
 use super::serving::Serving;
@@ -13,6 +14,7 @@ use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
 use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, StoragePolicy, TierLoad, TokenOut};
 use crate::planted::{TierBug, planted_tier};
+use crate::publish::Publisher;
 use crate::tier::{Done, Event, Index, Medium, Retention, Store, TierConfig};
 
 /// The shortest time between two reports of changed tiers, and the longest between any two.
@@ -24,6 +26,8 @@ pub(super) struct Tiers {
     pub(super) enabled: bool,
     pub(super) config: TierConfig,
     pub(super) stores: Vec<Store>,
+    /// `None` if the KV index lists all its blocks.
+    pub(super) listing: Option<Listing>,
     /// Of the pool.
     pub(super) retention: Retention,
     pub(super) loads: Loads,
@@ -36,7 +40,7 @@ pub(super) struct Tiers {
     pub(super) succession: Succession,
     /// What each attempt has loaded, until its first token.
     pub(super) loaded: BTreeMap<AttemptId, Hits>,
-    /// What running attempts have asked to retain. Its lifetime begins anew when they end.
+    /// The prompts of running attempts. When those end, a prompt is listed, and the lifetime that it asked for begins anew.
     renewals: BTreeMap<AttemptId, Renewal>,
     /// A load has ended since the last step was planned.
     pub(super) step_due: bool,
@@ -49,7 +53,7 @@ pub(super) struct Tiers {
 #[derive(Debug)]
 struct Renewal {
     /// An attempt that ends before this has used up too little of the lifetime to renew it.
-    due: Time,
+    due: Option<Time>,
     owner: Owner,
     chain: Vec<BlockHash>,
     asked: Vec<(usize, u64)>,
@@ -76,7 +80,7 @@ impl Tiers {
         self.store(Medium::Disk).map(Store::index)
     }
 
-    /// Every block that the KV index should list for this node, those of the pool first.
+    /// Every block that this node holds, those of the pool first.
     pub(super) fn held(&self, batch: &Batch) -> Vec<BlockHash> {
         let on_disk = self.disk().into_iter().flat_map(Index::names);
         batch.cached_names().chain(on_disk.filter(|name| batch.resident(name).is_none())).collect()
@@ -90,7 +94,8 @@ impl Node {
         let stores = media.into_iter().filter_map(|(medium, limits)| Some(Store::new(medium, limits?, &config)));
         let slots = self.batch.pool_stats().total as usize;
         let retention = Retention::new(slots, slots / 2);
-        self.tiers = Tiers { enabled: true, config, stores: stores.collect(), retention, ..Tiers::default() };
+        let listing = Listing::new(&config, slots);
+        self.tiers = Tiers { enabled: true, config, listing, stores: stores.collect(), retention, ..Tiers::default() };
         self.batch.load_misses();
         self.drain_stores();
     }
@@ -133,6 +138,7 @@ impl Node {
         let name = *op.block();
         let on_disk = self.tiers.disk().is_some_and(|disk| disk.has(&name));
         match op {
+            _ if self.tiers.listing.is_some() => self.relist(name, matches!(op, BlockOp::Stored(_))),
             // The index has no operation for a move into the pool.
             BlockOp::Stored(_) if on_disk => self.announce(&[BlockOp::Evicted(name), op]),
             BlockOp::Evicted(_) if on_disk => self.announce(&[BlockOp::ToDisk(name)]),
@@ -141,7 +147,10 @@ impl Node {
         if matches!(op, BlockOp::Stored(_)) {
             let from_shared = self.tiers.loads.from_shared.remove(&name);
             let stores = self.tiers.stores.iter_mut().filter(|store| !from_shared || store.medium() != Medium::Shared);
-            stores.for_each(|store| store.offer(name));
+            let key = self.batch.pool().record(&name).map(|(key, _)| key);
+            stores.for_each(|store| store.on_cached(self.now, name, key));
+        } else {
+            self.tiers.stores.iter().for_each(|store| store.on_evicted(&name));
         }
     }
 
@@ -154,8 +163,9 @@ impl Node {
         let chain = chain.to_vec();
         self.tiers.succession.hit(&chain[..self.batch.pool().prefix(&chain)]);
         self.retain(owner, &chain, &asked);
-        if let Some(lifetime_us) = asked.iter().map(|(_, lifetime_us)| *lifetime_us).min() {
-            self.tiers.renewals.insert(attempt, Renewal { due: self.now.after(lifetime_us / 8), owner, chain, asked });
+        let due = asked.iter().map(|(_, lifetime_us)| self.now.after(lifetime_us / 8)).min();
+        if due.is_some() || self.tiers.listing.as_ref().is_some_and(Listing::is_sparse) {
+            self.tiers.renewals.insert(attempt, Renewal { due, owner, chain, asked });
         }
     }
 
@@ -163,8 +173,10 @@ impl Node {
     fn renew_ended(&mut self) {
         let ended: Vec<_> = self.tiers.renewals.extract_if(.., |attempt, _| !self.gateways.contains_key(attempt)).collect();
         for (_, Renewal { due, owner, chain, asked }) in ended {
-            if self.now >= due {
+            if due.is_some_and(|due| self.now >= due) {
                 self.retain(owner, &chain[..self.batch.pool().prefix(&chain)], &asked);
+            } else {
+                self.list_chain(&chain);
             }
         }
     }
@@ -181,8 +193,9 @@ impl Node {
                 continue;
             }
             store.touch(self.now, owner, &chain[..stored]);
-            chain[..cached].last().into_iter().for_each(|last| store.offer(*last));
+            store.on_used(self.now, owner, &chain[..cached], stored);
         }
+        self.list_chain(chain);
         self.drain_stores();
     }
 
@@ -200,7 +213,7 @@ impl Node {
     pub(super) fn evict(&mut self, what: &Evict, dry_run: bool) -> EvictCount {
         let mut on_disk = 0;
         for store in &mut self.tiers.stores {
-            on_disk += store.evict(self.now, what, dry_run).iter().filter(|name| self.batch.resident(name).is_none()).count();
+            on_disk += store.evict(self.now, what, dry_run, |name| self.batch.resident(name).is_none());
         }
         self.drain_stores();
         let count = self.batch.drop_cached(what, dry_run);
@@ -252,7 +265,8 @@ impl Node {
 
     /// Timeouts of a second or more are left to the turns that heartbeats cause.
     pub(super) fn tiers_deadline(&self) -> Option<Time> {
-        (self.tiers.step_due || self.tiers.stores.iter().any(Store::is_due)).then_some(self.now)
+        (self.tiers.step_due || self.is_scan_due() || self.tiers.stores.iter().any(|store| store.is_due(self.now)))
+            .then_some(self.now)
     }
 
     /// Whether a stopping node has written, served and passed on all that it should.
@@ -291,12 +305,39 @@ impl Node {
                 match event {
                     Event::Job(job) => self.effects.push_back(NodeOutput::Storage(medium, job)),
                     Event::Health(health) => self.effects.push_back(NodeOutput::StorageHealth(medium, health)),
-                    Event::Gained(name) | Event::Lost(name) if self.batch.resident(&name).is_some() => {}
-                    Event::Gained(name) => self.announce(&[BlockOp::Stored(name), BlockOp::ToDisk(name)]),
-                    Event::Lost(_) if planted_tier(TierBug::DiskLossUnsaid) => {}
-                    Event::Lost(name) => self.announce(&[BlockOp::Evicted(name)]),
+                    Event::Opened | Event::Closed(_) if medium == Medium::Shared => {}
+                    Event::Opened => self.on_disk_opened(),
+                    Event::Closed(index) => self.on_disk_closed(&index),
+                    Event::Lost(name) => self.on_lost(name),
                 }
             }
+        }
+    }
+
+    fn on_disk_opened(&mut self) {
+        if let Some(listing) = &mut self.tiers.listing {
+            return listing.begin_scan();
+        }
+        for name in self.held_blocks().into_iter().skip(self.batch.pool_stats().cached as usize) {
+            self.announce(&[BlockOp::Stored(name), BlockOp::ToDisk(name)]);
+        }
+    }
+
+    fn on_disk_closed(&mut self, index: &Index) {
+        if self.tiers.listing.is_none() {
+            return index.names().for_each(|name| self.on_lost(name));
+        }
+        if index.len() > 0 {
+            self.tiers.listing.iter_mut().for_each(Listing::reset);
+            self.uplinks.publisher.iter_mut().for_each(Publisher::start_over);
+        }
+    }
+
+    fn on_lost(&mut self, name: BlockHash) {
+        match self.tiers.listing {
+            _ if self.batch.resident(&name).is_some() || planted_tier(TierBug::DiskLossUnsaid) => {}
+            Some(_) => self.relist(name, false),
+            None => self.announce(&[BlockOp::Evicted(name)]),
         }
     }
 

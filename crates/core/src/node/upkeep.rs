@@ -9,7 +9,6 @@ use alloc::vec::Vec;
 
 use super::{Node, NodeOutput, Note};
 use crate::batch::Batch;
-use crate::holders::toggle;
 use crate::ids::{Generation, ReplicaId, Slot, Time};
 use crate::message::{CacheOrder, CacheReport, CacheResult, CacheTask, DAMAGED_MAX, Evict, Message, ORDER_NAMES_MAX, Verified};
 use crate::pool::Resident;
@@ -134,10 +133,7 @@ impl Node {
         let (now, settled) = (self.now, self.uplinks.publisher.as_ref().and_then(Publisher::settled));
         let through = |look: &mut Look| look.read.is_some_and(|until| settled.is_some() || now >= until);
         let Some(mut look) = self.upkeep.look.take_if(through) else { return };
-        for name in self.held_blocks() {
-            look.found.blocks += 1;
-            look.found.names_digest = toggle(look.found.names_digest, &name);
-        }
+        (look.found.blocks, look.found.names_digest) = self.listed_digest();
         look.found.settled_seq = settled;
         self.report(look.from, look.id, CacheResult::Verified(look.found));
     }

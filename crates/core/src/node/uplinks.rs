@@ -3,9 +3,10 @@
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
-use super::{LinkNo, NodeOutput};
-use crate::ids::{BlockHash, Epoch, NodeId, ReplicaId, Time};
-use crate::message::{BlockOp, Join, Load, Message};
+use super::listing::Listing;
+use super::{LinkNo, Node, NodeOutput};
+use crate::ids::{Epoch, NodeId, ReplicaId, Time};
+use crate::message::{BlockOp, Join, Load, Message, SnapshotPage};
 use crate::publish::{Output, PENDING_MAX, Publisher};
 
 /// Microseconds between heartbeats.
@@ -114,14 +115,8 @@ impl Uplinks {
         }
     }
 
-    /// Sends whatever is due. `cached` gives all blocks, and how many at their front are in the pool and not only on disk.
-    pub(super) fn advance(
-        &mut self,
-        now: Time,
-        load: impl FnOnce() -> Load,
-        cached: impl Fn() -> (Vec<BlockHash>, usize),
-        effects: &mut VecDeque<NodeOutput>,
-    ) {
+    /// Asks to join, or sends a heartbeat, if that is due.
+    pub(super) fn advance(&mut self, now: Time, load: impl FnOnce() -> Load, effects: &mut VecDeque<NodeOutput>) {
         if self.joined.is_none() && now >= self.next_join {
             self.ask_to_join(now, effects);
         }
@@ -132,7 +127,6 @@ impl Uplinks {
             effects
                 .extend(self.links.values().map(|link| NodeOutput::Send(*link, Message::Heartbeat { node, epoch, load }.into())));
         }
-        self.publish_due(now, cached, effects);
     }
 
     pub(super) fn deadline(&self) -> Time {
@@ -161,24 +155,39 @@ impl Uplinks {
         effects.extend(link.map(|link| NodeOutput::Send(link, Message::Join(self.join.clone()).into())));
     }
 
-    fn publish_due(&mut self, now: Time, cached: impl Fn() -> (Vec<BlockHash>, usize), effects: &mut VecDeque<NodeOutput>) {
+    /// What the publisher has to send or needs to know, and where that goes.
+    fn poll_publisher(&mut self, now: Time) -> Option<(LinkNo, Output)> {
         if self.publisher.as_ref().is_some_and(|publisher| publisher.is_overdue(now)) {
             self.move_home();
         }
-        let link = self.home.and_then(|home| self.link(home));
-        let (Some(publisher), Some(link)) = (&mut self.publisher, link) else { return };
-        let mut send = |message: Message| effects.push_back(NodeOutput::Send(link, message.into()));
-        while let Some(output) = publisher.poll(now) {
-            match output {
-                Output::Delta(delta) => send(Message::Delta(delta)),
-                Output::NeedDigest => send(Message::CacheDigest(publisher.digest(&cached().0))),
-                Output::NeedSnapshot => {
-                    let (blocks, in_pool) = cached();
-                    publisher.snapshot(now, &blocks).into_iter().for_each(|page| send(Message::Snapshot(page)));
-                    // A snapshot has no tiers. Too many operations would ask for the next one; the rest only look faster than they are.
-                    blocks[in_pool..].iter().take(PENDING_MAX / 2).for_each(|block| publisher.push(now, BlockOp::ToDisk(*block)));
-                }
-            }
+        Some((self.link(self.home?)?, self.publisher.as_mut()?.poll(now)?))
+    }
+}
+
+impl Node {
+    /// Sends the deltas, digests and snapshots that are due.
+    pub(super) fn publish(&mut self) {
+        self.scan_some();
+        while let Some((link, output)) = self.uplinks.poll_publisher(self.now) {
+            let messages = match output {
+                Output::Delta(delta) => alloc::vec![Message::Delta(delta)],
+                Output::NeedDigest => Vec::from_iter(
+                    self.uplinks.publisher.iter().map(|own| Message::CacheDigest(own.digest_of(self.listed_digest()))),
+                ),
+                Output::NeedSnapshot => self.snapshot().into_iter().map(Message::Snapshot).collect(),
+            };
+            messages.into_iter().for_each(|message| self.send(link, message));
         }
+    }
+
+    /// A snapshot has no tiers, so deltas follow with them. That of a large cache is empty, and its deltas have all entries.
+    fn snapshot(&mut self) -> Vec<SnapshotPage> {
+        let blocks = self.tiers.listing.as_mut().map(Listing::reset).map_or_else(|| self.held_blocks(), |()| Vec::new());
+        let Some(publisher) = &mut self.uplinks.publisher else { return Vec::new() };
+        let pages = publisher.snapshot(self.now, &blocks);
+        // Too many operations would ask for the next snapshot.
+        let on_disk = blocks.iter().skip(self.batch.pool_stats().cached as usize).take(PENDING_MAX / 2);
+        on_disk.for_each(|block| publisher.push(self.now, BlockOp::ToDisk(*block)));
+        pages
     }
 }

@@ -92,6 +92,7 @@ impl Node {
         for op in &ops {
             let (PageOp::Set { slot, .. } | PageOp::MoveWindow { to: slot, .. }) = op;
             self.upkeep.forget(*slot);
+            self.tiers.stores.iter().for_each(|store| store.on_remapped(*slot));
         }
         self.effects.push_back(NodeOutput::Pages(ops));
     }

@@ -19,6 +19,16 @@ impl Pool {
         Some((Key::new(block.owner, parent.map(|parent| parent.name), *name), Slot(slot)))
     }
 
+    /// How many blocks come before a cached one in its chain.
+    pub(crate) fn depth(&self, name: &BlockHash) -> Option<u32> {
+        self.cached_in(*self.by_name.get(name)?).map(|(_, depth)| depth)
+    }
+
+    /// The block that is cached in a slot, and its depth.
+    pub(crate) fn cached_in(&self, slot: u32) -> Option<(BlockHash, u32)> {
+        self.entries[slot as usize].block.map(|block| (block.name, block.depth))
+    }
+
     /// The chain that ends with a cached block.
     pub(crate) fn chain(&self, last: BlockHash) -> Vec<BlockHash> {
         let mut chain: Vec<BlockHash> = successors(Some(last), |name| self.record(name)?.0.parent).collect();

@@ -1,141 +1,205 @@
 //! Which records a tier holds, and which go first. As in the pool, blocks form trees: a record is kept only while its parent is, and
-//! eviction takes the least recently used leaf. Retained leaves go last.
+//! eviction takes the least recently used leaf. Retained leaves go last. The records of a [run](super::run) share one last use.
+//!
+//! A removal of any size is only noted at first, and [`Index::reap`] carries it out a little at a time.
+
+mod open;
+mod runs;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use super::{Found, Key, Quotas};
+pub(crate) use self::open::{Kept, Listed};
+use self::runs::{Place, RUNS_MAX, Run, RunId, Runs};
+use super::run::Location;
+use super::{Key, Quotas};
 use crate::identity::Owner;
 use crate::ids::BlockHash;
 use crate::message::Evict;
 use crate::planted::{TierBug, planted_tier};
 
-/// A leaf's place in the eviction order: whether it is retained, then its last use.
-type Rank = (bool, u64, BlockHash);
+/// Each look-up of a prefix passes over them.
+const DAMAGED_MAX: usize = 1024;
 
-#[derive(Debug)]
-struct Entry {
-    key: Key,
-    bytes: u64,
-    children: Vec<BlockHash>,
-    used: u64,
-    retained: bool,
-}
+/// A leaf's place in the eviction order: whether it is retained, then its last use. It is the last block of its run.
+type Rank = (bool, u64, RunId);
 
 /// The size and the leaves of all records, or of one tenant's.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Share {
     bytes: u64,
+    blocks: usize,
     leaves: BTreeSet<Rank>,
 }
 
-/// A block that was retained when its tier was last open.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Kept {
-    pub key: Key,
-    pub depth: u32,
-    pub left_us: u64,
+/// The end of a run, or all of it, that has left the index.
+#[derive(Clone, Debug)]
+pub(crate) struct Cut {
+    /// The first record that has left, and where it was.
+    pub first: Key,
+    pub location: Location,
+    pub names: Vec<BlockHash>,
+    /// Those of them that had a window record.
+    pub windows: Vec<Key>,
 }
 
-/// The records of a tier.
+impl Cut {
+    const fn whole(run: Key, record_bytes: u64, names: Vec<BlockHash>) -> Self {
+        Self { first: run, location: Location { run, index: 0, record_bytes }, names, windows: Vec::new() }
+    }
+}
+
+/// Blocks with all that continues them: the first of each run, parents first.
 #[derive(Debug)]
+pub(crate) struct Subtrees(Vec<Place>);
+
+/// The records of a tier.
+#[derive(Clone, Debug)]
 pub struct Index {
     bytes_max: u64,
     quotas: Quotas,
-    entries: BTreeMap<BlockHash, Entry>,
+    window_bytes: u64,
+    runs: Runs,
+    /// Each run that has a parent, after that block.
+    links: BTreeSet<(Place, RunId)>,
     all: Share,
     tenants: BTreeMap<Owner, Share>,
     clock: u64,
-    removed: Vec<Key>,
-    /// How many records opening found without their parents.
-    orphans: usize,
+    /// What is to be removed, from the back, and whether a lowered limit may be exceeded.
+    doomed: Vec<Place>,
+    may_exceed: bool,
+    cuts: Vec<Cut>,
+    /// Records that wait to be written again, and their depth. They keep those after them.
+    damaged: BTreeMap<BlockHash, usize>,
+    /// Blocks that were removed to make room.
+    displaced: u64,
 }
 
 impl Index {
-    pub(crate) fn new(bytes_max: u64, quotas: Quotas) -> Self {
-        let (entries, all, tenants, removed) = Default::default();
-        Self { bytes_max, quotas, entries, all, tenants, clock: 0, removed, orphans: 0 }
-    }
-
-    /// The index of a listing. Orphans and whatever exceeds the limits count as removed.
-    pub(crate) fn open(mut found: Vec<Found>, bytes_max: u64, quotas: Quotas) -> (Self, Vec<Kept>) {
-        found.sort_unstable_by_key(|record| (record.stamp_us, record.key));
-        let mut index = Self { clock: found.len() as u64, ..Self::new(bytes_max, quotas) };
-        let mut waiting: BTreeMap<Option<BlockHash>, Vec<usize>> = BTreeMap::new();
-        found.iter().enumerate().for_each(|(age, record)| waiting.entry(record.key.parent).or_default().push(age));
-        let mut next: Vec<(usize, u32)> = waiting.remove(&None).into_iter().flatten().map(|age| (age, 0)).collect();
-        let mut order = Vec::new();
-        while let Some((age, depth)) = next.pop() {
-            let Found { key, bytes, stamp_us } = found[age];
-            if index.has(&key.name) {
-                continue;
-            }
-            index.link(Entry { key, bytes, children: Vec::new(), used: age as u64, retained: false });
-            order.push(Kept { key, depth, left_us: stamp_us.max(0).unsigned_abs() });
-            next.extend(waiting.remove(&Some(key.name)).into_iter().flatten().map(|age| (age, depth + 1)));
+    pub(crate) fn new(bytes_max: u64, quotas: Quotas, window_bytes: u64) -> Self {
+        let (runs, links, all, tenants, doomed, cuts, damaged) = Default::default();
+        Self {
+            bytes_max,
+            quotas,
+            window_bytes,
+            runs,
+            links,
+            all,
+            tenants,
+            clock: 0,
+            doomed,
+            may_exceed: false,
+            cuts,
+            damaged,
+            displaced: 0,
         }
-        index.removed.extend(waiting.into_values().flatten().map(|age| found[age].key));
-        index.orphans = index.removed.len();
-        let mut kept = inherit(order);
-        kept.iter().for_each(|block| index.set_retained(&block.key.name, true));
-        index.shrink();
-        kept.retain(|block| index.has(&block.key.name));
-        (index, kept)
     }
 
     /// Whether it holds this block.
     #[must_use]
     pub fn has(&self, name: &BlockHash) -> bool {
-        self.entries.contains_key(name)
+        self.runs.find(name).is_some()
     }
 
     /// How many leading blocks of a chain it holds.
     #[must_use]
     pub fn prefix(&self, chain: &[BlockHash]) -> usize {
-        chain.partition_point(|name| self.has(name))
+        let damaged = self.damaged.iter().filter(|(name, depth)| chain.get(**depth) == Some(name));
+        damaged.map(|(_, depth)| *depth).fold(chain.partition_point(|name| self.has(name)), usize::min)
     }
 
-    /// All blocks, sorted.
+    /// Ends prefixes before a record until it [is repaired](Self::repair). False if too many are damaged.
+    pub(crate) fn set_damaged(&mut self, name: &BlockHash) -> bool {
+        let place = self.runs.find(name).filter(|_| self.damaged.len() < DAMAGED_MAX);
+        place.inspect(|place| _ = self.damaged.insert(*name, self.runs[place.run()].depth as usize + place.at())).is_some()
+    }
+
+    pub(crate) fn is_damaged(&self, name: &BlockHash) -> bool {
+        self.damaged.contains_key(name)
+    }
+
+    /// Where a damaged record is to be written again. It counts as intact from now on.
+    pub(crate) fn repair(&mut self, name: &BlockHash) -> Option<Location> {
+        self.damaged.remove(name).and_then(|_| self.locate(name)).map(|(location, _)| location)
+    }
+
+    /// All blocks.
     pub fn names(&self) -> impl Iterator<Item = BlockHash> + '_ {
-        self.entries.keys().copied()
+        self.runs.iter().flat_map(|(_, run)| run.names.iter().copied())
+    }
+
+    /// For a walk that takes several turns: the blocks of run `number`, and how many come before them in their chain. `None` after
+    /// the last run.
+    pub(crate) fn run(&self, number: u32) -> Option<(&[BlockHash], u32)> {
+        self.runs.ids().contains(&number).then(|| (&self.runs[number].names[..], self.runs[number].depth))
+    }
+
+    /// The same for the run that begins with a block, with its tenant.
+    pub(crate) fn run_from(&self, first: &BlockHash) -> Option<(Owner, &[BlockHash], u32)> {
+        let run = &self.runs[self.runs.find(first)?.run()];
+        Some((run.owner, &run.names, run.depth))
     }
 
     pub(crate) fn owners(&self) -> impl Iterator<Item = Owner> + '_ {
         self.tenants.keys().copied()
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    pub(crate) const fn orphans(&self) -> usize {
-        self.orphans
+    pub(crate) const fn len(&self) -> usize {
+        self.all.blocks
     }
 
     pub(crate) const fn bytes(&self) -> u64 {
         self.all.bytes
     }
 
-    pub(crate) fn bytes_of(&self, name: &BlockHash) -> Option<u64> {
-        self.entries.get(name).map(|entry| entry.bytes)
+    /// Where a block's record is, and whether it has a window record too.
+    pub(crate) fn locate(&self, name: &BlockHash) -> Option<(Location, bool)> {
+        let place = self.runs.find(name)?;
+        Some((self.location(place), self.runs[place.run()].windows & place.bit() != 0))
     }
 
-    /// Adds a record whose parent is here, or lets one grow to `bytes`, evicting others. False if only its own chain or retained
-    /// records could make room.
-    pub(crate) fn admit(&mut self, key: Key, bytes: u64, retained: bool) -> bool {
-        let before = self.bytes_of(&key.name);
-        let added = bytes - before.unwrap_or(0);
-        if !self.make_room(key, added, retained) {
+    fn location(&self, place: Place) -> Location {
+        let run = &self.runs[place.run()];
+        Location { run: run.key(0), index: place.at() as u32, record_bytes: run.record_bytes }
+    }
+
+    /// Adds a record whose parent is here, evicting others. It begins a run, or `extends` the one that ends with its parent. False
+    /// if only its own chain or retained records could make room. Not while the index [is busy](Self::is_busy).
+    pub(crate) fn admit(&mut self, key: Key, bytes: u64, retained: bool, extends: bool) -> bool {
+        if !self.make_room(key, bytes, retained) || !extends && self.runs.len() == RUNS_MAX {
             return false;
         }
         self.clock += 1;
-        if before.is_some() {
-            self.update(&key.name, |entry| entry.bytes = bytes);
-            [&mut self.all, self.tenants.entry(key.owner).or_default()].into_iter().for_each(|share| share.bytes += added);
-        } else {
-            self.link(Entry { key, bytes, children: Vec::new(), used: self.clock, retained });
+        let parent = key.parent.map(|parent| self.runs.find(&parent).expect("a parent is admitted first"));
+        if let Some(parent) = parent.filter(|_| extends) {
+            self.update(parent.run(), |index| {
+                index.runs.push(parent.run(), key.name);
+                index.runs.get_mut(parent.run()).retained |= u128::from(retained) << (parent.at() + 1);
+            });
+            return true;
         }
+        let depth = parent.map_or(0, |parent| self.runs[parent.run()].depth + parent.at() as u32 + 1);
+        let (id, _) =
+            self.runs.add(Run { depth, retained: retained.into(), ..Run::new(key, bytes, self.clock) }, alloc::vec![key.name]);
+        self.count(id, true);
+        parent.into_iter().for_each(|parent| self.update(parent.run(), |index| _ = index.links.insert((parent, id))));
         true
+    }
+
+    /// The same for the window record of a block that is here.
+    pub(crate) fn admit_window(&mut self, key: Key, retained: bool) -> bool {
+        let has_room = self.make_room(key, self.window_bytes, retained);
+        if has_room {
+            self.change(&key.name, |run, bit| run.windows |= bit);
+        }
+        has_room
+    }
+
+    /// False if the block had no window record.
+    pub(crate) fn remove_window(&mut self, name: &BlockHash) -> bool {
+        let had = self.locate(name).is_some_and(|(_, has_window)| has_window);
+        self.change(name, |run, bit| run.windows &= !bit);
+        had
     }
 
     fn make_room(&mut self, key: Key, bytes: u64, retained: bool) -> bool {
@@ -149,175 +213,238 @@ impl Index {
             } else {
                 return true;
             };
-            match share.and_then(|share| share.leaves.iter().find(|(.., name)| Some(*name) != key.parent && *name != key.name)) {
-                Some(&(is_retained, _, victim)) if retained || !is_retained => self.unlink(&victim),
+            let is_other = |(.., id): &&Rank| ![key.parent, Some(key.name)].contains(&self.runs[*id].names.last().copied());
+            match share.and_then(|share| share.leaves.iter().find(is_other)) {
+                Some(&(is_retained, _, victim)) if retained || !is_retained => self.displace(victim),
                 _ => return false,
             }
         }
     }
 
-    /// Removes what exceeds the new size.
-    pub(crate) fn set_bytes_max(&mut self, bytes_max: u64) {
-        self.bytes_max = bytes_max;
-        self.shrink();
+    /// Notes that what exceeds the new size is to be removed.
+    pub(crate) const fn set_bytes_max(&mut self, bytes_max: u64) {
+        (self.bytes_max, self.may_exceed) = (bytes_max, true);
     }
 
-    /// Removes what exceeds the new quotas.
+    /// The same for new quotas.
     pub(crate) fn set_quotas(&mut self, quotas: Quotas) {
-        self.quotas = quotas;
-        self.shrink();
+        (self.quotas, self.may_exceed) = (quotas, true);
     }
 
-    /// The last block of each chain of records that are retained or `pinned`. O(n log n).
+    /// For an index of single records, in which a window replaces a bare record.
+    pub(crate) const fn set_window_bytes(&mut self, window_bytes: u64) {
+        self.window_bytes = window_bytes;
+    }
+
+    /// The last block of each chain of records that are retained or `pinned`. O(runs + pinned).
     pub(crate) fn kept_ends(&self, pinned: &BTreeSet<BlockHash>) -> impl Iterator<Item = BlockHash> {
-        let kept = move |name: &BlockHash| self.entries[name].retained || pinned.contains(name);
-        self.names().filter(move |name| kept(name) && !self.entries[name].children.iter().any(kept))
+        let is_kept = move |place: Place| self.runs[place.run()].retained & place.bit() != 0 || pinned.contains(&self.runs[place]);
+        let last_retained = self.runs.iter().filter_map(|(id, run)| Some(Place::new(id, run.retained.checked_ilog2()? as usize)));
+        let kept = pinned.iter().filter_map(|name| self.runs.find(name)).chain(last_retained);
+        kept.filter(move |place| !self.children(*place).any(is_kept)).map(|place| self.runs[place])
     }
 
     /// The tenant and the chain that ends with a record.
     pub(crate) fn chain(&self, last: BlockHash) -> Option<(Owner, Vec<BlockHash>)> {
-        let owner = self.entries.get(&last)?.key.owner;
-        let mut chain: Vec<BlockHash> = core::iter::successors(Some(last), |name| self.entries[name].key.parent).collect();
-        chain.reverse();
-        Some((owner, chain))
+        let last = self.runs.find(&last)?;
+        let ends = Vec::from_iter(core::iter::successors(Some(last), |place| self.parent_of(place.run())));
+        Some((
+            self.runs[last.run()].owner,
+            ends.iter().rev().flat_map(|end| &self.runs[end.run()].names[..=end.at()]).copied().collect(),
+        ))
     }
 
     /// Marks a block as just used. That also protects the blocks before it.
     pub(crate) fn touch(&mut self, name: &BlockHash) {
         self.clock += 1;
         let now = self.clock;
-        self.update(name, |entry| entry.used = now);
+        self.change(name, |run, _| run.used = now);
     }
 
     pub(crate) fn set_retained(&mut self, name: &BlockHash, retained: bool) {
-        self.update(name, |entry| entry.retained = retained);
+        self.change(name, |run, bit| run.retained = if retained { run.retained | bit } else { run.retained & !bit });
     }
 
-    /// Removes a block and all that continues it, and returns them, parents first.
-    pub(crate) fn remove(&mut self, name: &BlockHash) -> Vec<BlockHash> {
-        let names = self.subtree(name);
-        names.iter().rev().for_each(|name| self.unlink(name));
-        names
+    /// A block and all that continues it. O(their runs).
+    pub(crate) fn subtree(&self, name: &BlockHash) -> Subtrees {
+        self.below(self.runs.find(name).into_iter().collect())
     }
 
-    /// Removes what an operator means, with the pool's rules, or only lists it.
-    pub(crate) fn evict(&mut self, what: &Evict, dry_run: bool) -> Vec<BlockHash> {
-        let roots = self.entries.values().filter(|entry| entry.key.parent.is_none());
-        let roots: Vec<BlockHash> = match what {
-            Evict::All => roots.map(|entry| entry.key.name).collect(),
-            Evict::Owner(owner) => roots.filter(|entry| entry.key.owner == *owner).map(|entry| entry.key.name).collect(),
-            Evict::Prompt(chain) => self.unshared(chain).into_iter().collect(),
+    /// What an operator means, with the pool's rules. O(runs).
+    pub(crate) fn select(&self, what: &Evict) -> Subtrees {
+        let of = |owner: Option<Owner>| {
+            let roots = self.runs.iter().filter(|(_, run)| run.parent.is_none() && owner.is_none_or(|owner| run.owner == owner));
+            roots.map(|(id, _)| Place::new(id, 0)).collect()
         };
-        let names: Vec<BlockHash> = roots.iter().flat_map(|root| self.subtree(root)).collect();
-        if !dry_run {
-            names.iter().rev().for_each(|name| self.unlink(name));
-        }
-        names
+        self.below(match what {
+            Evict::All => of(None),
+            Evict::Owner(owner) => of(Some(*owner)),
+            Evict::Prompt(chain) => self.unshared(chain).into_iter().collect(),
+        })
     }
 
-    /// The records that have left since the last call.
-    pub(crate) fn take_removed(&mut self) -> Vec<Key> {
-        core::mem::take(&mut self.removed)
+    /// Their blocks, run by run.
+    pub(crate) fn blocks<'a>(&'a self, trees: &'a Subtrees) -> impl Iterator<Item = &'a [BlockHash]> {
+        trees.0.iter().map(|from| &self.runs[from.run()].names[from.at()..])
+    }
+
+    /// Notes that these are to be removed, and returns how many blocks they have.
+    pub(crate) fn doom(&mut self, trees: Subtrees) -> u64 {
+        let blocks = self.blocks(&trees).map(|names| names.len() as u64).sum();
+        self.doomed.extend(trees.0);
+        blocks
+    }
+
+    /// Whether removals have been noted and not carried out.
+    pub(crate) const fn is_busy(&self) -> bool {
+        !self.doomed.is_empty() || self.may_exceed
+    }
+
+    /// Carries out noted removals, up to about so many blocks.
+    pub(crate) fn reap(&mut self, blocks_max: usize) {
+        let until = self.len().saturating_sub(blocks_max);
+        while (self.len() > until || until == 0)
+            && let Some(from) = self.doomed.pop()
+        {
+            // A later removal may have covered it.
+            if from.at() < self.runs[from.run()].names.len() {
+                self.cut(from);
+            }
+        }
+        if !self.may_exceed {
+            return;
+        }
+        let victim = |share: &Share, bytes_max| share.leaves.first().filter(|_| share.bytes > bytes_max).map(|rank| rank.2);
+        for tenant in self.owners().map(Some).chain([None]).collect::<Vec<_>>() {
+            let own = |index: &Self, tenant| victim(index.tenants.get(&tenant)?, index.quotas.of(tenant));
+            while let Some(id) = tenant.map_or_else(|| victim(&self.all, self.bytes_max), |tenant| own(self, tenant)) {
+                if self.len() <= until {
+                    return;
+                }
+                self.displace(id);
+            }
+        }
+        self.may_exceed = false;
+    }
+
+    /// What has left since the last call, and how many of those blocks made room.
+    pub(crate) fn take_cuts(&mut self) -> (Vec<Cut>, u64) {
+        (core::mem::take(&mut self.cuts), core::mem::take(&mut self.displaced))
     }
 
     /// The first block of a prompt that no other prompt continues.
-    fn unshared(&self, chain: &[BlockHash]) -> Option<BlockHash> {
-        let held = chain.iter().take_while(|name| self.has(name)).count();
-        let own_children = |at: usize| if at + 1 == chain.len() { usize::MAX } else { usize::from(at + 1 < held) };
-        let unshared = (0..held).rev().take_while(|at| self.entries[&chain[*at]].children.len() <= own_children(*at));
-        unshared.last().map(|at| chain[at])
+    fn unshared(&self, chain: &[BlockHash]) -> Option<Place> {
+        let held = Vec::from_iter(chain.iter().map_while(|name| self.runs.find(name)));
+        let is_own = |at: &usize| at + 1 == chain.len() || self.children(held[*at]).nth(usize::from(at + 1 < held.len())).is_none();
+        (0..held.len()).rev().take_while(is_own).last().map(|at| held[at])
     }
 
-    /// A block and its descendants, parents first.
-    fn subtree(&self, root: &BlockHash) -> Vec<BlockHash> {
-        let mut names: Vec<BlockHash> = self.has(root).then_some(*root).into_iter().collect();
-        let mut at = 0;
-        while let Some(name) = names.get(at) {
-            names.extend_from_slice(&self.entries[name].children);
-            at += 1;
-        }
-        names
+    fn children(&self, place: Place) -> impl Iterator<Item = Place> {
+        let next = (place.at() + 1 < self.runs[place.run()].names.len()).then(|| Place::new(place.run(), place.at() + 1));
+        next.into_iter().chain(self.links.range(place.links()).map(|(_, child)| Place::new(*child, 0)))
     }
 
-    fn shrink(&mut self) {
-        let victim = |share: &Share, bytes_max| share.leaves.first().filter(|_| share.bytes > bytes_max).map(|rank| rank.2);
-        for tenant in self.tenants.keys().copied().collect::<Vec<_>>() {
-            while let Some(name) = self.tenants.get(&tenant).and_then(|own| victim(own, self.quotas.of(tenant))) {
-                self.unlink(&name);
-            }
-        }
-        while let Some(name) = victim(&self.all, self.bytes_max) {
-            self.unlink(&name);
-        }
+    fn parent_of(&self, id: RunId) -> Option<Place> {
+        self.runs.find(&self.runs[id].parent?)
     }
 
-    fn link(&mut self, entry: Entry) {
-        let Key { name, parent, owner } = entry.key;
-        for share in [&mut self.all, self.tenants.entry(owner).or_default()] {
-            share.bytes += entry.bytes;
-            share.leaves.insert((entry.retained, entry.used, name));
+    fn below(&self, mut places: Vec<Place>) -> Subtrees {
+        let mut done = 0;
+        while let Some(place) = places.get(done) {
+            places.extend(self.links.range(place.links_onward()).map(|(_, child)| Place::new(*child, 0)));
+            done += 1;
         }
-        self.entries.insert(name, entry);
-        parent.iter().for_each(|parent| self.update(parent, |entry| entry.children.push(name)));
+        Subtrees(places)
     }
 
-    /// Removes a leaf. Its parent inherits its last use.
-    fn unlink(&mut self, name: &BlockHash) {
-        let Entry { key, bytes, used, retained, .. } = self.entries.remove(name).expect("leaves are entries");
-        let own = self.tenants.entry(key.owner).or_default();
-        for share in [&mut self.all, &mut *own] {
-            share.bytes -= bytes;
-            share.leaves.remove(&(retained, used, *name));
-        }
-        if own.bytes == 0 {
-            self.tenants.remove(&key.owner);
-        }
-        if let Some(parent) = &key.parent {
-            self.update(parent, |entry| {
-                entry.children.retain(|child| child != name);
-                entry.used = entry.used.max(used);
+    /// Removes a leaf to make room.
+    fn displace(&mut self, id: RunId) {
+        self.displaced += 1;
+        self.cut(Place::new(id, self.runs[id].names.len() - 1));
+    }
+
+    /// Removes the end of a run, which no other run continues. The parent of a run that is gone inherits its last use.
+    fn cut(&mut self, from: Place) {
+        let (id, parent, location) = (from.run(), self.parent_of(from.run()), self.location(from));
+        let (run, kept) = (&self.runs[id], from.bit() - 1);
+        let windows = (from.at()..run.names.len()).filter(|at| run.windows >> at & 1 == 1).map(|at| run.key(at)).collect();
+        let (mut cut, used) = (Cut { first: run.key(from.at()), location, names: Vec::new(), windows }, run.used);
+        self.update(id, |index| {
+            cut.names = index.runs.cut(from);
+            let run = index.runs.get_mut(id);
+            (run.retained, run.windows) = (run.retained & kept, run.windows & kept);
+        });
+        if let Some(parent) = parent.filter(|_| from.at() == 0) {
+            self.update(parent.run(), |index| {
+                index.links.remove(&(parent, id));
+                index.runs.get_mut(parent.run()).used = used.max(index.runs[parent.run()].used);
             });
         }
-        self.removed.push(key);
+        cut.names.iter().for_each(|name| _ = self.damaged.remove(name));
+        if let Some(earlier) =
+            self.cuts.pop_if(|earlier| earlier.location.run == location.run && earlier.location.index > location.index)
+        {
+            cut.names.extend(earlier.names);
+            cut.windows.extend(earlier.windows);
+        }
+        self.cuts.push(cut);
     }
 
-    /// Changes an entry, and its place among the leaves with it.
-    fn update(&mut self, name: &BlockHash, change: impl FnOnce(&mut Entry)) {
-        let Some(entry) = self.entries.get_mut(name) else { return };
-        let before = (entry.retained, entry.used, *name);
-        change(entry);
-        for share in [&mut self.all, self.tenants.entry(entry.key.owner).or_default()] {
-            share.leaves.remove(&before);
-            if entry.children.is_empty() {
-                share.leaves.insert((entry.retained, entry.used, *name));
+    /// Changes the run of a block, which has the given bit in the run's sets.
+    fn change(&mut self, name: &BlockHash, change: impl FnOnce(&mut Run, u128)) {
+        if let Some(place) = self.runs.find(name) {
+            self.update(place.run(), |index| change(index.runs.get_mut(place.run()), place.bit()));
+        }
+    }
+
+    /// Changes a run or its links, and the shares with it.
+    fn update(&mut self, id: RunId, change: impl FnOnce(&mut Self)) {
+        self.count(id, false);
+        change(self);
+        self.count(id, true);
+        if self.tenants.get(&self.runs[id].owner).is_some_and(|own| own.blocks == 0) {
+            self.tenants.remove(&self.runs[id].owner);
+        }
+    }
+
+    /// Adds a run to the shares, or takes it out.
+    fn count(&mut self, id: RunId, adds: bool) {
+        let (run, bytes, rank) = (&self.runs[id], self.bytes_of(id), self.rank(id));
+        for share in [&mut self.all, self.tenants.entry(run.owner).or_default()] {
+            if adds {
+                (share.bytes, share.blocks) = (share.bytes + bytes, share.blocks + run.names.len());
+                share.leaves.extend(rank);
+            } else {
+                (share.bytes, share.blocks) = (share.bytes - bytes, share.blocks - run.names.len());
+                rank.iter().for_each(|rank| _ = share.leaves.remove(rank));
             }
         }
+    }
+
+    fn bytes_of(&self, id: RunId) -> u64 {
+        let run = &self.runs[id];
+        run.names.len() as u64 * run.record_bytes + u64::from(run.windows.count_ones()) * self.window_bytes
+    }
+
+    /// `None` unless its last block is a leaf.
+    fn rank(&self, id: RunId) -> Option<Rank> {
+        let (run, last) = (&self.runs[id], Place::new(id, self.runs[id].names.len().checked_sub(1)?));
+        self.children(last).next().is_none().then_some((run.retained & last.bit() != 0, run.used, id))
     }
 
     /// Asserts every invariant. O(n log n).
     pub(crate) fn check(&self) {
-        for (name, entry) in &self.entries {
-            let parent = entry.key.parent.map(|parent| self.entries.get(&parent));
-            assert!(parent.is_none_or(|parent| parent.is_some_and(|p| p.children.contains(name))), "{name} outlived its parent");
-            assert_eq!(self.all.leaves.contains(&(entry.retained, entry.used, *name)), entry.children.is_empty());
+        for (id, run) in self.runs.iter() {
+            let parent = self.parent_of(id).filter(|parent| self.links.contains(&(*parent, id)));
+            assert_eq!(parent.is_some(), run.parent.is_some(), "{} outlived its parent", run.names[0]);
+            assert_eq!(run.depth, parent.map_or(0, |parent| self.runs[parent.run()].depth + parent.at() as u32 + 1));
+            assert!(run.names.iter().enumerate().all(|(at, name)| self.runs.find(name) == Some(Place::new(id, at))));
         }
-        assert_eq!(self.all.bytes, self.entries.values().map(|entry| entry.bytes).sum::<u64>());
+        assert_eq!(self.all.leaves, self.runs.iter().filter_map(|(id, _)| self.rank(id)).collect());
+        assert_eq!(self.all.bytes, self.runs.iter().map(|(id, _)| self.bytes_of(id)).sum::<u64>());
         assert_eq!(self.all.leaves.len(), self.tenants.values().map(|own| own.leaves.len()).sum::<usize>());
-        assert!(self.all.bytes <= self.bytes_max, "the tier holds {} bytes", self.all.bytes);
-        assert!(self.tenants.iter().all(|(owner, own)| own.bytes <= self.quotas.of(*owner)), "a tenant exceeds its quota");
+        assert!(self.may_exceed || self.all.bytes <= self.bytes_max, "the tier holds {} bytes", self.all.bytes);
+        let is_within = |(owner, own): (&Owner, &Share)| own.bytes <= self.quotas.of(*owner);
+        assert!(self.may_exceed || self.tenants.iter().all(is_within), "a tenant exceeds its quota");
     }
-}
-
-/// Only the end of a retained prefix needs a stamp: passes lifetimes up to the parents, which come first in `blocks`.
-fn inherit(mut blocks: Vec<Kept>) -> Vec<Kept> {
-    let mut from_children: BTreeMap<BlockHash, u64> = BTreeMap::new();
-    for block in blocks.iter_mut().rev() {
-        block.left_us = block.left_us.max(from_children.remove(&block.key.name).unwrap_or(0));
-        if let Some(parent) = block.key.parent.filter(|_| block.left_us > 0) {
-            let left_us = from_children.entry(parent).or_default();
-            *left_us = block.left_us.max(*left_us);
-        }
-    }
-    blocks.retain(|block| block.left_us > 0);
-    blocks
 }

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 use core::ops::{Deref, Range};
 
 use super::Key;
-use crate::identity::{Fingerprint, cell_digest};
+use crate::identity::{Fingerprint, Owner, cell_digest};
 use crate::ids::BlockHash;
 use crate::planted::{TierBug, planted_tier};
 
@@ -46,6 +46,20 @@ impl Format {
     pub fn of_head(&self, head: crate::layout::HeadPages) -> Self {
         let fingerprint = blake3::derive_key("millrace draft head records 1", &[&self.fingerprint.0[..], &head.id].concat());
         Self::new(Fingerprint(fingerprint), head.count, self.page_bytes).packed()
+    }
+
+    /// That of records with only the window pages of a block. Earlier releases take them for those of another model.
+    #[must_use]
+    pub fn of_windows(&self) -> Self {
+        Self { fingerprint: Fingerprint(blake3::derive_key("millrace window records 1", &self.fingerprint.0)), ..self.packed() }
+    }
+
+    /// The block and the length of a record that begins with these bytes, if it has this tenant and parent. They reach to its first page.
+    #[must_use]
+    pub fn stated(&self, owner: Owner, parent: Option<BlockHash>, start: &[u8]) -> Option<(BlockHash, usize)> {
+        let name = BlockHash(*start.get(..self.page(0).start)?[HEADER_BYTES - 2 * size_of::<BlockHash>()..].first_chunk()?);
+        let is_own = start[..HEADER_BYTES] == self.header(&Key::new(owner, parent, name));
+        is_own.then(|| (name, self.bytes_with(self.pages(&name, start).count() as u16)))
     }
 
     /// The name of the directory of such records. Release 9a27f77 takes that of packed ones for another model's: it trims and
@@ -153,7 +167,15 @@ impl Format {
     /// Whether these bytes are the intact record of `key`.
     #[must_use]
     pub fn verify(&self, key: &Key, record: &[u8]) -> bool {
-        let intact = |(layer, page)| cell_digest(&key.name, layer, &record[page]) == self.checksum(record, layer);
+        self.verify_pages(key, record, |_, _| ())
+    }
+
+    /// The same, passing on each page as soon as it is verified, while the processor's cache still has it.
+    pub fn verify_pages(&self, key: &Key, record: &[u8], mut each: impl FnMut(u16, &[u8])) -> bool {
+        let intact = |(layer, page): (u16, Range<usize>)| {
+            let page = &record[page];
+            (cell_digest(&key.name, layer, page) == self.checksum(record, layer)).then(|| each(layer, page)).is_some()
+        };
         record.len() >= self.page(0).start
             && record[..HEADER_BYTES] == self.header(key)
             && record.len() == self.bytes_with(self.pages(&key.name, record).count() as u16)

@@ -3,18 +3,25 @@
 //! Every block that the pool caches is queued for writing. The queue holds no reference, so storage never keeps a slot from a
 //! request: a block that is evicted before its turn is dropped. Storage that fails or stalls is taken down and tried again later.
 
+mod backlog;
+mod opening;
 mod policy;
 mod rate;
+mod runs;
 mod space;
 mod windows;
 
+use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::format;
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::iter::successors;
 
-use super::{Cause, Done, Index, Job, Key, Limits, Medium, Opened, Quotas, Read, Retention, TierConfig, Usage};
+use super::index::{Cut, Listed};
+use super::run::RunWrite;
+use super::{Cause, Done, Index, Job, Key, Limits, Medium, Quotas, Read, Retention, TierConfig, Usage};
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Slot, Time};
 use crate::message::{Evict, StoreLoad};
@@ -28,6 +35,10 @@ const COPY_BYTES_PER_TURN: u64 = 4 << 20;
 const UPDATES_MAX: u32 = 4096;
 /// Blocks that wait for a write; a further one is dropped.
 const QUEUE_MAX: usize = 1 << 18;
+/// Blocks that are removed from the index in one turn, about a millisecond.
+const BLOCKS_PER_TURN: usize = 2048;
+/// Files in one removal, so that a long deletion does not look like a stall.
+const REMOVED_FILES_MAX: usize = 64;
 /// Reads in flight.
 const READS_MAX: u32 = 32;
 /// Storage that finishes no job for this long is taken down.
@@ -49,8 +60,10 @@ const RATE_IDLE_US: u64 = 60_000_000;
 #[derive(Debug)]
 pub(crate) enum Event {
     Job(Job),
-    /// Opening found this block.
-    Gained(BlockHash),
+    /// The index has what opening found.
+    Opened,
+    /// The tier has gone down with these blocks.
+    Closed(Box<Index>),
     /// The tier no longer holds this block.
     Lost(BlockHash),
     /// The tier came up, or went down for this reason.
@@ -111,24 +124,34 @@ pub(crate) struct Store {
     /// Of a record with all pages, and of one without its window pages.
     record_bytes: u64,
     bare_bytes: Option<u64>,
+    /// What a window adds to a bare record.
+    window_bytes: u64,
+    /// 0 if each record is a file.
+    run_blocks: usize,
     state: State,
     retry_us: u64,
     /// Empty for shared storage.
     index: Index,
+    /// What opening found, until it is within the limits.
+    staged: Option<Listed>,
     retention: Retention,
+    backlog: backlog::Backlog,
     queue: VecDeque<BlockHash>,
     /// The last block that found no room. Its children will not find any either.
     refused: Option<BlockHash>,
     /// The size of each write in flight, in order, and their sum.
     writes: VecDeque<u64>,
     buffered_bytes: u64,
+    run_writes: VecDeque<Arc<RunWrite>>,
     updates: Flow,
     reads: Flow,
     rate: rate::ReadRate,
     /// The rate to which the driver holds reads.
     read_bytes_per_s_max: Option<u64>,
     space: space::Space,
+    /// An eviction stays here until its records have left the index. The first few have been applied to the staged one.
     evictions: Vec<Evict>,
+    applied_evictions: usize,
     mark: policy::Mark,
     /// Removals in flight.
     removals: u32,
@@ -149,26 +172,37 @@ impl Store {
             (limits.bytes / record_bytes).min(if medium == Medium::Shared { SHARED_LEASES_MAX } else { u64::MAX }) as usize;
         let mut load = StoreLoad::default();
         load.bytes_max = limits.bytes;
+        let run_blocks = if medium == Medium::Disk { config.run_blocks.min(super::run::BLOCKS_MAX) } else { 0 };
+        let window_bytes =
+            if run_blocks > 0 { config.window_record_bytes } else { record_bytes - config.bare_record_bytes.unwrap_or(0) };
+        let mut backlog = backlog::Backlog::default();
+        backlog.set_delay(config.write_delay_us);
         Self {
             medium,
             limits,
             quotas: Quotas::default(),
             record_bytes,
             bare_bytes: config.bare_record_bytes,
+            window_bytes,
+            run_blocks,
             state: State::Opening,
             retry_us: RETRY_US.0,
-            index: Index::new(limits.bytes, Quotas::default()),
+            index: Index::new(limits.bytes, Quotas::default(), window_bytes),
+            staged: None,
+            backlog,
             retention: Retention::new(blocks, blocks),
             queue: VecDeque::new(),
             refused: None,
             writes: VecDeque::new(),
             buffered_bytes: 0,
+            run_writes: VecDeque::new(),
             updates: Flow::default(),
             reads: Flow::default(),
             rate: rate::ReadRate::default(),
             read_bytes_per_s_max: config.read_bytes_per_s,
             space: space::Space::default(),
             evictions: Vec::new(),
+            applied_evictions: 0,
             mark: policy::Mark::default(),
             removals: 0,
             undeleted: BTreeSet::new(),
@@ -206,12 +240,16 @@ impl Store {
     /// Whether nothing waits to be written or deleted.
     pub fn is_flushed(&self) -> bool {
         self.state != State::Up
-            || self.is_readable() && self.queue.is_empty() && self.updates.jobs == 0 && !self.space.has_unwritten()
+            || self.is_readable()
+                && self.unwritten_blocks() == 0
+                && !self.index.is_busy()
+                && self.updates.jobs == 0
+                && !self.space.has_unwritten()
     }
 
-    /// Whether [`Self::turn`] would start a write now.
-    pub fn is_due(&self) -> bool {
-        !self.queue.is_empty() && self.may_write()
+    /// Whether [`Self::turn`] has work to do now.
+    pub fn is_due(&self, now: Time) -> bool {
+        self.staged.is_some() || self.index.is_busy() || (!self.queue.is_empty() || self.backlog.is_due(now)) && self.may_write()
     }
 
     pub fn load(&self, now: Time) -> StoreLoad {
@@ -222,6 +260,7 @@ impl Store {
             (load.blocks, load.bytes) = (self.index.len() as u64, self.index.bytes());
         }
         load.retained_blocks = self.retention.len() as u64;
+        load.unwritten_blocks = self.unwritten_blocks() as u64;
         load
     }
 
@@ -267,7 +306,8 @@ impl Store {
             if later_us.replace(keep_us) != Some(keep_us) && self.state == State::Up {
                 self.index.touch(&chain[at]);
                 if self.updates.jobs < UPDATES_MAX {
-                    self.update(now, Job::Touch(Key::of(owner, chain, at), keep_us));
+                    let file = self.locate_in_run(&chain[at]).map_or(Key::of(owner, chain, at), |(location, _)| location.run);
+                    self.update(now, Job::Touch(file, keep_us));
                 }
             }
         }
@@ -295,7 +335,9 @@ impl Store {
             State::Up if self.updates.is_stalled(now) || self.reads.is_stalled(now) => {
                 self.go_down(now, format!("no answer within {} s", STALL_US / 1_000_000));
             }
+            State::Opening => self.go_on_opening(now),
             State::Up => {
+                self.reap(now);
                 self.write_mark(now);
                 self.write_some(now, pool);
                 self.sweep(now);
@@ -313,6 +355,7 @@ impl Store {
             Done::Opened(Ok(opened)) => self.opened(now, opened),
             Done::Opened(Err(error)) => self.go_down(now, error),
             Done::Written(key, result) => self.written(now, &key, result),
+            Done::WrittenRun(result) => self.run_written(now, result),
             Done::Extended(_) => {
                 let bytes = self.end_write(now);
                 self.stored(bytes, (0, bytes - self.bare_bytes.unwrap_or(0)));
@@ -340,20 +383,32 @@ impl Store {
 
     pub fn check(&self) {
         self.index.check();
-        assert!(self.buffered_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes), "the write buffer is over its bound");
+        assert!(
+            self.has_runs() || self.buffered_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes),
+            "the write buffer is over its bound"
+        );
     }
 
     fn may_write(&self) -> bool {
-        let buffer = self.buffered_bytes + self.record_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes);
+        let buffer = if self.has_runs() {
+            self.writes.len() < runs::WRITES_MAX
+        } else {
+            self.buffered_bytes + self.record_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes)
+        };
         let allowed = self.medium == Medium::Disk || self.sweeps.written + self.record_bytes <= self.sweeps.allowance;
-        self.state == State::Up && self.space.takes_writes() && buffer && allowed && self.updates.jobs < UPDATES_MAX
+        self.state == State::Up
+            && self.space.takes_writes()
+            && !self.index.is_busy()
+            && buffer
+            && allowed
+            && self.updates.jobs < UPDATES_MAX
     }
 
     fn write_some(&mut self, now: Time, pool: &Pool) {
         let mut copied = 0;
         while (copied == 0 || copied + self.record_bytes <= COPY_BYTES_PER_TURN)
             && self.may_write()
-            && let Some(name) = self.queue.pop_front()
+            && let Some(name) = self.next_to_write(now, pool)
         {
             match pool.record(&name) {
                 _ if self.is_current(pool, &name) => {}
@@ -363,6 +418,7 @@ impl Store {
                     let chain = successors(Some(name), |name| pool.record(name)?.0.parent.filter(|p| !self.index.has(p)));
                     chain.for_each(|name| self.queue.push_front(name));
                 }
+                Some((key, slot)) if self.has_runs() => copied += self.write_run(now, pool, key, slot),
                 Some((key, slot)) => {
                     let bytes = self.bytes_to_write(pool, &name);
                     copied += bytes;
@@ -373,10 +429,22 @@ impl Store {
         }
     }
 
+    fn next_to_write(&mut self, now: Time, pool: &Pool) -> Option<BlockHash> {
+        if self.queue.is_empty() {
+            let stats = pool.reported_stats();
+            self.queue.extend(self.backlog.take_due(now, u64::from(stats.free + stats.evictable))?);
+        }
+        self.queue.pop_front()
+    }
+
     fn write(&mut self, now: Time, (key, slot): (Key, Slot), bytes: u64) {
         let keep_us = self.retention.left_us(now, &key.name);
-        let admitted = self.medium == Medium::Shared || self.index.admit(key, bytes, keep_us > 0);
-        self.delete_removed(now, Some(Cause::Space));
+        let admitted = match self.medium {
+            Medium::Shared => true,
+            Medium::Disk if self.index.has(&key.name) => self.index.admit_window(key, keep_us > 0),
+            Medium::Disk => self.index.admit(key, bytes, keep_us > 0, false),
+        };
+        self.delete_removed(now);
         if !admitted {
             // A bare record that cannot grow stays as it is.
             if !self.index.has(&key.name) {
@@ -384,18 +452,21 @@ impl Store {
             }
             return;
         }
+        let job = if bytes < self.record_bytes { Job::WriteBare { key, slot, keep_us } } else { Job::Write { key, slot, keep_us } };
+        self.begin_write(now, job, bytes);
+    }
+
+    fn begin_write(&mut self, now: Time, job: Job, bytes: u64) {
         self.writes.push_back(bytes);
         self.buffered_bytes += bytes;
         self.sweeps.written += bytes;
-        self.update(
-            now,
-            if bytes < self.record_bytes { Job::WriteBare { key, slot, keep_us } } else { Job::Write { key, slot, keep_us } },
-        );
+        self.update(now, job);
     }
 
     /// Returns the size of the oldest write, which has ended.
     fn end_write(&mut self, now: Time) -> u64 {
         let bytes = self.writes.pop_front().expect("each result follows its write");
+        self.run_writes.pop_front();
         self.updates.end(now);
         self.buffered_bytes -= bytes;
         bytes
@@ -411,69 +482,55 @@ impl Store {
         self.events.push_back(Event::Job(job));
     }
 
-    /// Deletes the records that have left the index. Without a cause the caller counts them.
-    fn delete_removed(&mut self, now: Time, cause: Option<Cause>) {
-        let keys = self.index.take_removed();
-        cause.into_iter().for_each(|cause| self.load.deleted.count(cause, keys.len() as u64));
-        if !keys.is_empty() {
-            self.events.extend(keys.iter().map(|key| Event::Lost(key.name)));
-            self.delete(now, &keys);
+    /// Goes on with the removals that the index has noted.
+    fn reap(&mut self, now: Time) {
+        self.index.reap(BLOCKS_PER_TURN);
+        self.delete_removed(now);
+        if self.medium == Medium::Disk && self.state == State::Up && !self.index.is_busy() {
+            self.evictions.clear();
         }
+    }
+
+    /// Deletes the records that have left the index.
+    fn delete_removed(&mut self, now: Time) {
+        let (cuts, displaced) = self.index.take_cuts();
+        self.load.deleted.count(Cause::Space, displaced);
+        self.events.extend(cuts.iter().flat_map(|cut| &cut.names).copied().map(Event::Lost));
+        self.delete(now, &cuts);
     }
 
     /// Deletes a record that is damaged, missing or unwritten, and with it those that continue it.
     fn lose(&mut self, now: Time, name: &BlockHash) {
-        let orphans = self.index.remove(name).len().saturating_sub(1);
-        self.load.deleted.count(Cause::Orphan, orphans as u64);
-        self.delete_removed(now, None);
+        let orphans = self.index.doom(self.index.subtree(name)).saturating_sub(1);
+        self.load.deleted.count(Cause::Orphan, orphans);
+        self.reap(now);
     }
 
-    /// In small jobs, so that a long deletion does not look like a stall.
-    fn delete(&mut self, now: Time, keys: &[Key]) {
-        for keys in keys.chunks(256) {
-            self.removals += 1;
-            self.update(now, Job::Remove(keys.to_vec()));
+    fn delete(&mut self, now: Time, cuts: &[Cut]) {
+        self.delete_windows(now, &Vec::from_iter(cuts.iter().flat_map(|cut| &cut.windows).copied()));
+        let (whole, ends): (Vec<&Cut>, Vec<&Cut>) = cuts.iter().partition(|cut| cut.location.index == 0);
+        for cuts in whole.chunks(REMOVED_FILES_MAX) {
+            self.remove(now, Job::Remove(cuts.iter().map(|cut| cut.first).collect()));
+        }
+        ends.into_iter().for_each(|cut| self.remove(now, Job::Truncate(cut.first, cut.location)));
+    }
+
+    fn delete_windows(&mut self, now: Time, keys: &[Key]) {
+        if self.has_runs() {
+            keys.chunks(REMOVED_FILES_MAX).for_each(|keys| self.remove(now, Job::RemoveWindows(keys.to_vec())));
         }
     }
 
+    fn remove(&mut self, now: Time, job: Job) {
+        self.removals += 1;
+        self.update(now, job);
+    }
+
+    /// While a listing is staged, its turn applies the changes.
     fn apply_retention(&mut self) {
-        self.retention.take_changes().iter().for_each(|(name, retained)| self.index.set_retained(name, *retained));
-    }
-
-    fn opened(&mut self, now: Time, Opened { id, mark, mut found }: Opened) {
-        self.mark.stored = Some(mark);
-        self.evictions.extend(self.mark.take_missed());
-        found.retain(|record| !self.undeleted.contains(&record.key));
-        let undeleted: Vec<Key> = core::mem::take(&mut self.undeleted).into_iter().collect();
-        self.delete(now, &undeleted);
-        let (mut index, kept) = Index::open(found, self.limits.bytes, self.quotas.clone());
-        let unfit = index.take_removed();
-        self.load.deleted.count(Cause::Orphan, index.orphans() as u64);
-        self.load.deleted.count(Cause::Space, (unfit.len() - index.orphans()) as u64);
-        if self.medium == Medium::Disk {
-            self.evictions.drain(..).for_each(|what| _ = index.evict(&what, false));
+        if self.staged.is_none() {
+            self.retention.take_changes().iter().for_each(|(name, retained)| self.index.set_retained(name, *retained));
         }
-        if self.inherited.is_none() {
-            let existing = self.existing.take();
-            let unknown = index.owners().filter(|owner| existing.as_ref().is_none_or(|existing| !existing.contains(owner)));
-            let mut unknown: Vec<Owner> = unknown.collect();
-            if existing.is_some() {
-                unknown.drain(..).for_each(|owner| _ = index.evict(&Evict::Owner(owner), false));
-            }
-            self.inherited = Some(unknown);
-        }
-        let evicted = index.take_removed();
-        self.load.deleted.count(Cause::Operator, evicted.len() as u64);
-        self.delete(now, &[unfit, evicted].concat());
-        self.events.extend(index.names().map(Event::Gained));
-        for block in kept {
-            let left_us = block.left_us.max(self.retention.left_us(now, &block.key.name));
-            self.retention.keep(now, block.key.owner, (block.key.name, block.depth), left_us);
-        }
-        (self.index, self.state, self.sweeps) = (index, State::Up, Sweeps::default());
-        (self.updates.failures, self.reads.failures, self.load.id, self.load.error) = (0, 0, id, String::new());
-        self.apply_retention();
-        self.events.push_back(Event::Health(Ok(())));
     }
 
     fn written(&mut self, now: Time, key: &Key, result: Result<bool, String>) {
@@ -499,11 +556,17 @@ impl Store {
     fn was_read(&mut self, now: Time, key: &Key, read: Read) {
         // The rate counts a bare record as a whole one, as do all who predict a read from it.
         self.rate.add(if read.is_intact() { self.record_bytes } else { 0 }, self.reads.end(now));
-        if !read.is_intact() {
-            self.lose(now, &key.name);
+        match read {
+            Read::Damaged | Read::Failed(_) => self.on_unreadable(now, &key.name),
+            Read::Missing => self.lose(now, &key.name),
+            _ => {}
+        }
+        if read == Read::WindowLost {
+            self.load.damaged_blocks += 1;
+            self.lose_window(now, *key);
         }
         match read {
-            Read::Hit | Read::Bare => {
+            Read::Hit | Read::Bare | Read::WindowLost => {
                 self.reads.failures = 0;
                 self.load.read_bytes += self.bytes_read(&read);
             }
@@ -559,9 +622,12 @@ impl Store {
         if matches!(self.state, State::Down { .. }) {
             return;
         }
-        let index = core::mem::replace(&mut self.index, Index::new(self.limits.bytes, self.quotas.clone()));
-        self.events.extend(index.names().map(Event::Lost));
-        self.load.dropped_blocks += self.queue.drain(..).len() as u64;
+        let index = core::mem::replace(&mut self.index, Index::new(self.limits.bytes, self.quotas.clone(), self.window_bytes));
+        self.events.push_back(Event::Closed(Box::new(index)));
+        self.load.dropped_blocks += self.unwritten_blocks() as u64;
+        self.queue.clear();
+        self.backlog.forget(None);
+        self.staged = None;
         self.reset_space();
         self.state = State::Down { retry: now.after(self.retry_us) };
         self.retry_us = (2 * self.retry_us).min(RETRY_US.1);

@@ -3,6 +3,7 @@
 use alloc::vec;
 
 use super::record::Format;
+use super::run::{read_trailer, trailer};
 use super::*;
 use crate::identity::Fingerprint;
 use crate::ids::Time;
@@ -11,10 +12,24 @@ fn chain(first: u8, blocks: u8) -> Vec<BlockHash> {
     (0..blocks).map(|at| BlockHash(u128::from(u16::from_le_bytes([first, at])).to_le_bytes())).collect()
 }
 
-/// Admits a chain of one-byte records and returns how much of it is held.
+fn index(bytes_max: u64, quotas: Quotas) -> Index {
+    Index::new(bytes_max, quotas, 2)
+}
+
+/// Removes what an operator means, and returns it.
+fn evict(index: &mut Index, what: &Evict) -> Vec<BlockHash> {
+    let trees = index.select(what);
+    let names = index.blocks(&trees).flatten().copied().collect();
+    index.doom(trees);
+    index.reap(usize::MAX);
+    names
+}
+
+/// Admits a chain of one-byte records, in runs of three, and returns how much of it is held.
 fn admit(index: &mut Index, owner: u64, chain: &[BlockHash], retained: bool) -> usize {
-    for at in index.prefix(chain)..chain.len() {
-        if !index.admit(Key::of(Owner(owner), chain, at), 1, retained) {
+    let from = index.prefix(chain);
+    for at in from..chain.len() {
+        if !index.admit(Key::of(Owner(owner), chain, at), 1, retained, at > from && at % 3 > 0) {
             break;
         }
         index.check();
@@ -64,19 +79,19 @@ fn a_packed_record_has_only_its_pages_and_is_valid_only_unchanged() {
 
 #[test]
 fn a_record_grows_at_the_cost_of_other_chains_only() {
-    let (mut index, [a, b]) = (Index::new(6, Quotas::default()), [1, 2].map(|first| chain(first, 3)));
+    let (mut index, [a, b]) = (index(6, Quotas::default()), [1, 2].map(|first| chain(first, 3)));
     admit(&mut index, 1, &a, false);
     admit(&mut index, 1, &b, false);
-    assert!(index.admit(Key::of(Owner(1), &a, 2), 3, false));
+    assert!(index.admit_window(Key::of(Owner(1), &a, 2), false));
     assert_eq!(([&a, &b].map(|chain| index.prefix(chain)), index.bytes()), ([3, 1], 6));
-    assert!(!index.admit(Key::of(Owner(1), &a, 2), 5, false));
-    assert_eq!((index.prefix(&a), index.bytes_of(&a[2])), (3, Some(3)));
+    assert!(index.remove_window(&a[2]) && !index.remove_window(&a[1]));
+    assert_eq!((index.prefix(&a), index.bytes()), (3, 4));
     index.check();
 }
 
 #[test]
 fn the_least_recently_used_chain_shrinks_from_its_end() {
-    let (mut index, [a, b, c]) = (Index::new(8, Quotas::default()), [1, 2, 3].map(|first| chain(first, 4)));
+    let (mut index, [a, b, c]) = (index(8, Quotas::default()), [1, 2, 3].map(|first| chain(first, 4)));
     admit(&mut index, 1, &a, false);
     admit(&mut index, 1, &b, false);
     index.touch(&a[3]);
@@ -87,7 +102,7 @@ fn the_least_recently_used_chain_shrinks_from_its_end() {
 
 #[test]
 fn a_flood_takes_neither_retained_records_nor_more_than_the_quota() {
-    let (mut index, [kept, other]) = (Index::new(10, Quotas::new(&[], 6)), [1, 2].map(|first| chain(first, 4)));
+    let (mut index, [kept, other]) = (index(10, Quotas::new(&[], 6)), [1, 2].map(|first| chain(first, 4)));
     admit(&mut index, 1, &kept, true);
     admit(&mut index, 2, &other, false);
     assert!((3..30).all(|first| admit(&mut index, 1, &chain(first, 5), false) == 2));
@@ -96,15 +111,14 @@ fn a_flood_takes_neither_retained_records_nor_more_than_the_quota() {
 
 #[test]
 fn evicting_a_prompt_takes_its_continuations_and_spares_what_others_share() {
-    let (mut index, long) = (Index::new(99, Quotas::default()), chain(1, 6));
+    let (mut index, long) = (index(99, Quotas::default()), chain(1, 6));
     let branch = [&long[..2], &chain(2, 2)].concat();
     admit(&mut index, 1, &long, false);
     admit(&mut index, 1, &branch, false);
     let prompt = Evict::Prompt(long[..4].to_vec());
-    assert_eq!((index.evict(&prompt, true).len(), index.len()), (4, 8));
-    assert_eq!(index.evict(&prompt, false), long[2..]);
+    assert_eq!(evict(&mut index, &prompt), long[2..]);
     assert_eq!((index.prefix(&long), index.prefix(&branch)), (2, 4));
-    assert_eq!((index.evict(&Evict::Owner(Owner(2)), false).len(), index.evict(&Evict::Owner(Owner(1)), false).len()), (0, 4));
+    assert_eq!([2, 1].map(|owner| evict(&mut index, &Evict::Owner(Owner(owner))).len()), [0, 4]);
 }
 
 #[test]
@@ -113,10 +127,57 @@ fn opening_drops_orphans_and_restores_retention_from_the_last_block() {
     let found = |chain: &[BlockHash], at, stamp_us| Found::new(Key::of(Owner(1), chain, at), 1, stamp_us);
     let mut listing = vec![found(&kept, 0, -900), found(&kept, 1, -900), found(&kept, 2, 50), found(&broken, 2, -1)];
     listing.extend((0..3).map(|at| found(&recent, at, -5)));
-    let (mut index, retained) = Index::open(listing, 5, Quotas::default());
+    let Listed { mut index, kept: retained, .. } = Listed::of_records(listing);
+    index.set_bytes_max(5);
+    index.reap(usize::MAX);
     index.check();
-    assert_eq!(index.take_removed().iter().map(|key| key.name).collect::<Vec<_>>(), [broken[2], recent[2]]);
-    assert_eq!(retained.iter().map(|block| (block.depth, block.left_us)).collect::<Vec<_>>(), [(0, 50), (1, 50), (2, 50)]);
+    assert_eq!(index.take_cuts().0.iter().map(|cut| cut.first.name).collect::<Vec<_>>(), [broken[2], recent[2]]);
+    assert!(retained.iter().rev().map(|run| (run.first, run.left_us)).eq(kept.iter().map(|name| (*name, 50))));
+}
+
+#[test]
+fn opening_keeps_the_newer_of_two_runs_and_retains_a_run_up_to_its_branch() {
+    let (long, owner) = (chain(1, 8), Owner(1));
+    let branch = [&long[..2], &chain(2, 2)].concat();
+    let run = |chain: &[BlockHash], from, stamp_us| {
+        FoundRun::new(Found::new(Key::of(owner, chain, from), 1, stamp_us), chain[from..].to_vec())
+    };
+    let windows = vec![Key::of(owner, &long, 7), Key::of(owner, &chain(3, 1), 0)];
+    let Listed { mut index, kept, stray_windows } =
+        Listed::new(vec![run(&long[..6], 0, -9), run(&long, 4, -5), run(&branch, 2, 70)], windows.clone(), 10);
+    index.check();
+    assert_eq!((index.prefix(&long), index.prefix(&branch), index.bytes(), &stray_windows[..]), (8, 4, 20, &windows[1..]));
+    assert!(index.take_cuts().0.iter().map(|cut| (cut.location.run.name, cut.location.index)).eq([(long[0], 4)]));
+    assert!(kept.iter().map(|run| (run.first, run.blocks)).eq([(branch[2], 2), (long[0], 2)]));
+    assert_eq!(index.chain(branch[3]), Some((owner, branch)));
+}
+
+#[test]
+fn a_large_removal_is_done_in_slices_that_leave_whole_prefixes() {
+    let mut index = index(10_000, Quotas::default());
+    (1..=20).for_each(|first| _ = admit(&mut index, u64::from(first % 2), &chain(first, 30), false));
+    assert_eq!(index.doom(index.select(&Evict::Owner(Owner(1)))), 300);
+    index.set_bytes_max(100);
+    while index.is_busy() {
+        let before = index.len();
+        index.reap(10);
+        index.check();
+        assert!(before - index.len() <= 12);
+    }
+    assert_eq!((index.len(), index.prefix(&chain(20, 30)), index.owners().count()), (100, 30, 1));
+}
+
+#[test]
+fn a_trailer_is_valid_only_unchanged_and_at_the_end_of_its_run() {
+    let names = chain(1, 3);
+    let mut file = [vec![7; 3 * 50], trailer(&names, 50)].concat();
+    assert_eq!((read_trailer(&file, 223), read_trailer(&file, 273)), (Some((names.clone(), 50)), None));
+    for at in 150..file.len() {
+        file[at] ^= 1;
+        assert_eq!((read_trailer(&file, 223), read_trailer(&file[..at], at as u64)), (None, None), "byte {at}");
+        file[at] ^= 1;
+    }
+    assert_eq!((trailer(&names[..1], 50), read_trailer(&[0; 25], 25)), (Vec::new(), None));
 }
 
 #[test]
@@ -134,9 +195,10 @@ fn use_renews_a_lifetime_and_the_quota_keeps_the_longer_one() {
 
 #[test]
 fn a_tenants_own_quota_replaces_the_default_and_a_lower_one_trims() {
-    let (mut index, [a, b]) = (Index::new(20, Quotas::new(&[(Owner(1), 6)], 2)), [1, 2].map(|first| chain(first, 8)));
+    let (mut index, [a, b]) = (index(20, Quotas::new(&[(Owner(1), 6)], 2)), [1, 2].map(|first| chain(first, 8)));
     assert_eq!((admit(&mut index, 1, &a, false), admit(&mut index, 2, &b, false)), (6, 2));
     index.set_quotas(Quotas::new(&[(Owner(2), 1)], 2));
+    index.reap(usize::MAX);
     index.check();
     assert_eq!((index.prefix(&a), index.prefix(&b)), (2, 1));
 }

@@ -326,7 +326,8 @@ fn index(findings: &Findings) -> Vec<Check> {
     for node in cache["nodes"].as_array().into_iter().flatten() {
         let (name, refused) = (node["name"].as_str().unwrap_or("?"), count(node, "refused"));
         if refused > 0 {
-            let cure = "the KV index is full: fewer or smaller pools, or a coordinator with more memory";
+            let cure =
+                "the KV index is full: lower --kv-index-share to 33554432 divided by the number of nodes, and upgrade older nodes";
             topic.warn(format_args!("{refused} blocks of {name} are not indexed"), cure);
         }
     }
@@ -342,7 +343,7 @@ fn index(findings: &Findings) -> Vec<Check> {
     }
     let (blocks, holders, most) = (count(cache, "blocks"), count(cache, "holders"), count(cache, "holders_max"));
     if most > 0 && holders.saturating_mul(10) > most.saturating_mul(9) {
-        let cure = "smaller pools or fewer nodes; beyond the bound new blocks are not known and are computed again";
+        let cure = "lower --kv-index-share; beyond the bound new blocks are not known and are computed again";
         topic.warn(format_args!("{holders} of at most {most} index entries are in use"), cure);
     }
     topic.or_ok(format_args!("{blocks} blocks in {holders} index entries; {found} drifts found and {repaired} repaired so far"))

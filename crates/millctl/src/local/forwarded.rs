@@ -22,6 +22,7 @@ const OWNED: &[&str] = &[
     "log",
     "kv-disk",
     "kv-disk-slots",
+    "kv-extra-disk",
     // Its share of the machine, from the launcher's lists and `--pin-roles`.
     "device",
     "threads",

@@ -2,6 +2,8 @@
 
 use anyhow::Result;
 use millload::report::text::{ms, percent};
+use millrace_core::holders::BLOCKS_MAX;
+use millrace_core::tier::TierConfig;
 
 use super::layouts::{Search, Trial};
 use super::length::{CHANGE_MAX, Settled};
@@ -23,7 +25,21 @@ pub fn warnings(search: &Search<'_>, settled: &Settled, is_limit: bool) -> Resul
         false => margin(search, best)?,
     };
     let has_groups = [best.layout.prefill, best.layout.decode].iter().any(|pool| pool.replicas > 0 && pool.parallel.data > 1);
-    Ok(margin.into_iter().chain(length(best, settled)).chain(has_groups.then(|| UNMEASURED.into())).collect())
+    Ok(margin
+        .into_iter()
+        .chain(length(best, settled))
+        .chain(has_groups.then(|| UNMEASURED.into()))
+        .chain(index(search, best))
+        .collect())
+}
+
+/// The KV index has a fixed size, which the shares of many large nodes exceed.
+fn index(search: &Search<'_>, best: &Trial) -> Option<String> {
+    let (setup, nodes) = (best.layout.setup(search.base), best.layout.prefill.nodes() + best.layout.decode.nodes());
+    let stated_blocks = (setup.host_bytes.unwrap_or(0) + setup.disk_bytes) / setup.model.layout.block_bytes() as u64;
+    let (share, fitting) = (setup.index_share.unwrap_or(TierConfig::INDEX_SHARE), BLOCKS_MAX as u64 / u64::from(nodes.max(1)));
+    (stated_blocks.min(share.into()) > fitting)
+        .then(|| format!("the KV index cannot list the caches of {nodes} nodes; give them --kv-index-share {fitting}"))
 }
 
 fn margin(search: &Search<'_>, best: &Trial) -> Result<Option<String>> {

@@ -41,6 +41,10 @@ pub struct NodeArgs {
     pub kv_disk_size: Option<ByteSize>,
     #[arg(from_node = "kv-shared-size", help = "Shared storage for all nodes together")]
     pub kv_shared_size: Option<ByteSize>,
+    #[arg(from_node = "kv-write-delay")]
+    pub kv_write_delay: Option<u16>,
+    #[arg(from_node = "kv-index-share")]
+    pub kv_index_share: Option<u32>,
     /// A node's bandwidth to its disk, and to shared storage, in gigabits a second
     #[arg(long, default_value_t = 40.0, value_name = "GBPS", value_parser = positive)]
     pub storage_gbps: f64,
@@ -78,6 +82,9 @@ impl NodeArgs {
         [setup.disk_bytes, setup.shared_bytes] =
             [self.kv_disk_size, self.kv_shared_size].map(|size| size.unwrap_or_default().as_u64());
         [setup.storage_bytes_per_s, setup.link_bytes_per_s] = [self.storage_gbps, self.link_gbps].map(|gbps| gbps * 1e9 / 8.0);
+        ensure!(self.kv_write_delay.is_none() || setup.disk_bytes > 0, "--kv-write-delay needs --kv-disk-size");
+        (setup.write_delay_us, setup.index_share) =
+            (self.kv_write_delay.map(|seconds| u64::from(seconds) * 1_000_000), self.kv_index_share);
         (setup.gateways, setup.serves_late) = (self.gateways, self.serve_late);
         Ok(setup)
     }

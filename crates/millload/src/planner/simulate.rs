@@ -201,6 +201,16 @@ fn devices(summary: &Summary, setup: &Setup, simulator: &Simulator) -> String {
         let gbps = bytes * 8e-3 / simulator.now_us().max(1) as f64;
         let _ = writeln!(out, "simulated KV between zones: {:.1} GB, {gbps:.2} Gb/s", bytes / 1e9);
     }
+    let written = |bytes: fn(&NodeStats) -> u64| nodes.iter().map(bytes).sum::<u64>() as f64;
+    for (tier, bytes, size) in [
+        ("disks", written(|node| node.disk_written_bytes), setup.disk_bytes * nodes.len() as u64),
+        ("shared storage", written(|node| node.shared_written_bytes), setup.shared_bytes),
+    ] {
+        if size > 0 {
+            let per_day = bytes / size as f64 * 86_400e6 / simulator.now_us().max(1) as f64;
+            let _ = writeln!(out, "simulated writes to {tier}: {:.1} GB, {per_day:.2} drive writes a day", bytes / 1e9);
+        }
+    }
     if setup.drafts.is_some() {
         let sum = |count: fn(&NodeStats) -> u64| nodes.iter().map(count).sum::<u64>();
         let (drafts, accepted) = (sum(|node| node.speculation.drafts), sum(|node| node.speculation.accepted_tokens));

@@ -116,7 +116,7 @@ fn run_to_end(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) -
         opened.slab.populate().context("taking the KV pool's memory (--kv-populate)")?;
     }
     loading.abort();
-    let storage = super::storage::Setup::new(&args.tiers, &opened.identity, opened.engine.as_ref())?;
+    let storage = super::storage::Setup::new(&args.tiers, &opened.identity, opened.engine.as_ref(), opened.slab.whole_slots())?;
     let mut config = config(args, opened.identity, opened.positions);
     config.batch.slots = opened.slab.whole_slots().try_into().context("the KV pool has too many blocks")?;
     let offer = weights.offer().map(Arc::new);

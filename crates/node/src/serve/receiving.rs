@@ -8,6 +8,7 @@ use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
 use millrace_core::layout::Windows;
 use millrace_core::node::{LinkNo, NodeInput};
 use millrace_core::pool::PageOp;
+use millrace_core::tier::Key;
 use millrace_core::tier::record::Format;
 use millrace_core::transfer::gate::{Gate, Place, Standing};
 use millrace_core::transfer::{Cells, Span};
@@ -82,23 +83,29 @@ impl StreamContext {
         }
     }
 
-    /// Copies a verified record through a gate, as the pages from `first` on of block `block`. The gate checks what then stands in the pool.
+    /// Verifies a record, and copies it through a gate as the pages from `first` on of block `block`. Of a damaged one, the pages
+    /// before the damage are copied.
     pub(super) fn place_record(
         &self,
         (gate, generation, block): (AttemptId, Generation, u32),
         (format, first): (&Format, u16),
-        (name, record): (&BlockHash, &[u8]),
-    ) {
-        let Some(entry) = self.gates.get(gate) else { return };
-        for (layer, bytes) in format.pages(name, record) {
-            let (_, gate) = &mut *entry.lock();
-            if let Place::Write(slot, name) = gate.place(generation, first + layer, block) {
-                let (slab, index) = self.pages.find(first + layer);
-                let mut page = slab.write(slot.0 as usize, index);
-                page.copy_from_slice(&record[bytes]);
-                gate.placed(first + layer, block, cell_digest(&name, layer, &page), format.checksum(record, layer));
-            }
-        }
+        (key, record): (&Key, &[u8]),
+    ) -> bool {
+        let entry = self.gates.get(gate);
+        format.verify_pages(key, record, |layer, bytes| {
+            let Some(entry) = &entry else { return };
+            let gate = entry.lock();
+            let Place::Write(slot, name) = gate.1.place(generation, first + layer, block) else { return };
+            // The page's lock keeps the slot's next user waiting if the gate closes now. No other reader has this block.
+            let (slab, index) = self.pages.find(first + layer);
+            let mut page = slab.write(slot.0 as usize, index);
+            drop(gate);
+            page.copy_from_slice(bytes);
+            drop(page);
+            let stated = format.checksum(record, layer);
+            let digest = if name == key.name { stated } else { cell_digest(&name, layer, bytes) };
+            entry.lock().1.placed(first + layer, block, digest, stated);
+        })
     }
 }
 

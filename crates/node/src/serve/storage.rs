@@ -1,18 +1,21 @@
-//! The threads that carry out a storage tier's jobs: one writes and deletes in order, one sweeps, several read.
+//! The threads that carry out a storage tier's jobs. Several read. For shared storage one writes and deletes in order, and one
+//! sweeps; a disk has [its own](runs).
 //!
-//! The event loop only copies a block out of the pool. It never waits for storage, so storage that hangs cannot stop the node.
+//! The event loop at most copies a block out of the pool. It never waits for storage, so storage that hangs cannot stop the node.
 //! The queues here are bounded by the jobs that `millrace_core::tier` keeps in flight.
 
 mod directory;
 mod files;
 pub(super) mod metrics;
 mod options;
+mod runs;
 #[cfg(test)]
 mod tests;
 
 use std::collections::HashMap;
 use std::convert::identity;
 use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
@@ -29,48 +32,55 @@ use millrace_core::tier::{Done, Job, Key, Medium, Opened, Read, Sweep, TierConfi
 use parking_lot::{Condvar, Mutex};
 
 use self::directory::{Buffer, Directory};
+use self::runs::Update;
 use super::args::TierOptions;
 use super::event::Event;
 use super::receiving::StreamContext;
 
-/// Reads at a time, for each tier.
+/// Reads at a time, for each directory of a tier.
 const READERS: usize = 8;
+/// Runs that are written at a time, for each of a disk's drives.
+const WRITERS: usize = 4;
 
 /// A node's tiers before their threads start.
 #[derive(Default)]
 pub(super) struct Setup {
     pub(super) config: TierConfig,
-    directories: Vec<(Medium, Directory)>,
+    directories: Vec<(Medium, Vec<Directory>)>,
     windows: Option<Windows>,
 }
 
 impl Setup {
     /// Checks the flags and locks the disk. Any other trouble with storage only takes its tier down.
-    pub(super) fn new(options: &TierOptions, model: &ModelIdentity, engine: &dyn Engine) -> Result<Self> {
+    pub(super) fn new(options: &TierOptions, model: &ModelIdentity, engine: &dyn Engine, pool_blocks: usize) -> Result<Self> {
         let format = Format::new(model.fingerprint(), model.layout.layers, model.layout.cell_bytes());
         // Other models keep the records that nodes of release 9a27f77 read.
         let windows = engine.windows();
         let format = if windows.is_some() || engine.has_mixed_pages() { format.packed() } else { format };
         let head = engine.head_kv().map(|head| format.of_head(head.pages));
         let head_bytes = head.map_or(0, |head| head.bytes() as u64);
-        let mut config = options::config(options, format.bytes() as u64 + head_bytes)?;
+        let mut config =
+            options::config(options, format.bytes() as u64 + head_bytes, (pool_blocks * model.layout.block_bytes()) as u64)?;
+        config.window_record_bytes = windows.as_ref().map_or(0, |windows| format.bytes_with(windows.window_pages() as u16) as u64);
         config.bare_record_bytes = windows.as_ref().map(|windows| bare_bytes(&format, windows) + head_bytes);
-        let paths = [(Medium::Disk, &options.kv_disk), (Medium::Shared, &options.kv_shared)];
-        let directory = |(medium, path): (Medium, &Option<_>)| match (medium, options.kv_disk_slots) {
-            (Medium::Disk, Some(slots)) => Some((medium, Directory::with_slots(path.as_deref()?, format, slots).with_head(head))),
-            _ => Some((medium, Directory::new(medium, path.as_deref()?, format).with_head(head))),
+        let own = |directory: Directory| directory.with_head(head).with_windows(windows.is_some());
+        let drive = |path: &PathBuf| match options.kv_disk_slots {
+            Some(slots) => own(Directory::with_slots(path, format, slots)),
+            None => own(Directory::new(Medium::Disk, path, format)),
         };
-        let directories: Vec<_> = paths.into_iter().filter_map(directory).collect();
-        if let Some((Medium::Disk, disk)) = directories.first()
-            && let Some(error) = disk.claim().err().filter(|error| error.kind() == ErrorKind::WouldBlock)
-        {
-            let busy = disk.explain(&error);
+        let drives = Vec::from_iter(options.kv_disk.iter().chain(&options.kv_extra_disk).map(drive));
+        for (drive, flag) in drives.iter().zip(["--kv-disk"].into_iter().chain(std::iter::repeat("--kv-extra-disk"))) {
+            let Some(error) = drive.claim().err().filter(|error| error.kind() == ErrorKind::WouldBlock) else { continue };
+            let busy = drive.explain(&error);
             ensure!(
                 options.kv_disk_slots.is_some(),
-                "--kv-disk {busy}; give each node its own directory, or use --kv-shared or --kv-disk-slots"
+                "{flag} {busy}; give each node its own directory, or use --kv-shared or --kv-disk-slots"
             );
-            tracing::info!("--kv-disk {busy}");
+            tracing::info!("{flag} {busy}");
         }
+        let shared = Vec::from_iter(options.kv_shared.iter().map(|path| own(Directory::new(Medium::Shared, path, format))));
+        let directories =
+            [(Medium::Disk, drives), (Medium::Shared, shared)].into_iter().filter(|(_, own)| !own.is_empty()).collect();
         Ok(Self { config, directories, windows })
     }
 
@@ -79,7 +89,7 @@ impl Setup {
         let throttle =
             self.config.read_bytes_per_s.map(|bytes_per_s| Arc::new(Throttle { bytes_per_s, free: Mutex::new(Instant::now()) }));
         let mut tiers = Vec::new();
-        for (medium, directory) in self.directories {
+        for (medium, directories) in self.directories {
             let (context, throttle) = (context.clone(), throttle.clone());
             let limits = if medium == Medium::Disk { self.config.disk } else { self.config.shared };
             let tier = Tier {
@@ -87,7 +97,8 @@ impl Setup {
                 bytes_max: limits.map_or(0, |limits| limits.bytes),
                 size_checked: Once::new(),
                 told_full: Once::new(),
-                directory,
+                directories,
+                window_record_bytes: self.config.window_record_bytes,
                 windows: self.windows.clone(),
                 context,
                 throttle,
@@ -114,13 +125,18 @@ impl Storage {
     pub(super) fn submit(&self, medium: Medium, job: Job) {
         let Some(Queues { tier, reads, updates }) = self.0.iter().find(|queues| queues.tier.medium == medium) else { return };
         // The threads outlive their queues.
-        match job {
-            Job::Read { .. } | Job::Probe(..) | Job::ProbeHit(..) => drop(reads.send(job)),
-            Job::Write { key, slot, .. } => drop(updates.send((job, Some(tier.copy(&key, slot.0 as usize, None))))),
-            Job::WriteBare { key, slot, .. } => {
-                drop(updates.send((job, Some(tier.copy(&key, slot.0 as usize, tier.windows.as_ref())))))
+        match (job, updates) {
+            (job, _) if job.is_read() => drop(reads.send(job)),
+            (Job::WriteRun(run), Updates::Disk(updates)) => drop(updates.send(Update::Write(tier.begin_run(run, updates.clone())))),
+            (job, Updates::Disk(updates)) => drop(updates.send(Update::Job(job))),
+            (job, Updates::Shared(updates)) => {
+                let records = match &job {
+                    Job::Write { key, slot, .. } => Some(tier.copy(key, slot.0 as usize, None)),
+                    Job::WriteBare { key, slot, .. } => Some(tier.copy(key, slot.0 as usize, tier.windows.as_ref())),
+                    _ => None,
+                };
+                drop(updates.send((job, records)));
             }
-            _ => drop(updates.send((job, None))),
         }
     }
 }
@@ -134,24 +150,38 @@ struct Records {
 struct Queues {
     tier: Arc<Tier>,
     reads: Sender<Job>,
-    updates: Sender<(Job, Option<Records>)>,
+    updates: Updates,
+}
+
+enum Updates {
+    Disk(Sender<Update>),
+    Shared(Sender<(Job, Option<Records>)>),
 }
 
 impl Queues {
     fn start(tier: Arc<Tier>) -> io::Result<Self> {
-        let ((reads, read_jobs), (updates, update_jobs), (sweeps, sweep_jobs)) = (channel(), channel(), channel());
+        let (reads, read_jobs) = channel();
         let read_jobs = Arc::new(Mutex::new(read_jobs));
         let spawn = |name: &str, run: Box<dyn FnOnce(&Tier) + Send>| {
             let tier = tier.clone();
             std::thread::Builder::new().name(format!("kv-{name}")).spawn(move || run(&tier))
         };
-        for _ in 0..READERS {
+        for _ in 0..READERS * tier.directories.len() {
             let jobs = read_jobs.clone();
             spawn("read", Box::new(move |tier| tier.run_reads(&jobs)))?;
         }
+        if tier.medium == Medium::Disk {
+            let ((updates, update_jobs), (writes, write_jobs)) = (channel(), channel());
+            for jobs in std::iter::repeat_n(Arc::new(Mutex::new(write_jobs)), WRITERS * tier.directories.len()) {
+                spawn("write", Box::new(move |tier| tier.run_writes(&jobs)))?;
+            }
+            spawn("order", Box::new(move |tier| tier.run_in_order(&update_jobs, &writes)))?;
+            return Ok(Self { tier, reads, updates: Updates::Disk(updates) });
+        }
+        let ((updates, update_jobs), (sweeps, sweep_jobs)) = (channel(), channel());
         spawn("write", Box::new(move |tier| tier.run_updates(update_jobs, &sweeps)))?;
         spawn("sweep", Box::new(move |tier| sweep_jobs.into_iter().for_each(|job| tier.report(tier.update(job, None)))))?;
-        Ok(Self { tier, reads, updates })
+        Ok(Self { tier, reads, updates: Updates::Shared(updates) })
     }
 }
 
@@ -178,11 +208,13 @@ struct Tier {
     bytes_max: u64,
     size_checked: Once,
     told_full: Once,
-    directory: Directory,
+    /// One for each drive. All have the same formats.
+    directories: Vec<Directory>,
     windows: Option<Windows>,
+    window_record_bytes: u64,
     context: StreamContext,
     throttle: Option<Arc<Throttle>>,
-    /// Writes that have been submitted and have not ended, by block. A read waits for them.
+    /// Writes that have been submitted and have not ended, by the block that names their file. A read waits for them.
     writing: Mutex<HashMap<BlockHash, u32>>,
     written: Condvar,
     /// Buffers by their length.
@@ -192,18 +224,42 @@ struct Tier {
 impl Tier {
     /// The records of the pages that the block in `slot` has, but for those of the windows `without`.
     fn copy(&self, key: &Key, slot: usize, without: Option<&Windows>) -> Records {
-        let (format, slab) = (self.directory.format(), &self.context.pages.model);
+        let (format, slab) = (self.directory().format(), &self.context.pages.model);
         let takes = |page: usize| slab.is_mapped(slot, page) && without.is_none_or(|windows| !windows.layers()[page]);
         let bytes = format.bytes_with((0..slab.layers()).filter(|page| takes(*page)).count() as u16);
         let mut model = self.buffer(bytes);
         format.fill(&key.name, &mut model, |page| takes(page.into()).then(|| slab.read(slot, page.into())));
-        let head = self.directory.head().map(|head| {
+        let head = self.directory().head().map(|head| {
             let (mut record, find) = (self.buffer(head.bytes()), |page| self.context.pages.find(format.layers() + page));
             head.fill(&key.name, &mut record, |page| Some(find(page)).map(|(slab, index)| slab.read(slot, index)));
             record
         });
-        *self.writing.lock().entry(key.name).or_default() += 1;
+        self.begin_writing(key.name);
         Records { model, head }
+    }
+
+    fn directory(&self) -> &Directory {
+        &self.directories[0]
+    }
+
+    fn on_each(&self, act: impl Fn(&Directory) -> io::Result<()>) -> Result<(), String> {
+        self.directories.iter().try_for_each(|directory| act(directory).map_err(|error| directory.explain(&error)))
+    }
+
+    fn begin_writing(&self, file: BlockHash) {
+        *self.writing.lock().entry(file).or_default() += 1;
+    }
+
+    fn end_writing(&self, file: BlockHash) {
+        let mut writing = self.writing.lock();
+        if let Some(more) = writing.remove(&file).filter(|writes| *writes > 1) {
+            writing.insert(file, more - 1);
+        }
+        self.written.notify_all();
+    }
+
+    fn await_writes(&self, file: &BlockHash) {
+        self.written.wait_while(&mut self.writing.lock(), |writing| writing.contains_key(file));
     }
 
     fn buffer(&self, bytes: usize) -> Buffer {
@@ -226,22 +282,24 @@ impl Tier {
     }
 
     fn update(&self, job: Job, record: Option<Records>) -> Option<Done> {
-        let (directory, explain) = (&self.directory, |error| self.directory.explain(&error));
+        let (directory, explain) = (self.directory(), |error| self.directory().explain(&error));
         Some(match job {
-            Job::Open => Done::Opened(directory.open().inspect(|opened| self.check_size(opened)).map_err(explain)),
+            Job::Open => {
+                let opened = if self.medium == Medium::Disk { self.open_disk() } else { directory.open().map_err(explain) };
+                Done::Opened(opened.inspect(|opened| self.check_size(opened)))
+            }
             Job::Write { key, keep_us, .. } | Job::WriteBare { key, keep_us, .. } => match self.write(&key, record?, keep_us) {
                 Err(error) if files::is_full(&error) => self.full(key, explain(error)),
                 written => written.unwrap_or_else(|error| Done::Written(key, Err(explain(error)))),
             },
-            Job::Touch(key, keep_us) => Done::Touched(directory.touch(&key, keep_us).map_err(explain)),
-            Job::Remove(keys) => {
-                let result = directory.remove(&keys).map_err(explain);
-                Done::Removed(keys, result)
-            }
+            Job::Touch(key, keep_us) => Done::Touched(self.on_each(|directory| directory.touch(&key, keep_us))),
+            Job::Remove(keys) => Done::Removed(keys.clone(), self.on_each(|directory| directory.remove(&keys))),
+            Job::RemoveWindows(keys) => Done::Removed(keys.clone(), self.on_each(|directory| directory.remove_windows(&keys))),
+            Job::Truncate(key, location) => Done::Removed(vec![key], self.on_each(|directory| directory.truncate(location))),
             Job::Sweep(bytes, quotas, evictions) => {
                 Done::Swept(directory.sweep(Sweep::new(bytes, quotas, &evictions)).map_err(explain))
             }
-            Job::Mark(index) => Done::Touched(directory.mark(index).map_err(explain)),
+            Job::Mark(index) => Done::Touched(self.on_each(|directory| directory.mark(index))),
             _ => return None,
         })
     }
@@ -249,7 +307,10 @@ impl Tier {
     /// Warns at the first opening if the tier cannot reach its size.
     fn check_size(&self, opened: &Opened) {
         self.size_checked.call_once(|| {
-            if let Some(bytes) = self.directory.capacity_bytes(opened).filter(|bytes| *bytes < self.bytes_max) {
+            // Each drive gets an equal part.
+            let least = self.directories.iter().filter_map(Directory::capacity_bytes).min();
+            let capacity = least.map(|bytes| bytes.saturating_mul(self.directories.len() as u64).saturating_add(opened.bytes()));
+            if let Some(bytes) = capacity.filter(|bytes| *bytes < self.bytes_max) {
                 let (tier, size, room) = (self.medium.as_str(), ByteSize(self.bytes_max), ByteSize(bytes));
                 tracing::warn!(
                     "--kv-{tier}-size is {size}, but its file system has room for only {room}; the tier will stay smaller"
@@ -265,45 +326,45 @@ impl Tier {
     }
 
     fn write(&self, key: &Key, Records { model: mut record, mut head }: Records, keep_us: u64) -> io::Result<Done> {
-        let stored = (self.medium == Medium::Shared || self.windows.is_some()).then(|| self.directory.stored_bytes(key)).flatten();
+        let stored = self.directory().stored_bytes(key);
         let is_extended = stored.is_some_and(|bytes| self.is_bare(bytes) && bytes < record.len() as u64);
-        let result = if self.medium == Medium::Shared && stored.is_some() && !is_extended {
-            self.directory.touch(key, keep_us).map(|()| Done::Written(*key, Ok(false)))
+        let result = if stored.is_some() && !is_extended {
+            self.directory().touch(key, keep_us).map(|()| Done::Written(*key, Ok(false)))
         } else {
-            self.directory.format().seal(key, &mut record);
-            let keep_us = if is_extended { keep_us.max(self.directory.retained_us(key)) } else { keep_us };
+            self.directory().format().seal(key, &mut record);
+            let keep_us = if is_extended { keep_us.max(self.directory().retained_us(key)) } else { keep_us };
             let done = if is_extended { Done::Extended(*key) } else { Done::Written(*key, Ok(true)) };
-            self.directory.write(key, &record, keep_us).map(|()| done)
+            self.directory().write(key, &record, keep_us).map(|()| done)
         };
         let result = result
-            .and_then(|done| head.iter_mut().try_for_each(|head| self.directory.write_head(key, head, keep_us)).map(|()| done));
+            .and_then(|done| head.iter_mut().try_for_each(|head| self.directory().write_head(key, head, keep_us)).map(|()| done));
         [record].into_iter().chain(head).for_each(|record| self.spare.lock().entry(record.len()).or_default().push(record));
-        let mut writing = self.writing.lock();
-        if let Some(more) = writing.remove(&key.name).filter(|writes| *writes > 1) {
-            writing.insert(key.name, more - 1);
-        }
-        self.written.notify_all();
+        self.end_writing(key.name);
         result
     }
 
     fn run_reads(&self, jobs: &Mutex<Receiver<Job>>) {
-        let mut record = self.directory.read_buffer();
-        let mut head = self.directory.head().map(|format| (format, Buffer::new(format.bytes())));
+        let mut record = self.directory().read_buffer();
+        let mut run = self.run_buffer(0);
+        let mut head = self.directory().head().map(|format| (format, Buffer::new(format.bytes())));
         for job in std::iter::from_fn(|| jobs.lock().recv().ok()) {
             self.report(match job {
                 Job::Read { key, gate, generation, block } => {
-                    let read = self.read(&key, &mut record).map_or_else(identity, |format| {
-                        self.context.place_record((gate, generation, block), (format, 0), (&key.name, &record));
+                    let place = |format: &Format, record: &[u8]| {
+                        self.context.place_record((gate, generation, block), (format, 0), (&key, record))
+                    };
+                    let read = self.read(&key, &mut record, place).map_or_else(identity, |format| {
                         if let Some((own, record)) = &mut head
-                            && self.directory.read_head(&key, record)
+                            && self.directory().read_head(&key, record)
                         {
                             self.throttle.iter().for_each(|throttle| throttle.wait(record.len()));
-                            self.context.place_record((gate, generation, block), (own, format.layers()), (&key.name, record));
+                            self.context.place_record((gate, generation, block), (own, format.layers()), (&key, record));
                         }
                         if self.is_bare(record.len() as u64) { Read::Bare } else { Read::Hit }
                     });
                     Some(Done::Read(key, gate, block, read))
                 }
+                Job::ReadRun(read) => Some(Done::Read(read.key, read.gate, read.block, self.read_run(&read, &mut run))),
                 Job::Probe(load, keys) => Some(Done::Probed(load, self.probe(&keys, None) as u32)),
                 Job::ProbeHit(load, keys) => Some(Done::Probed(load, self.probe(&keys, self.windows.as_ref()) as u32)),
                 _ => None,
@@ -314,31 +375,32 @@ impl Tier {
     /// The leading blocks that have a record, and before whose end the records have these `windows`. What is being written counts.
     fn probe(&self, keys: &[Key], windows: Option<&Windows>) -> usize {
         let is_writing = |key: &Key| self.writing.lock().contains_key(&key.name);
-        let stored = keys.partition_point(|key| is_writing(key) || self.directory.has(key));
-        let has_window = |key: &Key| is_writing(key) || self.directory.stored_bytes(key).is_some_and(|bytes| !self.is_bare(bytes));
+        let stored = keys.partition_point(|key| is_writing(key) || self.directory().has(key));
+        let has_window =
+            |key: &Key| is_writing(key) || self.directory().stored_bytes(key).is_some_and(|bytes| !self.is_bare(bytes));
         windows.map_or(stored, |windows| windows.longest_hit(stored, |block| has_window(&keys[block])))
     }
 
     fn is_bare(&self, record_bytes: u64) -> bool {
-        self.windows.as_ref().is_some_and(|windows| record_bytes == bare_bytes(self.directory.format(), windows))
+        self.windows.as_ref().is_some_and(|windows| record_bytes == bare_bytes(self.directory().format(), windows))
     }
 
-    /// Reads and verifies a record, and gives its format.
-    fn read(&self, key: &Key, record: &mut Buffer) -> Result<&Format, Read> {
-        self.written.wait_while(&mut self.writing.lock(), |writing| writing.contains_key(&key.name));
-        let read = self.directory.read(key, record);
+    /// Reads a record, has `place` verify it, and gives its format.
+    fn read(&self, key: &Key, record: &mut Buffer, place: impl Fn(&Format, &[u8]) -> bool) -> Result<&Format, Read> {
+        self.await_writes(&key.name);
+        let read = self.directory().read(key, record);
         self.throttle.iter().filter(|_| read.is_ok()).for_each(|throttle| throttle.wait(record.len()));
         match read {
-            Ok(Some(format)) if format.verify(key, record) => Ok(format),
+            Ok(Some(format)) if place(format, record) => Ok(format),
             Ok(_) => {
                 tracing::warn!(tier = self.medium.as_str(), block = %key.name, "deleting a damaged KV record");
                 Err(self
-                    .directory
+                    .directory()
                     .remove(&[*key])
-                    .map_or_else(|error| Read::Failed(self.directory.explain(&error)), |()| Read::Damaged))
+                    .map_or_else(|error| Read::Failed(self.directory().explain(&error)), |()| Read::Damaged))
             }
             Err(error) if files::is_gone(&error) => Err(Read::Missing),
-            Err(error) => Err(Read::Failed(self.directory.explain(&error))),
+            Err(error) => Err(Read::Failed(self.directory().explain(&error))),
         }
     }
 }

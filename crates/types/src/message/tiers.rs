@@ -92,6 +92,9 @@ pub struct StoreLoad {
     /// Counter: writes that found the file system full. Not sent.
     #[rkyv(with = Skip)]
     pub full_writes: u64,
+    /// Blocks that wait for their write. Not sent.
+    #[rkyv(with = Skip)]
+    pub unwritten_blocks: u64,
 }
 
 /// A node's tiers. A node that reports them can also fetch and serve blocks.

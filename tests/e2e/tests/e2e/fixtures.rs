@@ -1,5 +1,6 @@
 //! Files that several tests read, make or count.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use millrace_e2e::{repository, tiny_model};
@@ -25,7 +26,15 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// The KV records below `dir`.
-pub fn records(dir: &Path) -> Vec<PathBuf> {
-    files(dir).into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "kv")).collect()
+/// The KV records below `dir`: the file of each, and where it is there. A run's trailer belongs to none.
+pub fn records(dir: &Path) -> Vec<(PathBuf, Range<usize>)> {
+    let mut records = Vec::new();
+    for path in files(dir).into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "kv")) {
+        let bytes = std::fs::read(&path).unwrap_or_default();
+        let count = bytes.windows(8).filter(|magic| magic == b"MILLRKV\0").count();
+        let has_trailer = bytes.len() > 17 && bytes[bytes.len() - 17..].starts_with(b"MILLRUN");
+        let each = (bytes.len() - if has_trailer { 16 * count + 25 } else { 0 }) / count.max(1);
+        records.extend((0..count).map(|at| (path.clone(), at * each..(at + 1) * each)));
+    }
+    records
 }

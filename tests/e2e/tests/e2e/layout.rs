@@ -277,6 +277,7 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/millload/src/command/execute.rs", "the start time of a load test"),
     ("crates/checkpoint/src/strftime.rs", "the date that a chat template asks for"),
     ("crates/node/src/serve/storage/directory.rs", "the age of KV records, which must outlive the process"),
+    ("crates/node/src/serve/storage/directory/runs.rs", "the same"),
     ("coordinator/src/http/stored/objects.rs", "the age of stored responses, which must outlive the process"),
     ("coordinator/src/http/stored/tests.rs", "the same, in its tests"),
     ("crates/millload/src/trace.rs", "it only parses the dates of a log"),

@@ -3,6 +3,8 @@
 //! The mock engine's tokens depend on every byte of KV, so an answer equal to an uncached one shows that the right bytes were loaded.
 #![allow(clippy::unwrap_used)]
 
+#[path = "tiers/runs.rs"]
+mod runs;
 #[path = "tiers/trouble.rs"]
 mod trouble;
 
@@ -139,14 +141,16 @@ async fn damaged_records_and_killed_nodes_change_no_answer() {
     }
     cluster.rests().await;
     let files = records(&cluster.dir());
-    for (number, pair) in files.chunks_exact(16).enumerate() {
-        let mut bytes = fs::read(&pair[0]).unwrap();
+    // From the end of each file, so that no cut hides a later record.
+    for (number, pair) in files.chunks_exact(16).enumerate().rev() {
+        let ((path, record), (other_path, other)) = (&pair[0], &pair[1]);
+        let mut bytes = fs::read(path).unwrap();
         match number % 3 {
-            0 => bytes[1000] ^= 1,
-            1 => bytes.truncate(5000),
-            _ => bytes = fs::read(&pair[1]).unwrap(),
+            0 => bytes[record.start + 1000] ^= 1,
+            1 => bytes.truncate(record.start + 5000),
+            _ => bytes[record.clone()].copy_from_slice(&fs::read(other_path).unwrap()[other.clone()]),
         }
-        fs::write(&pair[0], bytes).unwrap();
+        fs::write(path, bytes).unwrap();
     }
     let damaged = sessions.round(&cluster).await;
     assert!(damaged > 0.0 && damaged < 0.9, "{damaged}");
@@ -252,7 +256,7 @@ async fn shared_storage_is_read_by_both_paths_and_stays_within_its_size() {
     cluster.until("cache stat", |stat| have_read(stat) && stat["hits"]["forwarded"].as_u64() > Some(0)).await;
     sessions.equal_uncached_answers(&cluster).await;
     cluster.restart().await;
-    let bytes: u64 = records(shared.path()).iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum();
+    let bytes: u64 = records(shared.path()).iter().map(|(_, bytes)| bytes.len() as u64).sum();
     assert!((4 << 20..=8 << 20).contains(&bytes), "{bytes}");
 }
 

@@ -5,15 +5,17 @@
 
 use alloc::vec::Vec;
 
-use super::{State, Store};
+use super::Store;
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
 use crate::message::Evict;
 use crate::planted::{TierBug, planted_tier};
-use crate::tier::{Cause, Job, Medium, Quotas};
+use crate::tier::{Cause, Job, Quotas};
 
 /// Evictions remembered while they cannot be carried out; more become one eviction of everything.
 const EVICTIONS_MAX: usize = 512;
+/// Of an eviction, so many blocks are looked up in the pool, so that they count once.
+const COUNTED_BLOCKS_MAX: usize = 1 << 16;
 
 /// How far the storage has followed the log's evictions.
 #[derive(Debug, Default)]
@@ -36,26 +38,34 @@ impl Mark {
 }
 
 impl Store {
-    /// Carries out an operator's eviction, now or as soon as possible. Returns the blocks that are known to go.
-    pub fn evict(&mut self, now: Time, what: &Evict, dry_run: bool) -> Vec<BlockHash> {
-        if self.medium == Medium::Disk && self.state == State::Up {
-            let names = self.index.evict(what, dry_run || planted_tier(TierBug::EvictionMissesDisk));
-            self.delete_removed(now, Some(Cause::Operator));
-            return names;
-        }
+    /// Carries out an operator's eviction, now or as soon as possible. Returns how many blocks are known to go. Of the first few
+    /// thousand, it counts only those for which `counts` holds.
+    pub fn evict(&mut self, now: Time, what: &Evict, dry_run: bool, counts: impl Fn(&BlockHash) -> bool) -> u64 {
+        let trees = self.index.select(what);
+        let blocks: usize = self.index.blocks(&trees).map(<[_]>::len).sum();
+        let uncounted = self.index.blocks(&trees).flatten().take(COUNTED_BLOCKS_MAX).filter(|name| !counts(name)).count();
         if !dry_run {
+            match what {
+                Evict::All => self.backlog.forget(None),
+                Evict::Owner(owner) => self.backlog.forget(Some(*owner)),
+                Evict::Prompt(_) => {}
+            }
             self.evictions.push(what.clone());
+            if !planted_tier(TierBug::EvictionMissesDisk) {
+                self.load.deleted.count(Cause::Operator, self.index.doom(trees));
+            }
+            self.reap(now);
         }
         if self.evictions.len() > EVICTIONS_MAX {
-            self.evictions = alloc::vec![Evict::All];
+            (self.evictions, self.applied_evictions) = (alloc::vec![Evict::All], 0);
         }
-        Vec::new()
+        (blocks - uncounted) as u64
     }
 
     /// Takes the log's evictions from before this process, and carries out those that the storage has not seen.
     pub fn catch_up(&mut self, now: Time, earlier: &[(u64, Evict)]) {
         self.mark.earlier = earlier.to_vec();
-        self.mark.take_missed().iter().for_each(|what| _ = self.evict(now, what, false));
+        self.mark.take_missed().iter().for_each(|what| _ = self.evict(now, what, false, |_| true));
     }
 
     /// Every eviction up to this log index has been passed to this store.
@@ -70,7 +80,7 @@ impl Store {
             return;
         };
         for owner in inherited.into_iter().filter(|owner| !existing.contains(owner)) {
-            self.evict(now, &Evict::Owner(owner), false);
+            self.evict(now, &Evict::Owner(owner), false, |_| true);
         }
     }
 
@@ -86,7 +96,7 @@ impl Store {
         self.retention.set_quotas(Quotas::new(&retained, blocks(self.limits.tenant_bytes)));
         self.apply_retention();
         self.index.set_quotas(quotas.clone());
-        self.delete_removed(now, Some(Cause::Space));
+        self.reap(now);
         (self.quotas, self.refused, self.sweeps.due) = (quotas, None, now);
     }
 

@@ -6,7 +6,8 @@ use alloc::vec::Vec;
 
 use super::{SWEEP_US, State, Store};
 use crate::ids::{BlockHash, Time};
-use crate::tier::{Cause, Key, Medium};
+use crate::tier::run::RunPages;
+use crate::tier::{Key, Medium};
 
 /// A full disk gives up one part in this many of its records.
 const MARGIN_PARTS: u64 = 16;
@@ -60,11 +61,24 @@ impl Store {
 
     /// A write found no space.
     pub(super) fn was_full(&mut self, now: Time, key: &Key, error: String) {
+        let is_window = self.run_writes.front().is_some_and(|write| write.pages == RunPages::Window);
+        let is_repair = self.run_writes.front().is_some_and(|write| write.replaces.is_some());
         self.end_write(now);
         self.load.full_writes += 1;
         // On a disk the blocks that continue it go too. All are written again.
-        let names = if self.medium == Medium::Disk { self.index.remove(&key.name) } else { alloc::vec![key.name] };
-        self.delete_removed(now, None);
+        let names = if is_repair {
+            self.on_unreadable(now, &key.name);
+            alloc::vec![key.name]
+        } else if self.medium == Medium::Disk && !is_window {
+            let trees = self.index.subtree(&key.name);
+            let names = self.index.blocks(&trees).flatten().copied().collect();
+            self.index.doom(trees);
+            names
+        } else {
+            self.lose_window(now, *key);
+            alloc::vec![key.name]
+        };
+        self.reap(now);
         if self.state == State::Up {
             self.space.full = Some(error);
             self.space.unwritten.extend(names);
@@ -82,7 +96,7 @@ impl Store {
             return;
         }
         // Only now does the index list what the disk holds.
-        if self.buffered_bytes > 0 {
+        if self.buffered_bytes > 0 || self.index.is_busy() {
             return;
         }
         if self.medium == Medium::Disk {
@@ -111,7 +125,7 @@ impl Store {
             let bytes = held_bytes.saturating_sub((held_bytes / MARGIN_PARTS).max(self.record_bytes)).max(self.record_bytes);
             self.space.lowered = Some((bytes, now.after(REGROW_US)));
             self.index.set_bytes_max(bytes);
-            self.delete_removed(now, Some(Cause::Space));
+            self.reap(now);
         } else {
             // The sweep leaves its usual headroom below this size, and nothing is written before it has ended.
             self.space.lowered = Some((held_bytes.min(self.limits.bytes), now.after(SWEEP_US)));

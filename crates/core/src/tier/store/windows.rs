@@ -3,7 +3,7 @@
 //! A hit needs the windows before its end only, so a record has them only if the pool counts them as valuable: they end a prefix
 //! that later prompts are likely to share. Other records are *bare*. One is written again when its window becomes valuable.
 
-use super::{QUEUE_MAX, State, Store};
+use super::{QUEUE_MAX, Store};
 use crate::ids::BlockHash;
 use crate::pool::Pool;
 use crate::tier::Read;
@@ -11,15 +11,16 @@ use crate::tier::Read;
 impl Store {
     /// Queues a block of the pool whose window has become valuable.
     pub fn offer_window(&mut self, name: BlockHash) {
-        let is_down = matches!(self.state, State::Down { .. });
-        if self.bare_bytes.is_some() && !is_down && !self.has_window(&name) && self.queue.len() < QUEUE_MAX {
+        // A block that still waits takes its window with it.
+        let is_covered = self.is_down() || self.has_window(&name) || self.backlog.has(&name);
+        if self.bare_bytes.is_some() && !is_covered && self.queue.len() < QUEUE_MAX {
             self.queue.push_back(name);
         }
     }
 
     /// Whether a disk has this record, and it is not known to be bare.
     pub fn has_window(&self, name: &BlockHash) -> bool {
-        self.index.bytes_of(name).is_some_and(|bytes| Some(bytes) != self.bare_bytes)
+        self.index.locate(name).is_some_and(|(location, has_window)| has_window || Some(location.record_bytes) != self.bare_bytes)
     }
 
     /// The size of a cached block's record, if it were written now.
@@ -29,10 +30,10 @@ impl Store {
 
     /// Whether a disk has all that would be written of a block.
     pub(super) fn is_current(&self, pool: &Pool, name: &BlockHash) -> bool {
-        self.has_window(name) || self.index.has(name) && !pool.has_valuable_window(name)
+        !self.index.is_damaged(name) && (self.has_window(name) || self.index.has(name) && !pool.has_valuable_window(name))
     }
 
     pub(super) fn bytes_read(&self, read: &Read) -> u64 {
-        self.bare_bytes.filter(|_| *read == Read::Bare).unwrap_or(self.record_bytes)
+        self.bare_bytes.filter(|_| *read != Read::Hit).unwrap_or(self.record_bytes)
     }
 }

@@ -1,9 +1,11 @@
-//! A tier's files: one for each block, at `MODEL/TENANT/HASH-PARENT.kv` (`docs/protocol.md`).
+//! A tier's files: one for each block or [run](runs), at `MODEL/TENANT/HASH-PARENT.kv` (`docs/protocol.md`).
 //! A model whose records are packed has a second directory for those, and still reads the first. The pages of a draft head are
 //! records of the same names in a directory of their own, which a block may lack.
 //!
 //! A record is written under a temporary name and then renamed, so concurrent writers need no lock. Nothing is synced: a record that a
 //! power cut has torn fails its checksums. A file's modification time is its last use, or the end of its retention.
+
+mod runs;
 
 use std::fs::{self, DirEntry, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
@@ -22,6 +24,7 @@ use millrace_core::tier::{Cause, Deleted, Found, Key, Medium, Opened, Step, Swee
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
+pub(super) use self::runs::Temporary;
 use super::files::{
     create, entries, file_name, is_full, is_gone, listing, make_directory, remove, repair_mode, touch_now, unless_full,
 };
@@ -97,6 +100,8 @@ pub(super) struct Directory {
     /// Those that it reads, in the order in which it looks for a record. It writes the last.
     formats: Vec<Format>,
     head: Option<Format>,
+    /// That of a disk's window records.
+    windows: Option<Format>,
     /// Names this process among the writers.
     writer: String,
     /// Whether the file system can bypass the page cache.
@@ -117,6 +122,7 @@ impl Directory {
             has_slots: false,
             formats,
             head: None,
+            windows: None,
             writer,
             direct: AtomicBool::new(true),
             lock: Mutex::new(None),
@@ -136,6 +142,16 @@ impl Directory {
     pub(super) fn with_head(mut self, head: Option<Format>) -> Self {
         self.head = head;
         self
+    }
+
+    /// With window records, if the model has sliding windows.
+    pub(super) fn with_windows(mut self, has_windows: bool) -> Self {
+        self.windows = (has_windows && self.medium == Medium::Disk).then(|| self.format().of_windows());
+        self
+    }
+
+    pub(super) const fn window_format(&self) -> Option<&Format> {
+        self.windows.as_ref()
     }
 
     pub(super) const fn head(&self) -> Option<&Format> {
@@ -231,18 +247,7 @@ impl Directory {
             return Ok(opened);
         }
         entries(&self.root().join("tmp"))?.iter().try_for_each(|path| remove(path).map(drop))?;
-        let own: Vec<PathBuf> = self.own_models().collect();
-        self.models()?.iter().filter(|model| self.with_head_model().all(|own| own != **model)).try_for_each(fs::remove_dir_all)?;
-        let (now, head_bytes) = (SystemTime::now(), self.head.map_or(0, |head| head.bytes() as u64));
-        for (model, format) in own.iter().zip(&self.formats) {
-            each_record(model, |key, entry| {
-                match found(key, entry, now) {
-                    Some(torn) if !format.allows(torn.bytes) => _ = self.remove_head(&key).and_then(|()| remove(&entry.path()))?,
-                    whole => opened.found.extend(whole.map(|whole| Found::new(key, whole.bytes + head_bytes, whole.stamp_us))),
-                }
-                Ok(())
-            })?;
-        }
+        self.models()?.iter().filter(|model| self.all_models().all(|own| own != **model)).try_for_each(fs::remove_dir_all)?;
         Ok(opened)
     }
 
@@ -255,7 +260,7 @@ impl Directory {
     fn write_mark(&self, index: u64) -> io::Result<()> {
         let model = self.model();
         make_directory(&model)?;
-        for own in self.with_head_model() {
+        for own in self.all_models() {
             entries(&own)?.iter().filter(|path| path.is_dir()).try_for_each(|tenant| File::open(tenant)?.sync_all())?;
         }
         let mut file = create(File::options().write(true).truncate(true), &self.temporary())?;
@@ -310,15 +315,18 @@ impl Directory {
     }
 
     fn write_as(&self, format: &Format, key: &Key, record: &Buffer, keep_us: u64) -> io::Result<()> {
+        let written = self.write_temporary(record, keep_us).and_then(|()| self.rename(&self.temporary(), format, key));
+        written.inspect_err(|_| drop(fs::remove_file(self.temporary())))
+    }
+
+    fn rename(&self, from: &Path, format: &Format, key: &Key) -> io::Result<()> {
         let model = self.model_of(format);
-        let (from, to) = (self.temporary(), path(&model, key));
-        let written = self.write_temporary(record, keep_us).and_then(|()| match fs::rename(&from, &to) {
+        match fs::rename(from, path(&model, key)) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                make_directory(&tenant(&model, key.owner)).and_then(|()| fs::rename(&from, &to))
+                make_directory(&tenant(&model, key.owner)).and_then(|()| fs::rename(from, path(&model, key)))
             }
             renamed => renamed,
-        });
-        written.inspect_err(|_| drop(fs::remove_file(&from)))
+        }
     }
 
     /// Reads a record into a [`Self::read_buffer`], and gives its format. `None` if the file has a length that no record has.
@@ -344,12 +352,10 @@ impl Directory {
         self.with_head_model().try_for_each(|model| keys.iter().try_for_each(|key| remove(&path(&model, key)).map(drop)))
     }
 
-    /// The most that the tier could hold after this opening. For shared storage, whose records are not known yet, that is the whole
-    /// file system.
-    pub(super) fn capacity_bytes(&self, opened: &Opened) -> Option<u64> {
+    /// The most that the tier could add here. For shared storage, whose records are not known yet, that is the whole file system.
+    pub(super) fn capacity_bytes(&self) -> Option<u64> {
         let system = rustix::fs::statvfs(self.root()).ok().filter(|system| system.f_blocks > 0)?;
-        let blocks = if self.medium == Medium::Disk { system.f_bavail } else { system.f_blocks };
-        Some(blocks.saturating_mul(system.f_frsize).saturating_add(opened.found.iter().map(|found| found.bytes).sum()))
+        Some(system.f_frsize.saturating_mul(if self.medium == Medium::Disk { system.f_bavail } else { system.f_blocks }))
     }
 
     /// Trims shared storage, whichever model wrote there, and marks this process as one of its writers.
@@ -445,6 +451,10 @@ impl Directory {
         self.head.iter().map(|format| self.model_of(format)).chain(self.own_models())
     }
 
+    fn all_models(&self) -> impl Iterator<Item = PathBuf> {
+        self.with_head_model().chain(self.windows.iter().map(|format| self.model_of(format)))
+    }
+
     fn models(&self) -> io::Result<Vec<PathBuf>> {
         Ok(entries(self.root())?.into_iter().filter(|path| hash(file_name(path)).is_some() && path.is_dir()).collect())
     }
@@ -507,9 +517,12 @@ fn each_record(model: &Path, mut visit: impl FnMut(Key, &DirEntry) -> io::Result
 /// A listed record's size and stamp, unless it has vanished.
 fn found(key: Key, entry: &DirEntry, now: SystemTime) -> Option<Found> {
     let metadata = entry.metadata().ok()?;
+    Some(Found::new(key, metadata.len().max(1), stamp_us(metadata.modified().ok()?, now)))
+}
+
+fn stamp_us(modified: SystemTime, now: SystemTime) -> i64 {
     let micros = |duration: Duration| i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
-    let stamp_us = metadata.modified().ok()?.duration_since(now).map_or_else(|behind| -micros(behind.duration()), micros);
-    Some(Found::new(key, metadata.len().max(1), stamp_us))
+    modified.duration_since(now).map_or_else(|behind| -micros(behind.duration()), micros)
 }
 
 /// Moves a file's stamp forward; never back, because another node may have retained it for longer.

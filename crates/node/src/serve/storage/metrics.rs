@@ -5,12 +5,13 @@ use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 
 type Series = (&'static str, &'static str, fn(&StoreLoad) -> u64);
 
-const GAUGES: [Series; 5] = [
+const GAUGES: [Series; 6] = [
     ("tier_up", "1 while a storage tier is in use", |store| store.up.into()),
     ("tier_used_bytes", "Size of a tier's records", |store| store.bytes),
     ("tier_capacity_bytes", "Configured size of a tier", |store| store.bytes_max),
     ("tier_retained_blocks", "Blocks that clients asked to retain in a tier", |store| store.retained_blocks),
     ("tier_queued_read_bytes", "Bytes that loads wait for", |store| store.queued_read_bytes),
+    ("tier_unwritten_blocks", "Cached blocks that wait to be written to a tier", |store| store.unwritten_blocks),
 ];
 
 const COUNTERS: [Series; 6] = [

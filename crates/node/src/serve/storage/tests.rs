@@ -45,15 +45,63 @@ fn a_disk_reopens_with_its_whole_records_of_this_model() {
     fs::write(&torn, b"MILLRKV").unwrap();
     let again = directory(Medium::Disk, scratch.path(), 1);
     assert_eq!(again.open().unwrap().mark, 7);
-    let mut found = again.open().unwrap().found;
+    let mut found = Vec::from_iter(again.list_runs().unwrap().into_iter().map(|run| run.first));
     found.sort_by_key(|found| found.key);
     assert_eq!(found.iter().map(|found| found.key).collect::<Vec<_>>(), keys[..2]);
     assert!(found.iter().all(|found| found.stamp_us > 0), "retention is in the stamp");
     let mut record = Buffer::new(again.format().bytes());
     assert!(again.read(&keys[1], &mut record).unwrap().unwrap().verify(&keys[1], &record));
     drop(again);
-    assert!(directory(Medium::Disk, scratch.path(), 2).open().unwrap().found.is_empty());
+    directory(Medium::Disk, scratch.path(), 2).open().unwrap();
     assert!(records(scratch.path()).is_empty(), "another model's records would exceed the size");
+}
+
+#[test]
+fn a_cut_or_torn_run_keeps_its_whole_records() {
+    let scratch = tempfile::tempdir().unwrap();
+    // Records of 1,328 bytes begin within pages, and pass through a buffer that holds only a few.
+    let format = Format::new(Fingerprint([1; 32]), 2, 600).packed();
+    let disk = Directory::new(Medium::Disk, scratch.path(), format);
+    disk.open().unwrap();
+    let names = Vec::from_iter((1..=20).map(|at| BlockHash([at; 16])));
+    let keys =
+        Vec::from_iter((0..20).map(|at: usize| Key::new(Owner(1), at.checked_sub(1).map(|before| names[before]), names[at])));
+    let (mut buffer, bytes) = (Buffer::new(2 * 4096), format.bytes());
+    let mut file = disk.append(&format, 1, &mut buffer).unwrap();
+    for key in &keys {
+        let fill = |record: &mut [u8]| {
+            format.fill(&key.name, record, |_| Some(vec![key.name.0[0]; 600]));
+            format.seal(key, record);
+            true
+        };
+        file.append(bytes, fill).unwrap();
+    }
+    disk.commit(file.finish(60_000_000).unwrap(), &keys[0]).unwrap();
+    let path = records(scratch.path()).remove(0);
+    let holds = |blocks: usize, buffer: &mut Buffer| {
+        let runs = disk.list_runs().unwrap();
+        assert!(runs[0].names == names[..blocks] && runs[0].first.stamp_us > 0, "{runs:?}");
+        assert_eq!(path.metadata().unwrap().len() as usize, blocks * bytes + if blocks > 1 { 16 * blocks + 25 } else { 0 });
+        for (at, key) in (0..).zip(&keys) {
+            let record = disk.read_at((&format, &keys[0]), (at, bytes), buffer);
+            assert_eq!(record.is_ok_and(|record| format.verify(key, record)), (at as usize) < blocks, "record {at} of {blocks}");
+        }
+    };
+    let damage = |change: &dyn Fn(&mut Vec<u8>)| {
+        let (mut content, stamp) = (fs::read(&path).unwrap(), path.metadata().unwrap().modified().unwrap());
+        change(&mut content);
+        fs::write(&path, content).unwrap();
+        fs::File::open(&path).unwrap().set_modified(stamp).unwrap();
+    };
+    holds(20, &mut buffer);
+    damage(&|content| content.truncate(17 * bytes + 900));
+    holds(17, &mut buffer);
+    damage(&|content| content[9 * bytes..].fill(0));
+    holds(9, &mut buffer);
+    damage(&|content| content.truncate(bytes + 5));
+    holds(1, &mut buffer);
+    damage(&|content| content.truncate(bytes - 1));
+    assert!(disk.list_runs().unwrap().is_empty() && !path.exists());
 }
 
 #[test]
@@ -72,7 +120,7 @@ fn packed_records_continue_a_chain_of_released_ones_which_a_released_node_does_n
         format.seal(&child, &mut record);
         packed.write(&child, &record, 0).unwrap();
         assert_eq!([&root, &child].map(|key| packed.stored_bytes(key)), [Some(4096), Some(228)]);
-        assert_eq!(packed.open().unwrap().found.len(), if medium == Medium::Disk { 2 } else { 0 });
+        assert_eq!(packed.list_runs().unwrap().len(), 2);
         let mut read = packed.read_buffer();
         for (key, pages) in [(child, vec![(1, 128..228)]), (root, vec![(0, 128..228), (1, 228..328)])] {
             let format = packed.read(&key, &mut read).unwrap().unwrap();
@@ -185,6 +233,6 @@ fn the_group_can_write_under_any_umask() {
 fn a_size_below_one_block_names_its_flag() {
     let mut options = TierOptions::default();
     (options.kv_disk, options.kv_disk_size) = (Some("d".into()), Some(bytesize::ByteSize(100)));
-    let error = super::options::config(&options, 4096).unwrap_err().to_string();
+    let error = super::options::config(&options, 4096, 0).unwrap_err().to_string();
     assert_eq!(error, "--kv-disk-size is 100 bytes, but one KV block of this model takes 4096");
 }

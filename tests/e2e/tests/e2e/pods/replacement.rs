@@ -45,6 +45,38 @@ async fn has_prompt_on_disk(site: &Site, name: &str) {
 }
 
 #[tokio::test]
+async fn runs_spread_over_drives_and_are_found_when_those_change() {
+    let site = Site::new(1).await;
+    let (coordinator, old) = (site.coordinator(1, ""), site.node("--checksum-engine 0 --kv-disk one --kv-extra-disk two"));
+    coordinator.ready().await;
+    let cached = async |number: usize| {
+        let mut body = completion(1);
+        body["prompt"] = millrace_e2e::prompt(number, 33).into();
+        let answer = http::send(coordinator.api, "POST", "/v1/completions", body.to_string()).await.unwrap().ok();
+        answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
+    };
+    let counts = || ["one", "two", "three"].map(|drive| crate::fixtures::records(&site.path(drive)).len());
+    let hold = async |blocks: usize| {
+        let is_so = async || if counts().iter().sum::<usize>() == blocks { Ok(()) } else { Err(format!("{:?}", counts())) };
+        eventually("the drives hold the blocks", WAIT_MAX, is_so).await;
+    };
+    for number in 0..40 {
+        assert_eq!(cached(number).await, 0);
+    }
+    hold(80).await;
+    assert!(counts()[..2].iter().all(|count| *count > 0), "{:?}", counts());
+    old.kill().await;
+
+    let new = site.node_named("d-2", 11, "--checksum-engine 0 --kv-disk three --kv-extra-disk two --kv-extra-disk one");
+    new.ready().await;
+    for number in 0..40 {
+        assert_eq!(cached(number).await, 32);
+    }
+    assert_eq!(site.millctl("cache evict --all").await.1["dry_run"], false);
+    hold(0).await;
+}
+
+#[tokio::test]
 async fn a_new_node_takes_over_the_disk_of_the_one_that_it_replaces() {
     const FLAGS: &str = "--checksum-engine 0 --kv-disk disk";
     let site = Site::new(1).await;

@@ -1,0 +1,243 @@
+//! Which of its blocks a node with a large cache lists in the cluster's KV index (`docs/design/kv-tiers.md`).
+//!
+//! A listed block stands for all blocks before it, so any choice of them is correct. The node lists a *grid*: the first block of
+//! each chain, every nth, and the few by which the router finds the end of a prompt. The rest of its share goes to the newest other
+//! blocks. Within each kind the oldest entries go first.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use hashbrown::HashMap;
+
+use super::Node;
+use crate::holders::toggle;
+use crate::ids::BlockHash;
+use crate::message::{BlockOp, DELTA_OPS_MAX, Tier};
+use crate::planted::{TierBug, planted_tier};
+use crate::tier::{Index, TierConfig};
+
+/// A node that can hold no more blocks lists all, and walks its cache for each digest. The KV index has room for that on every node.
+const SMALL_BLOCKS_MAX: u64 = (crate::holders::BLOCKS_MAX / crate::cluster::NODES_MAX) as u64;
+/// One part in this many of the share is kept for blocks off the grid.
+const RECENT_PARTS: usize = 4;
+const STRIDE_MAX: u64 = 1024;
+/// Slots, runs and entries that a scan handles in one turn, about a millisecond.
+const SCANNED_PER_TURN: usize = 2048;
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    stamp: u64,
+    is_grid: bool,
+    tier: Tier,
+}
+
+/// Where a walk over the cache stands. It ends with the pool, whose blocks are the newest.
+#[derive(Clone, Copy, Debug)]
+enum Scan {
+    Disk(u32),
+    Pool(u32),
+}
+
+#[derive(Debug)]
+pub(super) struct Listing {
+    share: usize,
+    /// Blocks between two of the grid: a power of two, as the router's search needs.
+    stride: u32,
+    entries: HashMap<BlockHash, Entry>,
+    /// The blocks off the grid, then those on it, oldest first.
+    by_age: [BTreeMap<u64, BlockHash>; 2],
+    clock: u64,
+    digest: u128,
+    scan: Option<Scan>,
+    ops: Vec<BlockOp>,
+}
+
+impl Listing {
+    /// `None` for a node that lists all its blocks.
+    pub(super) fn new(config: &TierConfig, slots: usize) -> Option<Self> {
+        let record_bytes = config.bare_record_bytes.unwrap_or(config.record_bytes).max(1);
+        let capacity = slots as u64 + config.disk.map_or(0, |disk| disk.bytes / record_bytes);
+        let share = config.index_share.filter(|share| capacity > SMALL_BLOCKS_MAX.min((*share).into()))?.max(1) as usize;
+        // With this much room the table never grows, and seldom sorts its tombstones out.
+        let entries = HashMap::with_capacity(2 * share.min(capacity as usize));
+        let (by_age, ops) = Default::default();
+        Some(Self { share, stride: stride(capacity, share), entries, by_age, clock: 0, digest: 0, scan: None, ops })
+    }
+
+    /// Lists a block, or makes its entry the newest.
+    fn add(&mut self, name: BlockHash, is_grid: bool, tier: Tier) {
+        self.clock += 1;
+        let entry =
+            Entry { stamp: self.clock, is_grid: is_grid || self.entries.get(&name).is_some_and(|entry| entry.is_grid), tier };
+        self.update(name, Some(tier));
+        match self.entries.insert(name, entry) {
+            Some(before) => _ = self.by_age[usize::from(before.is_grid)].remove(&before.stamp),
+            None => {
+                self.digest = toggle(self.digest, &name);
+                self.ops.push(BlockOp::Stored(name));
+                self.ops.extend((tier == Tier::Disk).then_some(BlockOp::ToDisk(name)));
+            }
+        }
+        self.by_age[usize::from(entry.is_grid)].insert(entry.stamp, name);
+        if self.entries.len() > self.share {
+            let is_grid = self.by_age[0].len() <= self.share / RECENT_PARTS;
+            let oldest = *self.by_age[usize::from(is_grid)].values().next().expect("the share is exceeded");
+            self.update(oldest, None);
+            self.ops.pop_if(|_| planted_tier(TierBug::WithdrawalUnsaid));
+        }
+    }
+
+    /// Says where a block is now, if it is listed.
+    fn update(&mut self, name: BlockHash, tier: Option<Tier>) {
+        let Some(entry) = self.entries.get_mut(&name).filter(|entry| Some(entry.tier) != tier) else { return };
+        match tier {
+            Some(Tier::Disk) => self.ops.push(BlockOp::ToDisk(name)),
+            // The index has no operation for a move into the pool.
+            Some(_) => self.ops.extend([BlockOp::Evicted(name), BlockOp::Stored(name)]),
+            None => {
+                self.by_age[usize::from(entry.is_grid)].remove(&entry.stamp);
+                self.entries.remove(&name);
+                self.digest = toggle(self.digest, &name);
+                return self.ops.push(BlockOp::Evicted(name));
+            }
+        }
+        entry.tier = tier.unwrap_or(entry.tier);
+    }
+
+    /// Whether a block is on the grid, and far from its withdrawal.
+    fn is_fresh(&self, name: &BlockHash) -> bool {
+        self.entries
+            .get(name)
+            .is_some_and(|entry| entry.is_grid && self.clock - entry.stamp < (self.share / RECENT_PARTS / 2) as u64)
+    }
+
+    /// Lists what the node holds, over the next turns.
+    pub(super) const fn begin_scan(&mut self) {
+        self.scan = Some(Scan::Disk(0));
+    }
+
+    /// Begins anew, after an empty snapshot.
+    pub(super) fn reset(&mut self) {
+        self.entries.clear();
+        (self.by_age, self.digest) = Default::default();
+        self.begin_scan();
+    }
+
+    /// Whether its share may be too small for all blocks.
+    pub(super) const fn is_sparse(&self) -> bool {
+        self.stride > 1
+    }
+
+    pub(super) const fn is_scanning(&self) -> bool {
+        self.scan.is_some()
+    }
+}
+
+/// The least that fits the grid of so many blocks into its part of the share.
+fn stride(blocks: u64, share: usize) -> u32 {
+    if blocks <= share as u64 {
+        1
+    } else {
+        blocks.div_ceil((share - share / RECENT_PARTS) as u64).next_power_of_two().min(STRIDE_MAX) as u32
+    }
+}
+
+const fn is_on_grid(depth: u32, stride: u32) -> bool {
+    depth == 0 || (depth + 1).is_multiple_of(stride)
+}
+
+impl Node {
+    /// The blocks that the KV index should list for this node, in no order. O(those).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn listed_blocks(&self) -> Vec<BlockHash> {
+        let listed = |listing: &Listing| listing.by_age.iter().flat_map(BTreeMap::values).copied().collect();
+        self.tiers.listing.as_ref().map_or_else(|| self.held_blocks(), listed)
+    }
+
+    /// Their number and digest.
+    pub(super) fn listed_digest(&self) -> (u64, u128) {
+        let Some(listing) = &self.tiers.listing else {
+            let held = self.held_blocks();
+            return (held.len() as u64, held.iter().fold(0, toggle));
+        };
+        (listing.entries.len() as u64, listing.digest)
+    }
+
+    /// A block has come to the pool, or has left the pool or the disk.
+    pub(super) fn relist(&mut self, name: BlockHash, is_new: bool) {
+        let (depth, tier) = (self.batch.pool().depth(&name).filter(|_| is_new), self.tier_of(&name));
+        self.change_listing(|listing| match depth {
+            Some(depth) => listing.add(name, is_on_grid(depth, listing.stride), Tier::Device),
+            None => listing.update(name, tier),
+        });
+    }
+
+    /// A request uses a chain. Renews the grid of what the node holds of it, with the blocks by which the router finds that end.
+    pub(super) fn list_chain(&mut self, chain: &[BlockHash]) {
+        let Some(stride) = self.tiers.listing.as_ref().filter(|listing| listing.is_sparse()).map(|listing| listing.stride as usize)
+        else {
+            return;
+        };
+        let held = &chain[..chain.partition_point(|name| self.tier_of(name).is_some())];
+        let to_end = core::iter::successors(Some(held.len()), |blocks| Some(blocks & blocks.wrapping_sub(1)));
+        let grid = (1..=held.len() / stride).rev().map(|step| step * stride).chain(held.first().map(|_| 1));
+        // The start of a chain comes last, so that it is withdrawn last.
+        for depth in to_end.take_while(|blocks| blocks % stride > 0).chain(grid).map(|blocks| blocks - 1) {
+            if self.tiers.listing.as_ref().is_some_and(|listing| !listing.is_fresh(&held[depth])) {
+                self.list(held[depth], true);
+            }
+        }
+    }
+
+    /// Whether a scan can go on. It waits for the log, so that few operations are pending.
+    pub(super) fn is_scan_due(&self) -> bool {
+        let has_room = self.uplinks.publisher.as_ref().is_some_and(|publisher| publisher.has_room_for(2 * DELTA_OPS_MAX));
+        has_room && self.tiers.listing.as_ref().is_some_and(Listing::is_scanning)
+    }
+
+    pub(super) fn scan_some(&mut self) {
+        let Some(listing) = self.tiers.listing.as_ref().filter(|_| self.is_scan_due()) else { return };
+        let (pool, disk) = (self.batch.pool(), self.tiers.disk());
+        let stats = pool.stats();
+        let stride = stride(u64::from(stats.cached) + disk.map_or(0, Index::len) as u64, listing.share);
+        let (mut scan, mut found, mut steps) = (listing.scan, Vec::new(), 0);
+        while steps + found.len() < SCANNED_PER_TURN
+            && let Some(at) = scan
+        {
+            steps += 1;
+            scan = match at {
+                Scan::Disk(number) => Some(disk.and_then(|disk| disk.run(number)).map_or(Scan::Pool(0), |(names, depth)| {
+                    found.extend(names.iter().copied().zip(depth..).filter(|(_, depth)| is_on_grid(*depth, stride)));
+                    Scan::Disk(number + 1)
+                })),
+                Scan::Pool(slot) => (slot < stats.total).then(|| {
+                    found.extend(pool.cached_in(slot).filter(|(_, depth)| is_on_grid(*depth, stride)));
+                    Scan::Pool(slot + 1)
+                }),
+            };
+        }
+        let grid_stride = listing.stride;
+        self.change_listing(|listing| listing.scan = scan);
+        found.into_iter().for_each(|(name, depth)| self.list(name, is_on_grid(depth, grid_stride)));
+    }
+
+    fn list(&mut self, name: BlockHash, is_grid: bool) {
+        if let Some(tier) = self.tier_of(&name) {
+            self.change_listing(|listing| listing.add(name, is_grid, tier));
+        }
+    }
+
+    fn tier_of(&self, name: &BlockHash) -> Option<Tier> {
+        let on_disk = || self.tiers.disk().is_some_and(|disk| disk.has(name)).then_some(Tier::Disk);
+        self.batch.resident(name).map(|_| Tier::Device).or_else(on_disk)
+    }
+
+    fn change_listing(&mut self, change: impl FnOnce(&mut Listing)) {
+        let Some(listing) = &mut self.tiers.listing else { return };
+        change(listing);
+        for op in listing.ops.drain(..) {
+            self.uplinks.publisher.iter_mut().for_each(|publisher| publisher.push(self.now, op));
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Runs: consecutive records of one chain in one file, which is named after the first (`docs/protocol.md`).
+//!
+//! A run of one record is that record alone. A longer one ends with a trailer that lists its blocks, so that opening reads one page
+//! of each file. The records say the same, so a run that has lost its trailer can still be listed.
+
+use alloc::vec::Vec;
+use core::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Found, Key};
+use crate::ids::{AttemptId, BlockHash, Generation, Slot};
+
+/// The most records of a run.
+pub const BLOCKS_MAX: usize = 128;
+/// The longest trailer.
+pub const TRAILER_BYTES_MAX: usize = trailer_bytes(BLOCKS_MAX);
+const MAGIC: [u8; 8] = *b"MILLRUN\x01";
+
+/// The length is odd, so that no run is as long as a single record.
+const fn trailer_bytes(blocks: usize) -> usize {
+    blocks * size_of::<BlockHash>() + 25
+}
+
+/// What follows the records of these blocks, which have `record_bytes` each.
+#[must_use]
+pub fn trailer(names: &[BlockHash], record_bytes: u64) -> Vec<u8> {
+    if names.len() < 2 {
+        return Vec::new();
+    }
+    let mut bytes = Vec::from_iter(names.iter().flat_map(|name| name.0).chain(record_bytes.to_le_bytes()).chain(MAGIC));
+    bytes.push(names.len() as u8);
+    bytes.extend(xxh3_64(&bytes).to_le_bytes());
+    bytes
+}
+
+/// The blocks and the record size of a file of `file_bytes` that ends with `end`, if its trailer is intact.
+#[must_use]
+pub fn read_trailer(end: &[u8], file_bytes: u64) -> Option<(Vec<BlockHash>, u64)> {
+    let blocks = usize::from(end[end.len().checked_sub(9)?]);
+    let stored = &end[end.len().checked_sub(trailer_bytes(blocks))?..];
+    let (names, rest) = stored.split_at(blocks * size_of::<BlockHash>());
+    let (names, record_bytes) =
+        (Vec::from_iter(names.as_chunks().0.iter().copied().map(BlockHash)), u64::from_le_bytes(*rest.first_chunk()?));
+    let is_whole = record_bytes.checked_mul(blocks as u64)?.checked_add(stored.len() as u64) == Some(file_bytes);
+    (is_whole && blocks <= BLOCKS_MAX && trailer(&names, record_bytes) == stored).then_some((names, record_bytes))
+}
+
+/// A run that a listing found.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct FoundRun {
+    /// Its first record, with the size of each and the file's stamp.
+    pub first: Found,
+    /// All its blocks.
+    pub names: Vec<BlockHash>,
+}
+
+impl FoundRun {
+    /// See the fields.
+    #[must_use]
+    pub const fn new(first: Found, names: Vec<BlockHash>) -> Self {
+        Self { first, names }
+    }
+}
+
+/// Where a record is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Location {
+    /// The first record of its run.
+    pub run: Key,
+    /// Records before it there.
+    pub index: u32,
+    /// The size of each.
+    pub record_bytes: u64,
+}
+
+/// Which pages of a block a record has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RunPages {
+    /// All but those of sliding windows.
+    Bare,
+    /// Only those. Such a record is a file of its own, beside the run that has the block's other pages.
+    Window,
+}
+
+/// Blocks that the driver copies from the pool and stores.
+///
+/// The pool does not keep them for it, so that slow storage cannot keep memory from a request. A copy counts if the block
+/// [is valid](Self::is_valid) after it was made, or if it was made before the node's next output.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct RunWrite {
+    /// The first block.
+    pub key: Key,
+    /// All blocks, and where the pool has them.
+    pub blocks: Vec<(BlockHash, Slot)>,
+    /// What is stored of each.
+    pub pages: RunPages,
+    /// The file's stamp, from now.
+    pub keep_us: u64,
+    /// The damaged record that its one block overwrites, instead of making a file. If that is not there, no block is stored.
+    pub replaces: Option<Location>,
+    /// Leading blocks that the pool still has.
+    valid: AtomicUsize,
+}
+
+impl RunWrite {
+    pub(crate) fn new(key: Key, blocks: Vec<(BlockHash, Slot)>, pages: RunPages, keep_us: u64) -> Self {
+        Self { key, valid: AtomicUsize::new(blocks.len()), blocks, pages, keep_us, replaces: None }
+    }
+
+    pub(crate) fn replacing(self, replaces: Option<Location>) -> Self {
+        Self { replaces, ..self }
+    }
+
+    /// The key of block `at`.
+    #[must_use]
+    pub fn key_at(&self, at: usize) -> Key {
+        Key::new(self.key.owner, at.checked_sub(1).map(|before| self.blocks[before].0).or(self.key.parent), self.blocks[at].0)
+    }
+
+    /// Whether the slot of block `at` has held that block until now.
+    #[must_use]
+    pub fn is_valid(&self, at: usize) -> bool {
+        at < self.valid.load(SeqCst)
+    }
+
+    /// Gives up the last valid block if it `is_gone`. The pool evicts a chain from its end.
+    pub(crate) fn revoke_if(&self, is_gone: impl FnOnce(&(BlockHash, Slot)) -> bool) {
+        if let Some(last) = self.valid.load(SeqCst).checked_sub(1).filter(|last| is_gone(&self.blocks[*last])) {
+            self.valid.store(last, SeqCst);
+        }
+    }
+}
+
+/// As [`Job::Read`](super::Job::Read), for a record of a run. The driver deletes only a window record.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct RunRead {
+    /// The record.
+    pub key: Key,
+    /// Where it is.
+    pub location: Location,
+    /// Whether to read the block's window record too.
+    pub window: bool,
+    /// The gate.
+    pub gate: AttemptId,
+    /// The gate's generation.
+    pub generation: Generation,
+    /// The block's position in its sequence.
+    pub block: u32,
+}
