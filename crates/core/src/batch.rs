@@ -159,6 +159,8 @@ pub struct Batch {
     lacks_row: bool,
     /// Whether sequences load the blocks that the pool lacks, those that are about to, and the slots held for no sequence.
     loads: bool,
+    /// Whether a sequence loads into host memory before it takes blocks of the device.
+    loads_off_device: bool,
     misses: VecDeque<Rank>,
     holds: BTreeMap<AttemptId, windows::Claim>,
     /// The holds for sequences that migrate here. Each takes a row for as long as it is among `holds`.
@@ -201,6 +203,7 @@ impl Batch {
             blocked: None,
             lacks_row: false,
             loads: false,
+            loads_off_device: false,
             misses: VecDeque::new(),
             holds: BTreeMap::new(),
             precopies: Vec::new(),

@@ -4,6 +4,8 @@
 //! stay in host memory, so nothing is recomputed. A sequence that starts with computed blocks sits out while they are uploaded, if
 //! others decode, so that an arrival delays nobody else.
 //!
+//! A node with storage loads a history into host memory first. The sequence then waits again if the device has no room.
+//!
 //! With sliding windows a sequence counts with the windows that it keeps while it decodes. A chunk that reads more takes what is left.
 //! Recurrent states count as such windows.
 
@@ -122,7 +124,21 @@ impl Batch {
 
     /// Whether the device has room for the blocks `cached` and `more` others, beside those of the admitted sequences.
     pub(super) fn fits_device(&self, cached: &[SlotRef], more: usize) -> bool {
-        self.device.as_ref().is_none_or(|device| self.device_need().add(cached, more).fits(&device.report))
+        self.device
+            .as_ref()
+            .is_none_or(|device| self.need_of(|sequence| !sequence.is_off_device).add(cached, more).fits(&device.report))
+    }
+
+    /// Lets a loading sequence count on the device, if it fits there and no earlier one has loaded and still waits.
+    pub(super) fn enter_device(&mut self, rank: Rank) -> bool {
+        let sequence = &self.sequences[&rank];
+        let is_passing = || {
+            self.in_phase(Phase::Waiting)
+                .any(|(other_rank, other)| other_rank < rank && other.was_off_device && !sequence.outranks(other))
+        };
+        let enters = !sequence.is_off_device || !is_passing() && self.fits_device(&sequence.table, self.kept());
+        self.sequence(rank).is_off_device = !enters;
+        enters
     }
 
     /// Adds new blocks to the step that is being planned, if they fit.
@@ -183,8 +199,15 @@ impl Batch {
 
     /// Blocks that are only being sent are read from host memory, and do not count.
     fn device_need(&self) -> Distinct {
+        self.need_of(|_| true)
+    }
+
+    fn need_of(&self, counts: impl Fn(&Sequence) -> bool) -> Distinct {
         let mut needed = self.no_blocks();
-        self.seated().chain(self.in_phase(Phase::Receiving)).for_each(|(_, sequence)| _ = needed.add(&sequence.table, 0));
+        self.seated()
+            .chain(self.in_phase(Phase::Receiving))
+            .filter(|(_, sequence)| counts(sequence))
+            .for_each(|(_, sequence)| _ = needed.add(&sequence.table, 0));
         needed
     }
 

@@ -27,9 +27,10 @@ impl Batch {
         &self.pool
     }
 
-    /// From now on a sequence that lacks full blocks waits for [`Self::loaded`] before it computes.
-    pub(crate) const fn load_misses(&mut self) {
-        self.loads = true;
+    /// From now on a sequence that lacks full blocks waits for [`Self::loaded`] before it computes. Loads from storage may take seconds,
+    /// so a node that `has_storage` keeps no blocks of the device for them.
+    pub(crate) const fn load_misses(&mut self, has_storage: bool) {
+        (self.loads, self.loads_off_device) = (true, has_storage && self.device.is_some());
     }
 
     /// A sequence's tenant and the hashes of its full blocks.
@@ -58,7 +59,9 @@ impl Batch {
     /// The first `blocks` blocks of a loading sequence are in place and verified, and nothing writes its slots any more.
     pub(crate) fn loaded(&mut self, attempt: AttemptId, blocks: usize) {
         let Some(rank) = self.loading(attempt) else { return };
-        if !self.seat_again(rank, blocks) {
+        if !self.enter_device(rank) {
+            self.wait_again(rank, blocks);
+        } else if !self.seat_again(rank, blocks) {
             self.sequence(rank).found(blocks);
             self.publish(rank);
             self.set_phase(rank, Phase::Running);
@@ -79,7 +82,7 @@ impl Batch {
     /// A step of a loading sequence alone, for the tokens after its first `blocks` blocks. It counts only after [`Self::adopt_step`].
     /// The engine gets no options with it, so it samples only if it needs none.
     pub(crate) fn step_beside_load(&mut self, now: Time, attempt: AttemptId, blocks: usize) -> Option<StepInput> {
-        let rank = self.loading(attempt).filter(|_| self.flight.is_empty())?;
+        let rank = self.loading(attempt).filter(|_| self.flight.is_empty()).filter(|rank| self.enter_device(*rank))?;
         let (sequence, block_tokens) = (&self.sequences[&rank], usize::from(self.config.block_tokens));
         let extras = sequence.extras.as_ref();
         let plain = extras.is_none_or(|extras| extras.options.logits.is_plain());

@@ -152,7 +152,8 @@ impl Batch {
         };
         let mut claim = Claim::of_hit(&mut self.pool, names, &hit);
         let need = blocks - cached + kept.0;
-        if !self.pool.has_room(need, windows + kept.1) || !self.fits_device(&claim.table, need) {
+        let is_off_device = loads && self.loads_off_device && !sequence.receives && !sequence.was_off_device;
+        if !self.pool.has_room(need, windows + kept.1) || !is_off_device && !self.fits_device(&claim.table, need) {
             claim.release(&mut self.pool);
             return false;
         }
@@ -160,6 +161,7 @@ impl Batch {
         let sequence = self.sequences.get_mut(&rank).expect("ranks in use name sequences");
         (sequence.held.blocks, sequence.held.branch) = (claim.windows, branch);
         sequence.seat(claim.table, cached);
+        (sequence.is_off_device, sequence.was_off_device) = (is_off_device, is_off_device || sequence.was_off_device);
         if !sequence.receives {
             self.misses.extend(loads.then_some(rank));
             self.set_phase(rank, if loads { Phase::Loading } else { Phase::Running });

@@ -61,6 +61,10 @@ pub(super) struct Sequence {
     pub has_lease: bool,
     /// In [`Phase::Loading`]: the node has been asked to load its blocks.
     pub is_load_asked: bool,
+    /// In [`Phase::Loading`]: its blocks do not count on the device.
+    pub is_off_device: bool,
+    /// It has loaded like that before. From then on it waits for the device first, like any other.
+    pub was_off_device: bool,
     /// As it arrived. It holds until the sequence has `trial_end` tokens.
     pub suspicion: Suspicion,
     pub trial_end: usize,
@@ -137,6 +141,8 @@ impl Sequence {
             drops_results: false,
             has_lease: false,
             is_load_asked: false,
+            is_off_device: false,
+            was_off_device: false,
             suspicion,
             trial_end: ticket.tokens.len() + TRIAL_TOKENS as usize,
             is_on_trial: false,

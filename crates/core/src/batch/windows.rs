@@ -102,11 +102,20 @@ impl Batch {
     /// Ends the load of a sequence whose windows it moved, or whose blocks it filled. What was loaded is cached, and the sequence
     /// is admitted again with the hit that it has now. `false` when there is nothing to do.
     pub(super) fn seat_again(&mut self, rank: Rank, blocks: usize) -> bool {
-        let (Some(windows), Some(sequence)) = (self.pool.windows(), self.sequences.get_mut(&rank)) else { return false };
+        let (Some(windows), Some(sequence)) = (self.pool.windows(), self.sequences.get(&rank)) else { return false };
         let (before, loaded) = (sequence.computed, blocks * windows.block_tokens());
         if loaded == before && sequence.held.blocks.start <= windows.first_needed(before) {
             return false;
         }
+        self.wait_again(rank, blocks);
+        self.seat(rank, true);
+        true
+    }
+
+    /// Caches the first `blocks` blocks of a loading sequence, and puts it back into the queue.
+    pub(super) fn wait_again(&mut self, rank: Rank, blocks: usize) {
+        let (loaded, sequence) = (blocks * usize::from(self.config.block_tokens), self.sequence(rank));
+        let before = sequence.computed;
         (sequence.computed, sequence.expected) = (loaded, 0);
         self.publish(rank);
         self.release_table(rank);
@@ -114,8 +123,6 @@ impl Batch {
         self.sequence(rank).computed = before;
         self.sequence(rank).unseat();
         self.set_phase(rank, Phase::Waiting);
-        self.seat(rank, true);
-        true
     }
 
     /// A prefix is a hit only where the windows before its end are there.

@@ -96,7 +96,7 @@ impl Node {
         let retention = Retention::new(slots, slots / 2);
         let listing = Listing::new(&config, slots);
         self.tiers = Tiers { enabled: true, config, listing, stores: stores.collect(), retention, ..Tiers::default() };
-        self.batch.load_misses();
+        self.batch.load_misses(!self.tiers.stores.is_empty());
         self.drain_stores();
     }
 

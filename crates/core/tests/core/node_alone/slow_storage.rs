@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use millrace_core::device::DeviceReport;
 use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
 use millrace_core::message::{Assignment, Frame, Join, Message, ModelIdentity, Role};
@@ -28,14 +29,18 @@ struct Rig {
 impl Rig {
     /// Starts a node on these records, and gives it the prompt.
     fn asked(stored: &[Key], read_bytes_per_s: Option<u64>) -> Self {
+        Self::with_device(stored, read_bytes_per_s, None)
+    }
+
+    fn with_device(stored: &[Key], read_bytes_per_s: Option<u64>, device: Option<DeviceReport>) -> Self {
         let (parts, dtype) = (KvParts::KeysValues, KvDtype::F32);
         let layout = KvLayout { layers: 1, parts, kv_heads: 1, head_dim: 8, block_tokens: BLOCK as u16, dtype };
         let model = ModelIdentity { name: "m".into(), weights: [1; 32], tokenizer: [2; 32], layout };
-        let join = Join { name: "d".into(), role: Role::Decode, address: "d".into(), instance: 1, pid: 1, model, slots: 32 };
-        let (mut setup, mut tiers) = (NodeSetup::new(join, config(32)), TierConfig::default());
+        let join = Join { name: "d".into(), role: Role::Decode, address: "d".into(), instance: 1, pid: 1, model, slots: 64 };
+        let (mut setup, mut tiers) = (NodeSetup::new(join, config(64)), TierConfig::default());
         (tiers.disk, tiers.record_bytes, tiers.read_bytes_per_s) =
             (Some(Limits::new(1 << 30, None)), RECORD_BYTES, read_bytes_per_s);
-        setup.tiers = Some(tiers);
+        (setup.tiers, setup.device) = (Some(tiers), device);
         let mut rig =
             Self { node: Node::from_setup(setup), now: Time(1), written: Vec::new(), reads: VecDeque::new(), went_on: false };
         let mut opened = Opened::default();
@@ -94,6 +99,17 @@ fn waited(read_ms: u64, read_bytes_per_s: Option<u64>) -> (u64, usize) {
         assert!(waited_ms < 20_000, "it waits for ever");
     }
     (waited_ms, rig.reads.len())
+}
+
+#[test]
+fn a_load_keeps_no_other_request_off_the_device() {
+    let (stored, mut device) = (Rig::asked(&[], None).written, DeviceReport::default());
+    device.blocks = BLOCKS as u32 + 4;
+    let mut rig = Rig::with_device(&stored, None, Some(device));
+    assert_eq!((rig.reads.len(), rig.went_on), (BLOCKS, false));
+    let other = Assignment::new(steady(2, (1..=(BLOCKS * BLOCK) as u32).collect(), 1));
+    rig.feed(NodeInput::Frame(UPLINK, Box::new(Frame::Assignment(other))));
+    assert_eq!((rig.written.len(), rig.node.loading().count()), (BLOCKS, 1), "the other one has been computed");
 }
 
 #[test]
