@@ -28,8 +28,6 @@ TINY_HEAD_DIM, HEAD_DIM = 16, 4
 # KV of a token in bf16: that model's, and Llama 70B's.
 TINY_BYTES, REAL_BYTES = 3 * 2 * HEAD_DIM * 2, 80 * 2 * 8 * 128 * 2
 TIMING, LINK_BYTES_PER_S = "llama-70b,device=h100,tp=4", 12.5e9
-TTFT_MS, TPOT_MS = 2400, 30
-SLO = f"--slo=ttft={TTFT_MS},tpot={TPOT_MS}"
 NODE = "--block-size 64 --kv-blocks 6000 --step-tokens 8192 --max-num-seqs 256"
 DIFFERENCE_MAX = 0.05
 
@@ -86,7 +84,10 @@ def main() -> None:
     parser.add_argument("--rate", type=float, default=16, help="requests/s; the default is near the limit of 4 nodes")
     parser.add_argument("--prefill", type=int, default=2)
     parser.add_argument("--decode", type=int, default=2)
+    parser.add_argument("--ttft-ms", type=int, default=2400)
+    parser.add_argument("--tpot-ms", type=int, default=30)
     args = parser.parse_args()
+    slo = f"--slo=ttft={args.ttft_ms},tpot={args.tpot_ms}"
     args.out.mkdir(parents=True, exist_ok=True)
     millload, trace, plan = args.bin / "millload", args.out / "trace.jsonl", args.out / "plan.jsonl"
     trace.write_text(sizing_traces.text(sizing_traces.trace(args.traces, args.load, args.requests)))
@@ -94,11 +95,11 @@ def main() -> None:
     shape = f"--prefill {args.prefill} --decode {args.decode} {NODE}"
     head("Cluster", "Met the SLO", "Not completed", "Mean TTFT, ms", "Mean TPOT, ms", "Mean send lag, ms")
     gpus = ["--model=llama-70b", "--tensor-parallel-size=4", "--gateways=3", "--kv-host-size=0", "--max-tokens=0"]
-    run(millload, "simulate", plan, SLO, *shape.split(), *gpus, "-o", args.out / "simulated")
+    run(millload, "simulate", plan, slo, *shape.split(), *gpus, "-o", args.out / "simulated")
     simulated = show("Simulated", args.out / "simulated")
     with at_gpu_speed(args.bin, TIMING, LINK_BYTES_PER_S / REAL_BYTES, f"{shape} --coordinators 3") as cluster:
-        cluster.millctl(f"config set slo.ttft_ms={TTFT_MS} slo.tpot_ms={TPOT_MS}")
-        run(millload, "run", plan, SLO, "--url", cluster.url, "--allow-lag", "--quiet", "-o", args.out / "mock")
+        cluster.millctl(f"config set slo.ttft_ms={args.ttft_ms} slo.tpot_ms={args.tpot_ms}")
+        run(millload, "run", plan, slo, "--url", cluster.url, "--allow-lag", "--quiet", "-o", args.out / "mock")
     difference = abs(show("Real processes, mock engine", args.out / "mock") - simulated)
     if difference > DIFFERENCE_MAX:
         sys.exit(f"the attainments differ by {100 * difference:.1f} points")

@@ -49,9 +49,12 @@ impl Cut {
     }
 }
 
-/// Blocks with all that continues them: the first of each run, parents first.
+/// Blocks with all that continues them.
 #[derive(Debug)]
-pub(crate) struct Subtrees(Vec<Place>);
+pub(crate) struct Subtrees {
+    roots: Vec<Place>,
+    pub blocks: u64,
+}
 
 /// The records of a tier.
 #[derive(Clone, Debug)]
@@ -62,6 +65,8 @@ pub struct Index {
     runs: Runs,
     /// Each run that has a parent, after that block.
     links: BTreeSet<(Place, RunId)>,
+    /// The others.
+    roots: BTreeSet<(Owner, RunId)>,
     all: Share,
     tenants: BTreeMap<Owner, Share>,
     clock: u64,
@@ -77,13 +82,14 @@ pub struct Index {
 
 impl Index {
     pub(crate) fn new(bytes_max: u64, quotas: Quotas, window_bytes: u64) -> Self {
-        let (runs, links, all, tenants, doomed, cuts, damaged) = Default::default();
+        let (runs, links, roots, all, tenants, doomed, cuts, damaged) = Default::default();
         Self {
             bytes_max,
             quotas,
             window_bytes,
             runs,
             links,
+            roots,
             all,
             tenants,
             clock: 0,
@@ -182,7 +188,10 @@ impl Index {
         let (id, _) =
             self.runs.add(Run { depth, retained: retained.into(), ..Run::new(key, bytes, self.clock) }, alloc::vec![key.name]);
         self.count(id, true);
-        parent.into_iter().for_each(|parent| self.update(parent.run(), |index| _ = index.links.insert((parent, id))));
+        match parent {
+            Some(parent) => self.update(parent.run(), |index| _ = index.links.insert((parent, id))),
+            None => _ = self.roots.insert((key.owner, id)),
+        }
         true
     }
 
@@ -267,32 +276,33 @@ impl Index {
 
     /// A block and all that continues it. O(their runs).
     pub(crate) fn subtree(&self, name: &BlockHash) -> Subtrees {
-        self.below(self.runs.find(name).into_iter().collect())
+        self.below(self.runs.find(name))
     }
 
-    /// What an operator means, with the pool's rules. O(runs).
+    /// What an operator means, with the pool's rules. O(first blocks) for a tenant or for all.
     pub(crate) fn select(&self, what: &Evict) -> Subtrees {
-        let of = |owner: Option<Owner>| {
-            let roots = self.runs.iter().filter(|(_, run)| run.parent.is_none() && owner.is_none_or(|owner| run.owner == owner));
-            roots.map(|(id, _)| Place::new(id, 0)).collect()
+        let (roots, share) = match what {
+            Evict::All => (self.roots.range(..), Some(&self.all)),
+            Evict::Owner(owner) => (self.roots.range((*owner, 0)..=(*owner, RunId::MAX)), self.tenants.get(owner)),
+            Evict::Prompt(chain) => return self.below(self.unshared(chain)),
         };
-        self.below(match what {
-            Evict::All => of(None),
-            Evict::Owner(owner) => of(Some(*owner)),
-            Evict::Prompt(chain) => self.unshared(chain).into_iter().collect(),
-        })
+        Subtrees { roots: roots.map(|(_, id)| Place::new(*id, 0)).collect(), blocks: share.map_or(0, |share| share.blocks as u64) }
     }
 
-    /// Their blocks, run by run.
-    pub(crate) fn blocks<'a>(&'a self, trees: &'a Subtrees) -> impl Iterator<Item = &'a [BlockHash]> {
-        trees.0.iter().map(|from| &self.runs[from.run()].names[from.at()..])
+    /// Their blocks, run by run and parents first.
+    pub(crate) fn blocks(&self, trees: &Subtrees) -> impl Iterator<Item = &[BlockHash]> + use<'_> {
+        let mut left = trees.roots.clone();
+        core::iter::from_fn(move || {
+            let from = left.pop()?;
+            left.extend(self.links.range(from.links_onward()).map(|(_, child)| Place::new(*child, 0)));
+            Some(&self.runs[from.run()].names[from.at()..])
+        })
     }
 
     /// Notes that these are to be removed, and returns how many blocks they have.
     pub(crate) fn doom(&mut self, trees: Subtrees) -> u64 {
-        let blocks = self.blocks(&trees).map(|names| names.len() as u64).sum();
-        self.doomed.extend(trees.0);
-        blocks
+        self.doomed.extend(trees.roots);
+        trees.blocks
     }
 
     /// Whether removals have been noted and not carried out.
@@ -306,9 +316,11 @@ impl Index {
         while (self.len() > until || until == 0)
             && let Some(from) = self.doomed.pop()
         {
-            // A later removal may have covered it.
-            if from.at() < self.runs[from.run()].names.len() {
-                self.cut(from);
+            match self.links.range(from.links_onward()).next() {
+                Some((_, child)) => self.doomed.extend([from, Place::new(*child, 0)]),
+                // A later removal may have covered it.
+                None if from.at() < self.runs[from.run()].names.len() => self.cut(from),
+                None => {}
             }
         }
         if !self.may_exceed {
@@ -348,13 +360,9 @@ impl Index {
         self.runs.find(&self.runs[id].parent?)
     }
 
-    fn below(&self, mut places: Vec<Place>) -> Subtrees {
-        let mut done = 0;
-        while let Some(place) = places.get(done) {
-            places.extend(self.links.range(place.links_onward()).map(|(_, child)| Place::new(*child, 0)));
-            done += 1;
-        }
-        Subtrees(places)
+    fn below(&self, root: Option<Place>) -> Subtrees {
+        let trees = Subtrees { roots: root.into_iter().collect(), blocks: 0 };
+        Subtrees { blocks: self.blocks(&trees).map(|names| names.len() as u64).sum(), ..trees }
     }
 
     /// Removes a leaf to make room.
@@ -374,6 +382,9 @@ impl Index {
             let run = index.runs.get_mut(id);
             (run.retained, run.windows) = (run.retained & kept, run.windows & kept);
         });
+        if from.at() == 0 {
+            self.roots.remove(&(location.run.owner, id));
+        }
         if let Some(parent) = parent.filter(|_| from.at() == 0) {
             self.update(parent.run(), |index| {
                 index.links.remove(&(parent, id));
@@ -440,6 +451,7 @@ impl Index {
             assert_eq!(run.depth, parent.map_or(0, |parent| self.runs[parent.run()].depth + parent.at() as u32 + 1));
             assert!(run.names.iter().enumerate().all(|(at, name)| self.runs.find(name) == Some(Place::new(id, at))));
         }
+        assert_eq!(self.roots, self.runs.iter().filter(|(_, run)| run.parent.is_none()).map(|(id, run)| (run.owner, id)).collect());
         assert_eq!(self.all.leaves, self.runs.iter().filter_map(|(id, _)| self.rank(id)).collect());
         assert_eq!(self.all.bytes, self.runs.iter().map(|(id, _)| self.bytes_of(id)).sum::<u64>());
         assert_eq!(self.all.leaves.len(), self.tenants.values().map(|own| own.leaves.len()).sum::<usize>());

@@ -77,7 +77,8 @@ impl Index {
     fn link_all(&mut self) -> Vec<RunId> {
         let parent = |run: &Run| self.runs.find(&run.parent?).filter(|parent| self.runs[parent.run()].owner == run.owner);
         self.links = BTreeSet::from_iter(self.runs.iter().filter_map(|(id, run)| Some((parent(run)?, id))));
-        let mut order = Vec::from_iter(self.runs.iter().filter(|(_, run)| run.parent.is_none()).map(|(id, _)| id));
+        self.roots = self.runs.iter().filter(|(_, run)| run.parent.is_none()).map(|(id, run)| (run.owner, id)).collect();
+        let mut order = Vec::from_iter(self.roots.iter().map(|(_, id)| *id));
         let (mut is_reached, mut done) = (alloc::vec![false; self.runs.ids().len()], 0);
         while let Some(&id) = order.get(done) {
             for (parent, child) in self.links.range(Place::new(id, 0).links_onward()) {

@@ -15,7 +15,7 @@ use crate::tier::{Cause, Job, Quotas};
 /// Evictions remembered while they cannot be carried out; more become one eviction of everything.
 const EVICTIONS_MAX: usize = 512;
 /// Of an eviction, so many blocks are looked up in the pool, so that they count once.
-const COUNTED_BLOCKS_MAX: usize = 1 << 16;
+const COUNTED_BLOCKS_MAX: usize = 1 << 15;
 
 /// How far the storage has followed the log's evictions.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl Store {
     /// thousand, it counts only those for which `counts` holds.
     pub fn evict(&mut self, now: Time, what: &Evict, dry_run: bool, counts: impl Fn(&BlockHash) -> bool) -> u64 {
         let trees = self.index.select(what);
-        let blocks: usize = self.index.blocks(&trees).map(<[_]>::len).sum();
+        let blocks = trees.blocks;
         let uncounted = self.index.blocks(&trees).flatten().take(COUNTED_BLOCKS_MAX).filter(|name| !counts(name)).count();
         if !dry_run {
             match what {
@@ -59,7 +59,7 @@ impl Store {
         if self.evictions.len() > EVICTIONS_MAX {
             (self.evictions, self.applied_evictions) = (alloc::vec![Evict::All], 0);
         }
-        (blocks - uncounted) as u64
+        blocks - uncounted as u64
     }
 
     /// Takes the log's evictions from before this process, and carries out those that the storage has not seen.
