@@ -199,6 +199,10 @@ class Downloads(unittest.TestCase):
         listed = mock_hub.describe(WEIGHTS, self.files[WEIGHTS])
         self.addCleanup(mock_hub.describe.cache_clear)
         listed["size"] = 60 * 10**9
+        # A sparse part of another version, so that the disk need not have that much free.
+        self.snapshot.mkdir(parents=True)
+        with (self.snapshot / f".{WEIGHTS}.millrace-00.part").open("wb") as part:
+            part.truncate(listed["size"])
         self.hub.refusals = [(WEIGHTS, 400, {})]
         self.assertRegex(self.model("pull", "org/tiny", code=1), "400.*60.0 GB.*over 50 GB.*hf download")
 
