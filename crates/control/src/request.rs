@@ -33,6 +33,8 @@ pub use report::REPORT_WAIT_MAX;
 /// An attempt whose first token takes longer is broken, unless it was predicted to take more than a quarter of that: a long prompt may queue,
 /// and machines are slow.
 pub const FIRST_TOKEN_WAIT_MAX: Duration = Duration::from_secs(180);
+/// It gets this much more for each token of an image. No prediction includes the encoder, which may take minutes on a busy CPU.
+const IMAGE_TOKEN_WAIT: Duration = Duration::from_secs(1);
 /// An attempt whose next token takes longer is broken, unless a step is predicted to take more than a quarter of that.
 pub const NEXT_TOKEN_WAIT_MAX: Duration = Duration::from_secs(60);
 /// An answer whose tokens all come in time still ends by then: nodes drop what is older, should nobody have told them that it is over.
@@ -267,7 +269,9 @@ impl RequestState {
         if !self.early.is_empty() {
             GAP_WAIT_MAX
         } else if self.delivered() == running.first {
-            at_least(FIRST_TOKEN_WAIT_MAX, self.expected.first_token)
+            let image_tokens =
+                self.spec().options.images.spans().map(|(span, _)| span.end - span.start).fold(0, u32::saturating_add);
+            at_least(FIRST_TOKEN_WAIT_MAX, self.expected.first_token).saturating_add(IMAGE_TOKEN_WAIT * image_tokens)
         } else {
             at_least(NEXT_TOKEN_WAIT_MAX, self.expected.next_token)
         }

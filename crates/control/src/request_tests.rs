@@ -285,6 +285,17 @@ fn a_long_prompt_has_the_time_that_it_was_predicted_to_need() {
     assert_eq!(drain(&mut request).last(), Some(&Effect::Place));
 }
 
+#[test]
+fn a_prompt_has_time_for_the_encoder_of_its_images() {
+    let (now, mut image) = (Instant::now(), millrace_core::message::PromptImage::default());
+    (image.geometry.grid, image.spans) = ([8, 8], vec![0, 64]);
+    let mut spec = RequestSpec::new("default".into(), vec![10; 130], sampling());
+    spec.options.images.images.push(image);
+    let mut request = RequestState::new(now, RequestId(9), spec);
+    request.placed(now, peer(P), None);
+    assert_eq!(request.deadline(), now + FIRST_TOKEN_WAIT_MAX + Duration::from_secs(128));
+}
+
 /// A large model on processors: the node had measured nothing when the attempt was placed.
 #[test]
 fn a_node_that_turns_out_to_be_slow_has_the_time_that_it_needs() {
