@@ -1,7 +1,8 @@
 //! One storage tier: what is written when, and whether the storage is healthy.
 //!
-//! Every block that the pool caches is queued for writing. The queue holds no reference, so storage never keeps a slot from a
-//! request: a block that is evicted before its turn is dropped. Storage that fails or stalls is taken down and tried again later.
+//! Every block that the pool caches is queued for writing, on a disk with runs after its time in the backlog. Neither holds a
+//! reference, so storage never keeps a slot from a request: a block that is evicted before its turn is dropped. Storage that fails
+//! or stalls is taken down and tried again later.
 
 mod backlog;
 mod opening;
