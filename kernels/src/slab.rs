@@ -257,6 +257,14 @@ impl KvSlab {
         }
     }
 
+    /// Counts as a [write](Self::writes) of a slot, so that an engine gives up its copy.
+    ///
+    /// # Panics
+    /// When `slot` is out of range.
+    pub fn invalidate(&self, slot: usize) {
+        self.writes[slot / self.slots_per_count].fetch_add(1, Ordering::SeqCst);
+    }
+
     /// Borrows a cell for reading. Waits only for a writer that holds it, never for one that waits, so one thread may hold
     /// several read guards.
     ///

@@ -5,6 +5,7 @@
 //! so eviction takes leaves first, the least recently used of them. A [`SlotRef`] whose generation has passed has no effect.
 //! The pool knows nothing of tokens, sequences or bytes. Idea: vLLM's block pool and SGLang's radix cache, one table for both.
 
+mod ends;
 mod tiers;
 mod upkeep;
 mod windows;

@@ -9,6 +9,8 @@ mod quotas;
 pub mod record;
 mod retention;
 pub mod run;
+#[doc(hidden)]
+pub mod shared;
 mod store;
 mod sweep;
 #[cfg(test)]
@@ -100,10 +102,18 @@ pub struct TierConfig {
     pub run_blocks: usize,
     /// Bytes of a record that has only [window pages](run::RunPages::Window).
     pub window_record_bytes: u64,
-    /// How long a chain is idle before it is written to a disk with runs.
+    /// How long a chain is idle before it is written to a tier with runs.
     pub write_delay_us: u64,
     /// The most blocks that the node lists in the cluster's KV index. With `None` it lists all.
     pub index_share: Option<u32>,
+    /// The records of a run on shared storage. With 0 the driver gets no job for those.
+    pub shared_run_blocks: usize,
+    /// A chain of fewer blocks gets plain records there, which earlier releases read too.
+    pub plain_blocks: usize,
+    /// The blocks whose windows a hit needs.
+    pub hit_window_blocks: usize,
+    /// Whether the windows are recurrent states, which earlier releases expect in every record.
+    pub has_states: bool,
 }
 
 impl TierConfig {
@@ -112,10 +122,19 @@ impl TierConfig {
 
     /// Turns on runs and sets the defaults, for records of `record_bytes` and a pool of `pool_bytes`.
     pub fn use_runs(&mut self, record_bytes: u64, pool_bytes: u64) {
-        self.run_blocks = (RUN_BYTES / record_bytes.max(1)).clamp(1, run::BLOCKS_MAX as u64) as usize;
+        self.run_blocks = run_blocks(record_bytes);
         self.write_delay_us = if pool_bytes < DELAYING_POOL_BYTES { 0 } else { WRITE_DELAY_US };
         self.index_share = Some(Self::INDEX_SHARE);
     }
+
+    /// The same for shared storage. All its nodes must state the same size: that of the model's record without window pages.
+    pub fn use_shared_runs(&mut self, record_bytes: u64) {
+        (self.shared_run_blocks, self.plain_blocks) = (run_blocks(record_bytes), run_blocks(record_bytes));
+    }
+}
+
+fn run_blocks(record_bytes: u64) -> usize {
+    (RUN_BYTES / record_bytes.max(1)).clamp(1, run::BLOCKS_MAX as u64) as usize
 }
 
 /// Identifies a record, and places it in its chain.
@@ -245,13 +264,19 @@ pub enum Job {
     Truncate(Key, Location),
     /// Delete the window records of these blocks: [`Done::Removed`].
     RemoveWindows(Vec<Key>),
+    /// Store on shared storage what it lacks of the first blocks of a group, or a window: [`Done::WrittenShared`] or [`Done::Full`].
+    WriteShared(Arc<RunWrite>),
+    /// As [`Job::ReadRun`], where the location is that in a group.
+    ReadShared(RunRead, shared::Group),
+    /// As [`Job::Touch`], for the record at this position of a group, and for the windows of these blocks.
+    TouchShared(shared::Group, usize, Vec<Key>, u64),
 }
 
 impl Job {
     /// Whether it may run beside the jobs that take effect in order.
     #[must_use]
     pub const fn is_read(&self) -> bool {
-        matches!(self, Self::Read { .. } | Self::ReadRun(_) | Self::Probe(..) | Self::ProbeHit(..))
+        matches!(self, Self::Read { .. } | Self::ReadRun(_) | Self::ReadShared(..) | Self::Probe(..) | Self::ProbeHit(..))
     }
 }
 
@@ -279,6 +304,8 @@ pub enum Done {
     Extended(Key),
     /// How many leading blocks of the oldest [`Job::WriteRun`] are stored.
     WrittenRun(Result<usize, String>),
+    /// Of the oldest [`Job::WriteShared`].
+    WrittenShared(Result<shared::Added, String>),
 }
 
 /// How a read ended.

@@ -71,8 +71,8 @@ impl ComputeArgs {
         Self { hosts, ..self }
     }
 
-    /// Has [`Self::open_sized`] page the slab on a GPU too, so that KV outside a sliding window takes no memory. The caller must map
-    /// the cells of a step before it runs, as a node does.
+    /// Has [`Self::open_sized`] page the slab on a GPU too, so that KV outside a sliding window takes no memory. Old recurrent
+    /// states then take none either, on any device. The caller must map the cells of a step before it runs, as a node does.
     #[must_use]
     pub fn paged_on_gpu(self) -> Self {
         Self { pages_device_pool: true, ..self }

@@ -216,7 +216,7 @@ impl ModelEngine {
             schedules_async: false,
             prefetches: Vec::new(),
             in_flight: VecDeque::new(),
-            windows: spec.kv_windows(layout),
+            windows: if slab.whole_slots() < slab.slots() { spec.kv_windows_or_states(layout) } else { spec.kv_windows(layout) },
             pages: spec.page_map(layout),
             is_recurrent: recurrent::is_recurrent(spec),
             decoder,

@@ -18,7 +18,7 @@ pub struct TierOptions {
     /// A directory on another drive, which takes an equal part of --kv-disk-size; may be repeated
     #[arg(long, value_name = "PATH", requires = "kv_disk", conflicts_with = "kv_disk_slots")]
     pub kv_extra_disk: Vec<PathBuf>,
-    /// Write a prefix to --kv-disk once it has been idle this long, or is ten times as old [default: 30, or 0 with a KV pool under 4 GiB]
+    /// Write a prefix to storage once it has been idle this long, or is ten times as old [default: 30, or 0 with a KV pool under 4 GiB]
     #[arg(long, value_name = "SECONDS")]
     pub kv_write_delay: Option<u16>,
     /// Let N nodes share --kv-disk: each locks its own directory in it, and a further one serves without a disk until it can take one over

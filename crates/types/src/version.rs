@@ -16,10 +16,12 @@ impl Version {
     pub const V3: Self = Self(3);
     /// Options are tagged entries. The log and its snapshots are those of version 3 until a tenant has settings.
     pub const V4: Self = Self(4);
+    /// A KV transfer may leave out recurrent states, as it does old sliding windows. The frames are those of version 4.
+    pub const V5: Self = Self(5);
     /// The oldest version this build supports.
     pub const MIN: Self = Self::V2;
     /// The newest version this build supports.
-    pub const MAX: Self = Self::V4;
+    pub const MAX: Self = Self::V5;
 
     /// The version with this number, if this build supports it.
     #[must_use]

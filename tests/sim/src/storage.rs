@@ -1,9 +1,10 @@
 //! Each host's disk and the shared storage, with the jobs of `millrace_core::tier` carried out on real records.
 
 mod runs;
+mod shared;
 mod sweeps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use millrace_core::ids::{AttemptId, BlockHash, Generation, Time};
 use millrace_core::layout::Windows;
@@ -85,6 +86,8 @@ pub struct Storage {
     pub cut_runs: u64,
     /// Damaged records that were written again.
     pub repairs: u64,
+    /// Blocks that were read from a run on shared storage.
+    pub shared_run_reads: u64,
     /// How long a job takes, microseconds.
     job_us: (u64, u64),
     /// Nodes that write to shared storage.
@@ -96,6 +99,9 @@ pub struct Storage {
     disks: Vec<Records>,
     run_disks: Vec<runs::Disk>,
     shared: Records,
+    /// Those of them that belong to the directories of runs and windows, and the links to runs.
+    packed: BTreeSet<Key>,
+    links: BTreeMap<BlockHash, Key>,
     /// When each record last came into being on shared storage, as a serial number.
     births: BTreeMap<BlockHash, (u64, Key)>,
     serial: u64,
@@ -119,6 +125,8 @@ impl Storage {
         };
         (config.disk, config.shared) = (limits(4), limits(2));
         config.run_blocks = random.pick(&[0, 1, 3, 8, 128]);
+        config.shared_run_blocks = random.pick(&[0, 1, 2, 2, 3]);
+        config.plain_blocks = random.pick(&[0, config.shared_run_blocks]);
         config.write_delay_us = random.pick(&[0, 0, 2_000, 100_000]);
         config.index_share = random.pick(&[None, None, Some(16), Some(64), Some(1000)]);
         Self {
@@ -134,6 +142,9 @@ impl Storage {
             windows: None,
             disks: vec![Records::new(); hosts.end],
             shared: Records::new(),
+            packed: BTreeSet::new(),
+            links: BTreeMap::new(),
+            shared_run_reads: 0,
             births: BTreeMap::new(),
             serial: 0,
             records_max,
@@ -155,6 +166,7 @@ impl Storage {
         (config.record_bytes, config.bare_record_bytes) = (self.record_bytes(), self.bare_bytes().map(|bytes| bytes as u64));
         config.window_record_bytes =
             self.windows.as_ref().map_or(0, |windows| self.format.bytes_with(windows.window_pages() as u16) as u64);
+        config.hit_window_blocks = self.windows.as_ref().map_or(0, Windows::hit_blocks);
         self.config = config;
     }
 
@@ -294,6 +306,13 @@ impl Storage {
         let done = match job {
             Job::Open => Done::Opened(result.map(|()| self.open(now, host, medium))),
             Job::Mark(index) => Done::Touched(result.map(|()| *self.mark(host, medium) = index)),
+            Job::WriteShared(_) | Job::ReadShared(..) | Job::TouchShared(..) | Job::RemoveWindows(_)
+                if medium == Medium::Shared =>
+            {
+                return self.run_on_shared(access, job, result);
+            }
+            Job::Probe(load, keys) if self.config.shared_run_blocks > 0 => Done::Probed(load, self.probe(&keys, false)),
+            Job::ProbeHit(load, keys) if self.config.shared_run_blocks > 0 => Done::Probed(load, self.probe(&keys, true)),
             job if self.has_runs(medium) => return self.run_on_disk(access, job, result),
             Job::Write { key, .. } | Job::WriteBare { key, .. } if self.is_full(host, medium, &key) => {
                 self.full_writes += 1;
@@ -325,7 +344,9 @@ impl Storage {
             }
             Job::Probe(load, keys) => Done::Probed(load, keys.partition_point(|key| self.shared.contains_key(key)) as u32),
             Job::Sweep(..) if failing => Done::Swept(Err("I/O error".into())),
-            Job::Sweep(bytes, quotas, evictions) => return self.begin_sweep(access, Sweep::new(bytes, quotas, &evictions)),
+            Job::Sweep(bytes, quotas, evictions) => {
+                return self.begin_sweep(access, Sweep::new(bytes, quotas, &self.widen(evictions)));
+            }
             other => panic!("{other:?} is not simulated"),
         };
         access.node.push(NodeInput::StorageDone(medium, done));
@@ -351,6 +372,22 @@ impl Storage {
         if Some(record.len()) == self.bare_bytes() { Read::Bare } else { Read::Hit }
     }
 
+    /// A file has been written to shared storage.
+    fn note_shared(&mut self, key: Key, is_new: bool, is_packed: bool) {
+        if is_new {
+            self.serial += 1;
+            self.births.insert(key.name, (self.serial, key));
+        }
+        _ = if is_packed { self.packed.insert(key) } else { self.packed.remove(&key) };
+        let (shared_bytes, limits) = (self.shared.values().map(|(bytes, _)| bytes.len() as u64).sum::<u64>(), self.config.shared);
+        // A sweep leaves an eighth free for all writers, but each may write at least one record before its next sweep.
+        let bytes_max = |bytes: u64| bytes.max(bytes - bytes / 8 + u64::from(self.writers) * self.record_bytes());
+        assert!(
+            limits.is_none_or(|limits| shared_bytes <= bytes_max(limits.bytes)),
+            "I7: shared storage holds {shared_bytes} bytes"
+        );
+    }
+
     /// Now and then the power fails before all of a record is on the disk.
     fn write(&mut self, access: &mut Access<'_>, medium: Medium, key: Key, (mut record, stamp): (Vec<u8>, Time)) -> Progress {
         let (host, is_torn) = (access.host, access.fault(2));
@@ -363,17 +400,9 @@ impl Storage {
             self.of(host, medium).insert(key, (record, stamp));
         }
         let new = before.is_none();
-        if new && medium == Medium::Shared {
-            self.serial += 1;
-            self.births.insert(key.name, (self.serial, key));
+        if medium == Medium::Shared {
+            self.note_shared(key, new, false);
         }
-        let (shared_bytes, limits) = (self.shared.values().map(|(bytes, _)| bytes.len() as u64).sum::<u64>(), self.config.shared);
-        // A sweep leaves an eighth free for all writers, but each may write at least one record before its next sweep.
-        let bytes_max = |bytes: u64| bytes.max(bytes - bytes / 8 + u64::from(self.writers) * self.record_bytes());
-        assert!(
-            limits.is_none_or(|limits| shared_bytes <= bytes_max(limits.bytes)),
-            "I7: shared storage holds {shared_bytes} bytes"
-        );
         let done = if before.is_some_and(|before| before < len) { Done::Extended(key) } else { Done::Written(key, Ok(new)) };
         access.node.push(NodeInput::StorageDone(medium, done));
         if is_torn { Progress::PowerFailed } else { Progress::Done }

@@ -53,6 +53,8 @@ pub struct Reached {
     pub cut_runs: u64,
     /// Damaged records that were written again.
     pub repairs: u64,
+    /// Blocks that were read from a run on shared storage.
+    pub shared_run_reads: u64,
 }
 
 enum Event {
@@ -144,6 +146,7 @@ fn run_world(mut world: World, seed: u64, steps: u64) -> Reached {
         full_writes: world.storage.full_writes,
         cut_runs: world.storage.cut_runs,
         repairs: world.storage.repairs,
+        shared_run_reads: world.storage.shared_run_reads,
         ..world.reached
     }
 }

@@ -66,6 +66,13 @@ impl ModelSpec {
         Windows::new(&layout, &of_pages.collect::<Vec<_>>(), self.max_positions)
     }
 
+    /// The pages that a node keeps only where a prefix may end: the sliding windows, or else the recurrent states.
+    pub fn kv_windows_or_states(&self, layout: KvLayout) -> Option<Windows> {
+        let map = self.page_map(layout);
+        let is_state = map.caches.iter().flat_map(|placed| placed.pages.clone().map(|_| placed.cache.entries().is_none()));
+        self.kv_windows(layout).or_else(|| Windows::of_states(&layout, &is_state.collect::<Vec<_>>()))
+    }
+
     /// What a block of such a layout holds without padding. A window as long as the context counts as none.
     pub fn kv_block_bytes(&self, layout: KvLayout) -> BlockBytes {
         let (mut all, versions) = (BlockBytes::default(), 1 + usize::from(self.long_rope().is_some()));

@@ -142,10 +142,11 @@ impl Batch {
             self.lacks_row = true;
             return false;
         }
+        self.find_branch(rank);
         let sequence = &self.sequences[&rank];
         let (blocks, hit) = (sequence.blocks() + self.growth(sequence), self.hit(sequence));
         let (cached, names) = (hit.blocks, &sequence.names[..self.hits_max(sequence)]);
-        let (loads, branch) = (self.loads && !again && cached < names.len(), self.pool.prefix(names));
+        let loads = self.loads && !again && cached < names.len();
         let (windows, kept) = match again {
             true => (self.windows_min(sequence, &hit, blocks), (0, 0)),
             false => (self.windows_wanted(sequence, &hit, blocks), (self.kept(), self.kept_windows())),
@@ -159,7 +160,7 @@ impl Batch {
         }
         claim.extend(&mut self.pool, blocks - cached, windows);
         let sequence = self.sequences.get_mut(&rank).expect("ranks in use name sequences");
-        (sequence.held.blocks, sequence.held.branch) = (claim.windows, branch);
+        sequence.held.blocks = claim.windows;
         sequence.seat(claim.table, cached);
         (sequence.is_off_device, sequence.was_off_device) = (is_off_device, is_off_device || sequence.was_off_device);
         if !sequence.receives {

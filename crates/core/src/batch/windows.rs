@@ -15,6 +15,7 @@ use crate::ids::{AttemptId, BlockHash, SlotRef, Time};
 use crate::layout::Windows;
 use crate::message::{FailKind, OpenTransfer};
 use crate::pool::{PageOp, Pool, largest};
+use crate::tier::Key;
 
 /// A prompt is admitted with windows for a step's tokens, but for no more than one part in this many of the pool.
 const AHEAD_PARTS: usize = 8;
@@ -26,7 +27,7 @@ pub(super) struct Held {
     pub blocks: Range<usize>,
     /// A KV transfer needs all windows from this block on, so none slides.
     pub fixed_from: Option<usize>,
-    /// Leading blocks that were cached, with or without windows, when it was admitted: where it branches off other prompts.
+    /// Its branch point: leading blocks that were cached, but not as the end of a turn. 0 for none.
     pub branch: usize,
 }
 
@@ -64,6 +65,28 @@ impl Batch {
     /// See [`Pool::take_valued`].
     pub(crate) fn take_valued_windows(&mut self) -> Vec<BlockHash> {
         self.pool.take_valued()
+    }
+
+    /// See [`Pool::take_superseded`].
+    pub(crate) fn take_superseded_windows(&mut self) -> Vec<Key> {
+        self.pool.take_superseded()
+    }
+
+    /// A sequence has a branch point after so many blocks.
+    pub(crate) fn note_branch(&mut self, attempt: AttemptId, blocks: usize) {
+        if let Some(&rank) = self.ranks.get(&attempt) {
+            let held = &mut self.sequence(rank).held;
+            held.branch = held.branch.max(blocks);
+        }
+    }
+
+    /// Notes where a waiting sequence leaves the cached chain, unless a turn has ended there.
+    pub(super) fn find_branch(&mut self, rank: Rank) {
+        let (Some(windows), sequence) = (self.pool.windows(), &self.sequences[&rank]) else { return };
+        let cached = &sequence.names[..self.pool.prefix(&sequence.names[..self.hits_max(sequence)])];
+        if !cached[hit_range(windows, cached.len())].iter().all(|name| self.pool.has_valuable_window(name)) {
+            self.note_branch(sequence.attempt, cached.len());
+        }
     }
 
     /// Takes a sequence whose KV will arrive, unless the sender lacks pages that its windows need.
@@ -233,6 +256,30 @@ impl Batch {
     pub(super) fn end_windows(&mut self, rank: Rank) {
         self.drop_windows(rank, self.sequences[&rank].held.blocks.end, true);
         self.sequence(rank).held.blocks = 0..0;
+        self.end_turn(rank);
+    }
+
+    /// A sequence that has computed its prompt supersedes the earlier turns of its chain.
+    fn end_turn(&mut self, rank: Rank) {
+        let (Some(windows), sequence) = (self.pool.windows().cloned(), &self.sequences[&rank]) else { return };
+        let Sequence { names, table, prompt_tokens, computed, .. } = sequence;
+        if computed < prompt_tokens || table.is_empty() {
+            return;
+        }
+        let (block_tokens, earlier) = (windows.block_tokens(), end_range(&windows, *prompt_tokens).start);
+        // A breakpoint at the end of the prompt moves on with each turn.
+        for retain in sequence.extras.iter().flat_map(|extras| &extras.options.retain) {
+            let blocks = hit_range(&windows, (retain.tokens as usize).min(*prompt_tokens) / block_tokens);
+            if blocks.start < earlier {
+                let until = self.now.after(u64::from(retain.seconds) * 1_000_000);
+                names[blocks].iter().for_each(|name| self.pool.keep_window(name, until));
+            }
+        }
+        self.pool.supersede(self.now, names, &table[..earlier.min(table.len())]);
+        let (asked, answered) = (prompt_tokens / block_tokens, computed / block_tokens);
+        if asked > 0 && answered > asked && !self.pool.note_answer(&names[asked - 1], names[answered - 1]) {
+            names[hit_range(&windows, asked)].iter().for_each(|name| self.pool.keep_window(name, Time(u64::MAX)));
+        }
     }
 
     /// Gives back a sequence's windows before block `before`. If it `ends`, its last ones are valuable too.
@@ -240,8 +287,12 @@ impl Batch {
         let (Some(windows), Some(sequence)) = (self.pool.windows().cloned(), self.sequences.get_mut(&rank)) else { return };
         let held = sequence.held.blocks.clone();
         for block in (held.start..before.min(held.end)).rev() {
-            let valuable = sequence.values_window(&windows, block) || ends && ends_prefix(&windows, sequence.computed, block);
+            let valuable =
+                sequence.values_window(&windows, block) || ends && end_range(&windows, sequence.computed).contains(&block);
             self.pool.release_window(sequence.table[block], valuable);
+            if sequence.branch_range(&windows).contains(&block) {
+                self.pool.keep_window(&sequence.names[block], Time(u64::MAX));
+            }
         }
         sequence.held.blocks = before..held.end.max(before);
         self.blocked = None;
@@ -278,19 +329,29 @@ impl Batch {
 }
 
 impl Sequence {
-    /// Whether a block's window comes before the branch point, the end of the prompt, or the end of a prefix that is to be retained.
+    /// Whether a block's window is on the grid, or comes before the branch point, the end of the prompt or a cache breakpoint.
     pub(super) fn values_window(&self, windows: &Windows, block: usize) -> bool {
         let retained = self.extras.iter().flat_map(|extras| &extras.options.retain).map(|retain| retain.tokens as usize);
-        let mut ends = [self.held.branch * windows.block_tokens(), self.prompt_tokens].into_iter().chain(retained);
-        ends.any(|end| ends_prefix(windows, end, block))
+        windows.is_on_grid(block)
+            || self.branch_range(windows).contains(&block)
+            || retained.chain([self.prompt_tokens]).any(|end| end_range(windows, end).contains(&block))
+    }
+
+    fn branch_range(&self, windows: &Windows) -> Range<usize> {
+        windows.first_kept(self.held.branch * windows.block_tokens())..self.held.branch
     }
 }
 
-/// Whether a hit on a prefix of `tokens` tokens takes a block's window.
-fn ends_prefix(windows: &Windows, tokens: usize, block: usize) -> bool {
+/// The windows that a hit of so many blocks needs.
+const fn hit_range(windows: &Windows, blocks: usize) -> Range<usize> {
+    blocks.saturating_sub(windows.hit_blocks())..blocks
+}
+
+/// Those that a hit on a prefix of `tokens` tokens takes.
+fn end_range(windows: &Windows, tokens: usize) -> Range<usize> {
     // The same prompt again hits up to its last token.
     let again = tokens.saturating_sub(1) / windows.block_tokens() * windows.block_tokens();
-    (windows.first_kept(tokens).min(windows.first_needed(again))..tokens.div_ceil(windows.block_tokens())).contains(&block)
+    windows.first_kept(tokens).min(windows.first_needed(again))..tokens.div_ceil(windows.block_tokens())
 }
 
 /// References on blocks, and on the windows of some.

@@ -191,7 +191,7 @@ impl Node {
 
     /// Tells the protocol version of a link that this node dialed, before [`Input::Dialed`]. Otherwise it counts as 2.
     pub fn link_version(&mut self, link: LinkNo, version: Version) {
-        self.negotiation.add_link(link, version);
+        self.negotiate_windows(link, version);
     }
 
     /// Sizes a link's KV window for its number of data connections. Call it before [`Input::Dialed`].

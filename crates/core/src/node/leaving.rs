@@ -110,7 +110,7 @@ impl Node {
             return self.send_input(attempt, Input::Aborted(FailKind::PeerLost, detail));
         }
         if leaving.machine.skip().window_from() > 0 && !self.negotiation.links.contains(&link) {
-            let detail = "the receiver speaks protocol 2, and needs KV from before the sliding window".into();
+            let detail = "the receiver speaks an older protocol, and needs old windows or recurrent states".into();
             return self.send_input(attempt, Input::Aborted(FailKind::PeerLost, detail));
         }
         leaving.link = Some(link);

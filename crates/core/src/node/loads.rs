@@ -168,6 +168,7 @@ impl Node {
 
     /// A sequence lacks blocks.
     pub(super) fn on_miss(&mut self, attempt: AttemptId, chain: Chain) {
+        self.note_stored_branch(attempt, &chain);
         let reads = self.batch.options(attempt).map(|options| options.reads.clone()).unwrap_or_default();
         let holder = reads.holder.filter(|(source, _)| source.peer.name != self.name);
         let decode = self.splitting.get(&attempt).and_then(|assignment| assignment.decode_node());
@@ -500,7 +501,7 @@ impl Node {
             while part.next < part.end && store.may_read() {
                 let key = Key::of(chain.owner, &chain.names, part.next);
                 let job = Job::Read { key, gate: *gate, generation: part.generation, block: part.next as u32 };
-                store.read_record(self.now, job, part.next >= part.window_from);
+                store.read_record(self.now, job, &chain.names, part.next >= part.window_from);
                 (part.next, part.reading) = (part.next + 1, part.reading + 1);
             }
         }

@@ -31,7 +31,7 @@ impl Node {
     /// Those who wait for the node ask it; but who means a newer incarnation than answered has it dialed once more, unless that one was
     /// dialed already: a dial that began earlier may find a process that has not joined yet.
     pub(super) fn on_dialed(&mut self, PeerLink { link, name, epoch, version, data_connections }: PeerLink) {
-        self.negotiation.add_link(link, version);
+        self.negotiate_windows(link, version);
         self.paces.entry(link).or_default().widen(data_connections);
         let dialed = self.peers.dialing.remove(&name).map(|peer| peer.epoch);
         self.peers.doubts.dispel(&name);

@@ -146,6 +146,7 @@ impl Node {
         }
         if matches!(op, BlockOp::Stored(_)) {
             let from_shared = self.tiers.loads.from_shared.remove(&name);
+            self.tiers.stores.iter_mut().filter(|_| from_shared).for_each(|store| store.on_loaded(&name));
             let stores = self.tiers.stores.iter_mut().filter(|store| !from_shared || store.medium() != Medium::Shared);
             let key = self.batch.pool().record(&name).map(|(key, _)| key);
             stores.for_each(|store| store.on_cached(self.now, name, key));
@@ -189,6 +190,7 @@ impl Node {
             store.retain(self.now, owner, chain, asked);
             let (stored, cached) = (store.index().prefix(chain), self.batch.pool().prefix(chain));
             if store.medium() == Medium::Shared {
+                store.expect(chain, cached);
                 store.touch(self.now, owner, &chain[..cached]);
                 continue;
             }
@@ -250,9 +252,7 @@ impl Node {
             // Coordinators of protocol 2 send no policy.
             self.tiers.stores.iter_mut().filter(|store| !store.knows_quotas()).for_each(|store| store.set_quotas(self.now, &[]));
         }
-        for name in self.batch.take_valued_windows() {
-            self.tiers.stores.iter_mut().for_each(|store| store.offer_window(name));
-        }
+        self.sync_windows();
         self.tiers.stores.iter_mut().for_each(|store| store.turn(self.now, self.batch.pool()));
         self.drain_stores();
         self.tiers.loaded.retain(|attempt, _| self.gateways.contains_key(attempt));
@@ -309,6 +309,7 @@ impl Node {
                     Event::Opened => self.on_disk_opened(),
                     Event::Closed(index) => self.on_disk_closed(&index),
                     Event::Lost(name) => self.on_lost(name),
+                    Event::Regained(name) => self.on_regained(name),
                 }
             }
         }
@@ -330,6 +331,14 @@ impl Node {
         if index.len() > 0 {
             self.tiers.listing.iter_mut().for_each(Listing::reset);
             self.uplinks.publisher.iter_mut().for_each(Publisher::start_over);
+        }
+    }
+
+    fn on_regained(&mut self, name: BlockHash) {
+        match &mut self.tiers.listing {
+            Some(listing) => listing.begin_scan(),
+            None if self.batch.resident(&name).is_some() => {}
+            None => self.announce(&[BlockOp::Stored(name), BlockOp::ToDisk(name)]),
         }
     }
 

@@ -1,19 +1,24 @@
 //! Sliding windows between nodes: which peers accept a transfer without the pages before the window, and the driver's page table.
 //!
-//! A peer of protocol 2 expects every page. Whether a prompt may drop pages must be known before it is computed, so the first long
+//! A peer of protocol 2 expects every page, and one before protocol 5 every recurrent state.
+//! Whether a prompt may drop pages must be known before it is computed, so the first long
 //! prompt for a decode node waits until that node has been dialed.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use super::{LinkNo, Node, NodeOutput};
-use crate::batch::SchedulerInput;
+use crate::batch::{Chain, SchedulerInput};
 use crate::ids::{AttemptId, BlockHash, Time};
+use crate::layout::Windows;
 use crate::message::Assignment;
 use crate::pool::PageOp;
 use crate::tier::Medium;
 use crate::transfer::Skip;
 use crate::version::Version;
+
+/// A shorter continuation on the disk is taken for an answer that the next turn has rewritten.
+const BRANCH_TOKENS_MIN: usize = 2048;
 
 #[derive(Debug, Default)]
 pub(super) struct Negotiation {
@@ -23,13 +28,32 @@ pub(super) struct Negotiation {
     pub(super) waiting: BTreeMap<AttemptId, (Assignment, Time)>,
 }
 
-impl Negotiation {
-    pub(super) fn add_link(&mut self, link: LinkNo, version: Version) {
-        self.links.extend((version >= Version::V3).then_some(link));
-    }
-}
-
 impl Node {
+    pub(super) fn negotiate_windows(&mut self, link: LinkNo, version: Version) {
+        let needed = if self.batch.pool().windows().is_some_and(Windows::are_states) { Version::V5 } else { Version::V3 };
+        self.negotiation.links.extend((version >= needed).then_some(link));
+    }
+
+    /// Passes on what has become valuable to the tiers, and what no longer is.
+    pub(super) fn sync_windows(&mut self) {
+        for name in self.batch.take_valued_windows() {
+            self.tiers.stores.iter_mut().for_each(|store| store.offer_window(name));
+        }
+        let superseded = self.batch.take_superseded_windows();
+        self.tiers.stores.iter_mut().for_each(|store| store.drop_windows(self.now, &superseded));
+    }
+
+    /// Tells the scheduler if a prompt leaves a chain of the disk at a branch point.
+    pub(super) fn note_stored_branch(&mut self, attempt: AttemptId, chain: &Chain) {
+        let Some((windows, disk)) = self.batch.pool().windows().zip(self.tiers.store(Medium::Disk)) else { return };
+        let stored = &chain.names[..disk.index().prefix(&chain.names)];
+        let Some(last) = stored.last().filter(|_| stored.len() > chain.cached) else { return };
+        let lacks_window = !stored[self.window_before(stored.len())..].iter().all(|name| disk.has_window(name));
+        if lacks_window || disk.index().is_continued_by(last, BRANCH_TOKENS_MIN.div_ceil(windows.block_tokens())) {
+            self.batch.note_branch(attempt, stored.len());
+        }
+    }
+
     /// Passes an assignment to the scheduler, now or when its decode node has been dialed.
     pub(super) fn enqueue(&mut self, assignment: Assignment) {
         let ticket = &assignment.ticket;
@@ -90,7 +114,7 @@ impl Node {
 
     pub(super) fn on_pages(&mut self, ops: Vec<PageOp>) {
         for op in &ops {
-            let (PageOp::Set { slot, .. } | PageOp::MoveWindow { to: slot, .. }) = op;
+            let (PageOp::Set { slot, .. } | PageOp::MoveWindow { to: slot, .. }) = op else { continue };
             self.upkeep.forget(*slot);
             self.tiers.stores.iter().for_each(|store| store.on_remapped(*slot));
         }

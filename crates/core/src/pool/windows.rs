@@ -3,12 +3,14 @@
 //! Every block has its pages of the other layers. Its *window*, the pages of the windowed layers, is optional and has references of
 //! its own. Both come out of one budget, so neither kind can run out while the other has room. An idle window stays cached. One that
 //! a sequence only passed through is evicted before anything else; one that ends a likely prefix ages like a block.
+//! Recurrent states are windows of one block.
 //! Idea: vLLM's hybrid KV cache manager.
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::ops::Range;
 
+use super::ends::Ends;
 use super::{Pool, PoolStats};
 use crate::ids::{BlockHash, Slot, SlotRef};
 use crate::layout::Windows;
@@ -32,6 +34,11 @@ pub enum PageOp {
         from: Slot,
         /// Gets them.
         to: Slot,
+    },
+    /// The block's recurrent states are about to lose their pages. An engine that has newer ones must not write them back.
+    Discard {
+        /// The block.
+        slot: Slot,
     },
 }
 
@@ -68,6 +75,7 @@ pub(super) struct WindowPages {
     /// Windows that have become valuable after their block was cached, until storage hears of them.
     valued: BTreeSet<u32>,
     ops: VecDeque<PageOp>,
+    pub(super) ends: Ends,
 }
 
 impl WindowPages {
@@ -90,7 +98,18 @@ impl WindowPages {
     fn remove(&mut self, slot: u32) {
         self.dequeue(slot);
         self.valued.remove(&slot);
+        self.ends.forget(slot);
         self.present -= usize::from(self.by_slot[slot as usize].take().is_some());
+    }
+
+    /// Takes the value from a window that nobody holds. False if it has none to lose.
+    pub(super) fn devalue(&mut self, slot: u32) -> bool {
+        let window = self.by_slot[slot as usize].as_mut().filter(|window| window.valuable && window.refs == 0);
+        window.map(|window| window.valuable = false).is_some()
+    }
+
+    pub(super) fn is_valuable(&self, slot: u32) -> bool {
+        self.by_slot[slot as usize].is_some_and(|window| window.valuable)
     }
 
     fn tell(&mut self, slot: u32, full: bool) {
@@ -117,6 +136,7 @@ impl Pool {
             evictable: BTreeSet::new(),
             valued: BTreeSet::new(),
             ops: VecDeque::new(),
+            ends: Ends::default(),
         };
         (Self { pages: Some(pages), ..Self::new(slots) }, longest)
     }
@@ -218,7 +238,10 @@ impl Pool {
                     pages.present += 1;
                     pages.ops.push_back(PageOp::MoveWindow { from: Slot(slot), to: Slot(to) });
                 }
-                _ => pages.tell(slot, true),
+                _ => {
+                    pages.ops.extend(pages.windows.are_states().then_some(PageOp::Discard { slot: Slot(slot) }));
+                    pages.tell(slot, true);
+                }
             }
             let Some(cached) = cached else { return };
             slot = cached;
@@ -296,8 +319,7 @@ impl Pool {
             pages.pinned.insert(slot);
             pages.pinned_idle.extend((window.refs == 0).then_some(slot));
         } else if window.refs == 0 {
-            let is_retained = used != window.used;
-            let turn = (window.valuable || is_retained, used, slot);
+            let turn = (window.valuable, if window.valuable { used } else { window.used }, slot);
             pages.window(slot).turn = Some(turn);
             pages.evictable.insert(turn);
         }

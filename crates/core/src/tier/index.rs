@@ -5,12 +5,14 @@
 
 mod open;
 mod runs;
+mod strays;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 pub(crate) use self::open::{Kept, Listed};
 use self::runs::{Place, RUNS_MAX, Run, RunId, Runs};
+use self::strays::Strays;
 use super::run::Location;
 use super::{Key, Quotas};
 use crate::identity::Owner;
@@ -41,11 +43,18 @@ pub(crate) struct Cut {
     pub names: Vec<BlockHash>,
     /// Those of them that had a window record.
     pub windows: Vec<Key>,
+    /// Whether its blocks could be found until now.
+    pub was_listed: bool,
 }
 
 impl Cut {
     const fn whole(run: Key, record_bytes: u64, names: Vec<BlockHash>) -> Self {
-        Self { first: run, location: Location { run, index: 0, record_bytes }, names, windows: Vec::new() }
+        Self { first: run, location: Location { run, index: 0, record_bytes }, names, windows: Vec::new(), was_listed: false }
+    }
+
+    fn of(run: Run) -> Self {
+        let windows = run.window_keys(0);
+        Self { windows, ..Self::whole(run.key(0), run.record_bytes, run.names) }
     }
 }
 
@@ -78,6 +87,7 @@ pub struct Index {
     damaged: BTreeMap<BlockHash, usize>,
     /// Blocks that were removed to make room.
     displaced: u64,
+    strays: Strays,
 }
 
 impl Index {
@@ -98,6 +108,7 @@ impl Index {
             cuts,
             damaged,
             displaced: 0,
+            strays: Strays::default(),
         }
     }
 
@@ -147,15 +158,15 @@ impl Index {
     }
 
     pub(crate) fn owners(&self) -> impl Iterator<Item = Owner> + '_ {
-        self.tenants.keys().copied()
+        self.tenants.keys().copied().chain(self.strays.owners())
     }
 
     pub(crate) const fn len(&self) -> usize {
-        self.all.blocks
+        self.all.blocks + self.strays.blocks
     }
 
     pub(crate) const fn bytes(&self) -> u64 {
-        self.all.bytes
+        self.all.bytes + self.strays.bytes
     }
 
     /// Where a block's record is, and whether it has a window record too.
@@ -175,6 +186,7 @@ impl Index {
         if !self.make_room(key, bytes, retained) || !extends && self.runs.len() == RUNS_MAX {
             return false;
         }
+        self.strays.note_parent(key.name);
         self.clock += 1;
         let parent = key.parent.map(|parent| self.runs.find(&parent).expect("a parent is admitted first"));
         if let Some(parent) = parent.filter(|_| extends) {
@@ -217,7 +229,10 @@ impl Index {
             let over_quota = own.map_or(0, |own| own.bytes) + bytes > self.quotas.of(key.owner);
             let share = if over_quota && !planted_tier(TierBug::QuotaIgnored) {
                 own
-            } else if self.all.bytes + bytes > self.bytes_max {
+            } else if self.bytes() + bytes > self.bytes_max {
+                if self.displace_stray() {
+                    continue;
+                }
                 Some(&self.all)
             } else {
                 return true;
@@ -289,6 +304,12 @@ impl Index {
         Subtrees { roots: roots.map(|(_, id)| Place::new(*id, 0)).collect(), blocks: share.map_or(0, |share| share.blocks as u64) }
     }
 
+    /// Whether at least so many blocks continue this one. O(their runs).
+    pub(crate) fn is_continued_by(&self, name: &BlockHash, blocks: usize) -> bool {
+        let trees = Subtrees { roots: self.runs.find(name).into_iter().collect(), blocks: 0 };
+        self.blocks(&trees).flatten().nth(blocks).is_some()
+    }
+
     /// Their blocks, run by run and parents first.
     pub(crate) fn blocks(&self, trees: &Subtrees) -> impl Iterator<Item = &[BlockHash]> + use<'_> {
         let mut left = trees.roots.clone();
@@ -307,7 +328,7 @@ impl Index {
 
     /// Whether removals have been noted and not carried out.
     pub(crate) const fn is_busy(&self) -> bool {
-        !self.doomed.is_empty() || self.may_exceed
+        !self.doomed.is_empty() || self.may_exceed || self.strays.is_due()
     }
 
     /// Carries out noted removals, up to about so many blocks.
@@ -323,9 +344,11 @@ impl Index {
                 None => {}
             }
         }
+        self.adopt_strays(blocks_max);
         if !self.may_exceed {
             return;
         }
+        while self.bytes() > self.bytes_max && self.displace_stray() {}
         let victim = |share: &Share, bytes_max| share.leaves.first().filter(|_| share.bytes > bytes_max).map(|rank| rank.2);
         for tenant in self.owners().map(Some).chain([None]).collect::<Vec<_>>() {
             let own = |index: &Self, tenant| victim(index.tenants.get(&tenant)?, index.quotas.of(tenant));
@@ -375,8 +398,8 @@ impl Index {
     fn cut(&mut self, from: Place) {
         let (id, parent, location) = (from.run(), self.parent_of(from.run()), self.location(from));
         let (run, kept) = (&self.runs[id], from.bit() - 1);
-        let windows = (from.at()..run.names.len()).filter(|at| run.windows >> at & 1 == 1).map(|at| run.key(at)).collect();
-        let (mut cut, used) = (Cut { first: run.key(from.at()), location, names: Vec::new(), windows }, run.used);
+        let windows = run.window_keys(from.at());
+        let (mut cut, used) = (Cut { first: run.key(from.at()), location, names: Vec::new(), windows, was_listed: true }, run.used);
         self.update(id, |index| {
             cut.names = index.runs.cut(from);
             let run = index.runs.get_mut(id);
@@ -433,8 +456,7 @@ impl Index {
     }
 
     fn bytes_of(&self, id: RunId) -> u64 {
-        let run = &self.runs[id];
-        run.names.len() as u64 * run.record_bytes + u64::from(run.windows.count_ones()) * self.window_bytes
+        self.runs[id].bytes(self.window_bytes)
     }
 
     /// `None` unless its last block is a leaf.

@@ -54,6 +54,12 @@ impl Format {
         Self { fingerprint: Fingerprint(blake3::derive_key("millrace window records 1", &self.fingerprint.0)), ..self.packed() }
     }
 
+    /// That of the same records in the runs of shared storage. Earlier releases take them for those of another model.
+    #[must_use]
+    pub fn of_shared_runs(&self) -> Self {
+        Self { fingerprint: Fingerprint(blake3::derive_key("millrace shared runs 1", &self.fingerprint.0)), ..self.packed() }
+    }
+
     /// The block and the length of a record that begins with these bytes, if it has this tenant and parent. They reach to its first page.
     #[must_use]
     pub fn stated(&self, owner: Owner, parent: Option<BlockHash>, start: &[u8]) -> Option<(BlockHash, usize)> {

@@ -54,13 +54,15 @@ pub struct FoundRun {
     pub first: Found,
     /// All its blocks.
     pub names: Vec<BlockHash>,
+    /// Whether it has lost its end, or even all its blocks.
+    pub is_cut: bool,
 }
 
 impl FoundRun {
     /// See the fields.
     #[must_use]
     pub const fn new(first: Found, names: Vec<BlockHash>) -> Self {
-        Self { first, names }
+        Self { first, names, is_cut: false }
     }
 }
 

@@ -1,6 +1,6 @@
 //! One storage tier: what is written when, and whether the storage is healthy.
 //!
-//! Every block that the pool caches is queued for writing, on a disk with runs after its time in the backlog. Neither holds a
+//! Every block that the pool caches is queued for writing, on a tier with runs after its time in the backlog. Neither holds a
 //! reference, so storage never keeps a slot from a request: a block that is evicted before its turn is dropped. Storage that fails
 //! or stalls is taken down and tried again later.
 
@@ -9,6 +9,7 @@ mod opening;
 mod policy;
 mod rate;
 mod runs;
+mod shared;
 mod space;
 mod windows;
 
@@ -67,6 +68,8 @@ pub(crate) enum Event {
     Closed(Box<Index>),
     /// The tier no longer holds this block.
     Lost(BlockHash),
+    /// It holds this one again.
+    Regained(BlockHash),
     /// The tier came up, or went down for this reason.
     Health(Result<(), String>),
 }
@@ -114,6 +117,8 @@ struct Sweeps {
     written: u64,
     /// The sweep in flight: `written` at its start, and its evictions.
     running: Option<(u64, Vec<Evict>)>,
+    /// The writes in flight that began before it.
+    earlier_writes: usize,
     due: Time,
 }
 
@@ -129,6 +134,7 @@ pub(crate) struct Store {
     window_bytes: u64,
     /// 0 if each record is a file.
     run_blocks: usize,
+    groups: shared::Groups,
     state: State,
     retry_us: u64,
     /// Empty for shared storage.
@@ -140,8 +146,8 @@ pub(crate) struct Store {
     queue: VecDeque<BlockHash>,
     /// The last block that found no room. Its children will not find any either.
     refused: Option<BlockHash>,
-    /// The size of each write in flight, in order, and their sum.
-    writes: VecDeque<u64>,
+    /// The size of each write in flight, in order, and whether it is among `run_writes`. The others are buffered.
+    writes: VecDeque<(u64, bool)>,
     buffered_bytes: u64,
     run_writes: VecDeque<Arc<RunWrite>>,
     updates: Flow,
@@ -174,8 +180,12 @@ impl Store {
         let mut load = StoreLoad::default();
         load.bytes_max = limits.bytes;
         let run_blocks = if medium == Medium::Disk { config.run_blocks.min(super::run::BLOCKS_MAX) } else { 0 };
-        let window_bytes =
-            if run_blocks > 0 { config.window_record_bytes } else { record_bytes - config.bare_record_bytes.unwrap_or(0) };
+        let groups = if medium == Medium::Shared { shared::Groups::new(config) } else { shared::Groups::default() };
+        let window_bytes = if run_blocks + groups.blocks > 0 {
+            config.window_record_bytes
+        } else {
+            record_bytes - config.bare_record_bytes.unwrap_or(0)
+        };
         let mut backlog = backlog::Backlog::default();
         backlog.set_delay(config.write_delay_us);
         Self {
@@ -186,6 +196,7 @@ impl Store {
             bare_bytes: config.bare_record_bytes,
             window_bytes,
             run_blocks,
+            groups,
             state: State::Opening,
             retry_us: RETRY_US.0,
             index: Index::new(limits.bytes, Quotas::default(), window_bytes),
@@ -242,7 +253,7 @@ impl Store {
     pub fn is_flushed(&self) -> bool {
         self.state != State::Up
             || self.is_readable()
-                && self.unwritten_blocks() == 0
+                && self.unwritten_blocks() + self.groups.windows.len() == 0
                 && !self.index.is_busy()
                 && self.updates.jobs == 0
                 && !self.space.has_unwritten()
@@ -250,7 +261,9 @@ impl Store {
 
     /// Whether [`Self::turn`] has work to do now.
     pub fn is_due(&self, now: Time) -> bool {
-        self.staged.is_some() || self.index.is_busy() || (!self.queue.is_empty() || self.backlog.is_due(now)) && self.may_write()
+        self.staged.is_some()
+            || self.index.is_busy()
+            || (self.queue.len() + self.groups.windows.len() > 0 || self.backlog.is_due(now)) && self.may_write()
     }
 
     pub fn load(&self, now: Time) -> StoreLoad {
@@ -306,7 +319,9 @@ impl Store {
             let keep_us = self.retention.left_us(now, &chain[at]);
             if later_us.replace(keep_us) != Some(keep_us) && self.state == State::Up {
                 self.index.touch(&chain[at]);
-                if self.updates.jobs < UPDATES_MAX {
+                if self.updates.jobs < UPDATES_MAX && self.groups.blocks > 0 {
+                    self.update(now, self.touch_shared(owner, chain, at, keep_us));
+                } else if self.updates.jobs < UPDATES_MAX {
                     let file = self.locate_in_run(&chain[at]).map_or(Key::of(owner, chain, at), |(location, _)| location.run);
                     self.update(now, Job::Touch(file, keep_us));
                 }
@@ -357,6 +372,7 @@ impl Store {
             Done::Opened(Err(error)) => self.go_down(now, error),
             Done::Written(key, result) => self.written(now, &key, result),
             Done::WrittenRun(result) => self.run_written(now, result),
+            Done::WrittenShared(result) => self.shared_written(now, result),
             Done::Extended(_) => {
                 let bytes = self.end_write(now);
                 self.stored(bytes, (0, bytes - self.bare_bytes.unwrap_or(0)));
@@ -384,19 +400,13 @@ impl Store {
 
     pub fn check(&self) {
         self.index.check();
-        assert!(
-            self.has_runs() || self.buffered_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes),
-            "the write buffer is over its bound"
-        );
+        assert!(self.buffered_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes), "the write buffer is over its bound");
     }
 
     fn may_write(&self) -> bool {
-        let buffer = if self.has_runs() {
-            self.writes.len() < runs::WRITES_MAX
-        } else {
-            self.buffered_bytes + self.record_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes)
-        };
-        let allowed = self.medium == Medium::Disk || self.sweeps.written + self.record_bytes <= self.sweeps.allowance;
+        let buffer = self.run_writes.len() < runs::WRITES_MAX
+            && self.buffered_bytes + self.record_bytes <= WRITE_BUFFER_BYTES.max(2 * self.record_bytes);
+        let allowed = self.medium == Medium::Disk || self.sweeps.written + self.write_bytes_max() <= self.sweeps.allowance;
         self.state == State::Up
             && self.space.takes_writes()
             && !self.index.is_busy()
@@ -407,10 +417,12 @@ impl Store {
 
     fn write_some(&mut self, now: Time, pool: &Pool) {
         let mut copied = 0;
-        while (copied == 0 || copied + self.record_bytes <= COPY_BYTES_PER_TURN)
-            && self.may_write()
-            && let Some(name) = self.next_to_write(now, pool)
-        {
+        while (copied == 0 || copied + self.record_bytes <= COPY_BYTES_PER_TURN) && self.may_write() {
+            if let Some(name) = self.groups.windows.pop_front() {
+                copied += self.write_window(now, pool, name);
+                continue;
+            }
+            let Some(name) = self.next_to_write(now, pool) else { break };
             match pool.record(&name) {
                 _ if self.is_current(pool, &name) => {}
                 Some((key, _)) if key.parent.is_some() && key.parent == self.refused => self.refuse(name),
@@ -419,6 +431,7 @@ impl Store {
                     let chain = successors(Some(name), |name| pool.record(name)?.0.parent.filter(|p| !self.index.has(p)));
                     chain.for_each(|name| self.queue.push_front(name));
                 }
+                Some(_) if self.is_packed(pool, &name) => copied += self.write_group(now, pool, name),
                 Some((key, slot)) if self.has_runs() => copied += self.write_run(now, pool, key, slot),
                 Some((key, slot)) => {
                     let bytes = self.bytes_to_write(pool, &name);
@@ -458,18 +471,20 @@ impl Store {
     }
 
     fn begin_write(&mut self, now: Time, job: Job, bytes: u64) {
-        self.writes.push_back(bytes);
-        self.buffered_bytes += bytes;
+        let is_run = matches!(job, Job::WriteRun(_) | Job::WriteShared(_));
+        self.writes.push_back((bytes, is_run));
+        self.buffered_bytes += if is_run { 0 } else { bytes };
         self.sweeps.written += bytes;
         self.update(now, job);
     }
 
     /// Returns the size of the oldest write, which has ended.
     fn end_write(&mut self, now: Time) -> u64 {
-        let bytes = self.writes.pop_front().expect("each result follows its write");
-        self.run_writes.pop_front();
+        let (bytes, is_run) = self.writes.pop_front().expect("each result follows its write");
+        self.run_writes.drain(..usize::from(is_run));
         self.updates.end(now);
-        self.buffered_bytes -= bytes;
+        self.buffered_bytes -= if is_run { 0 } else { bytes };
+        self.sweeps.earlier_writes = self.sweeps.earlier_writes.saturating_sub(1);
         bytes
     }
 
@@ -496,7 +511,8 @@ impl Store {
     fn delete_removed(&mut self, now: Time) {
         let (cuts, displaced) = self.index.take_cuts();
         self.load.deleted.count(Cause::Space, displaced);
-        self.events.extend(cuts.iter().flat_map(|cut| &cut.names).copied().map(Event::Lost));
+        self.events.extend(self.index.take_regained().into_iter().map(Event::Regained));
+        self.events.extend(cuts.iter().filter(|cut| cut.was_listed).flat_map(|cut| &cut.names).copied().map(Event::Lost));
         self.delete(now, &cuts);
     }
 
@@ -517,7 +533,7 @@ impl Store {
     }
 
     fn delete_windows(&mut self, now: Time, keys: &[Key]) {
-        if self.has_runs() {
+        if self.has_runs() || self.groups.blocks > 0 {
             keys.chunks(REMOVED_FILES_MAX).for_each(|keys| self.remove(now, Job::RemoveWindows(keys.to_vec())));
         }
     }
@@ -582,6 +598,7 @@ impl Store {
         let due = now >= sweeps.due || sweeps.written > sweeps.allowance / 2 || !self.evictions.is_empty();
         if self.medium == Medium::Shared && due && sweeps.running.is_none() {
             (sweeps.running, sweeps.due) = (Some((sweeps.written, self.evictions.clone())), now.after(SWEEP_US));
+            sweeps.earlier_writes = self.writes.len();
             let bytes = self.bytes_max() - self.headroom_bytes();
             self.events.push_back(Event::Job(Job::Sweep(bytes, self.quotas.clone(), core::mem::take(&mut self.evictions))));
         }
@@ -601,7 +618,7 @@ impl Store {
                 self.space.swept(bytes.max(self.load.bytes));
                 self.load.deleted.add(&deleted);
                 (self.load.blocks, self.load.bytes) = (blocks, bytes);
-                self.sweeps.written -= written;
+                self.sweeps.written = self.sweeps.written.saturating_sub(written);
                 self.sweeps.allowance = (self.headroom_bytes() / u64::from(writers.max(1))).max(self.record_bytes);
             }
             Err(error) => {
@@ -627,6 +644,7 @@ impl Store {
         self.events.push_back(Event::Closed(Box::new(index)));
         self.load.dropped_blocks += self.unwritten_blocks() as u64;
         self.queue.clear();
+        self.groups.windows.clear();
         self.backlog.forget(None);
         self.staged = None;
         self.reset_space();

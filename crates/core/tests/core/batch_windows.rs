@@ -8,7 +8,7 @@ use millrace_core::device::{DeviceMemory, DeviceReport};
 use millrace_core::engine::{Sampled, Step};
 use millrace_core::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts, Windows};
-use millrace_core::message::{Evict, FailKind, Options, Ticket};
+use millrace_core::message::{Evict, FailKind, Options, Retain, Ticket};
 use millrace_core::pool::PageOp;
 use millrace_core::sampling::mix;
 
@@ -26,6 +26,9 @@ fn next_token(tokens: &[TokenId]) -> TokenId {
 fn prompt(number: u64, tokens: usize) -> Vec<TokenId> {
     (0..tokens as u64).map(|at| (mix(number << 32 | at) % 1000) as TokenId).collect()
 }
+
+/// A recurrent layer reads what the token before has left.
+const STATE: Option<usize> = Some(2);
 
 /// A KV transfer that has begun: its table, and the first block with windowed pages.
 type Transfer = (Vec<SlotRef>, usize);
@@ -56,7 +59,9 @@ impl Rig {
     fn new(config: BatchConfig, by_layer: &[Option<usize>]) -> Self {
         let (layers, block_tokens) = (by_layer.len() as u16, BLOCK as u16);
         let layout = KvLayout { layers, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 1, block_tokens, dtype: KvDtype::F32 };
-        let windows = Windows::new(&layout, by_layer, config.context_max as usize).unwrap();
+        let is_state = Vec::from_iter(by_layer.iter().map(|window| *window == STATE));
+        let windows =
+            Windows::of_states(&layout, &is_state).or(Windows::new(&layout, by_layer, config.context_max as usize)).unwrap();
         let (pages_max, slots) = (config.slots as usize * by_layer.len(), windows.slots(config.slots as usize) as u32);
         Self {
             batch: Batch::with_windows(config, windows.clone(), slots),
@@ -328,6 +333,39 @@ fn a_shared_prefix_that_lost_its_window_is_recomputed_once() {
 }
 
 #[test]
+fn a_long_session_leaves_the_memory_of_its_old_states_to_others() {
+    // With a state for each turn and each answer, the session alone would take 520 pages.
+    let mut rig = Rig::new(config(90), &[STATE, STATE, STATE, None]);
+    rig.ask(&prompt(0, 201), 1);
+    let mut history = prompt(1, 21);
+    for turn in 0..40 {
+        let known = history.len();
+        history.extend(prompt(turn + 2, 16));
+        // The next turn does not repeat the answer.
+        assert_eq!(rig.ask(&history, 6) as usize, if turn == 0 { 0 } else { known / BLOCK * BLOCK });
+    }
+    assert_eq!(rig.ask(&prompt(0, 203), 1), 200);
+}
+
+#[test]
+fn later_turns_keep_the_states_at_a_branch_point_and_at_a_breakpoint() {
+    let mut rig = Rig::new(config(70), &[STATE, STATE, STATE, None]);
+    let (mut history, mut options) = (prompt(0, 100), Options::default());
+    options.retain = vec![Retain::new(40, 300)];
+    rig.tokens.insert(attempt(0), history.clone());
+    rig.batch.add(rig.now, steady(0, history.clone(), 1), options);
+    rig.drain();
+    rig.run();
+    let leaving_at = |tokens, number| [prompt(0, tokens), prompt(number, 9)].concat();
+    rig.ask(&leaving_at(72, 50), 1);
+    for turn in 1..20 {
+        history.extend(prompt(turn, 24));
+        rig.ask(&history, 1);
+    }
+    assert_eq!([40, 72, 96].map(|tokens| rig.ask(&leaving_at(tokens, 51), 1)), [40, 72, 72]);
+}
+
+#[test]
 fn a_transfer_that_starts_inside_the_window_is_refused() {
     let mut rig = Rig::new(config(40), &HYBRID);
     rig.batch.reserve_window(Time(0), split(steady(0, prompt(0, 40), 4)), Options::default(), 7);
@@ -355,14 +393,15 @@ fn random_request(rig: &mut Rig, dice: &mut Dice, tokens_max: usize) {
 #[test]
 fn random_histories_read_only_right_kv_and_end() {
     let (mut finished, mut hits, mut preemptions, mut moved, mut given_up) = (0, 0, 0, 0, 0);
-    for seed in 0..270 {
+    for seed in 0..340 {
         let mut dice = Dice(seed);
         let window = Some([1, 3, 4, 5, 8, 13, 24][dice.roll(7) as usize]);
         let by_layer = [&[window][..], &[None, window], &[window, Some(1), None]][dice.roll(3) as usize].to_vec();
+        let by_layer = if seed < 270 { by_layer } else { [STATE, STATE, None][..1 + seed as usize % 3].to_vec() };
         let (slots, step_tokens_max) = (3 + dice.roll(30) as u32, [1, 6, 16, 64][dice.roll(4) as usize]);
         let mut rig = Rig::new(BatchConfig { step_tokens_max, context_max: 160, ..config(slots) }, &by_layer);
         rig.batch.enable_pipeline(if (120..210).contains(&seed) { 2 + seed as usize % 2 } else { 1 });
-        if seed >= 180 {
+        if (180..300).contains(&seed) {
             rig.on_device(2 + dice.roll(u64::from(slots) - 1) as u32);
         }
         let tokens_max = (rig.batch.load().total_blocks as usize * BLOCK - 2).min(120);

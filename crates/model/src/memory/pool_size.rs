@@ -151,7 +151,7 @@ fn advice(blocks_fit: u64) -> String {
 /// caller must [map](millrace_kernels::KvSlab::set_mapped) them.
 pub(crate) fn slab_shape(spec: &ModelSpec, layout: KvLayout, blocks: usize, extra_pages: Option<usize>) -> SlabShape {
     let (shape, layers) = (|slots| SlabShape::new(layout.cell_bytes(), layout.layers.into(), slots), usize::from(layout.layers));
-    match spec.kv_windows(layout).zip(extra_pages) {
+    match spec.kv_windows_or_states(layout).zip(extra_pages) {
         Some((windows, extra)) => shape(windows.slots(blocks + extra.div_ceil(layers))).paged(blocks * layers + extra),
         None => shape(blocks),
     }

@@ -72,7 +72,12 @@ impl Request<'_> {
         let parts: Vec<Part> = specs.map(|spec| self.part(&head.checkpoint, spec, layout)).collect();
         let (ranks, rank_bytes) = (parts.len(), parts[0].bytes);
         tracing::info!(path = %file.display(), pages = layout.pages(), ranks, rank_bytes, "drafting with a trained head");
-        Ok(Chosen { layout, blocks_factor: model.spec().kv_windows(whole).map_or(1, |windows| windows.slots(1) + 1), parts, head })
+        Ok(Chosen {
+            layout,
+            blocks_factor: model.spec().kv_windows_or_states(whole).map_or(1, |windows| windows.slots(1) + 1),
+            parts,
+            head,
+        })
     }
 
     fn part(&self, checkpoint: &Checkpoint, spec: HeadSpec, layout: HeadLayout) -> Part {

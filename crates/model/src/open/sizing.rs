@@ -49,7 +49,8 @@ impl<'a> Beside<'a> {
         let Some(chosen) = self.head else { return };
         for (device, part) in devices.iter_mut().zip(&chosen.parts) {
             // Blocks without their recurrent states have the head's pages too.
-            let block_bytes = ((part.block_bytes * chosen.blocks_factor) as f64 * device.stateless_factor) as usize;
+            let factor = if device.stateless_factor > 1.0 { device.stateless_factor } else { chosen.blocks_factor as f64 };
+            let block_bytes = (part.block_bytes as f64 * factor) as usize;
             (device.needs, device.layout) = (device.needs.beside(part.bytes), widen(device.layout, block_bytes));
         }
     }
@@ -77,8 +78,10 @@ pub(super) fn pools(
     let host = host_budget(request, checkpoint, &specs, beside.with(adapter_bytes.iter().sum()));
     let layout = request.layout(checkpoint);
     let size = of_whole_node(size, &specs, layout);
-    let caller_maps = request.placement.pages_device_pool || !request.has_device_pool();
-    let is_paged = caller_maps && checkpoint.spec().kv_windows(layout).is_some();
+    let is_paged = match request.placement.pages_device_pool {
+        true => checkpoint.spec().kv_windows_or_states(layout).is_some(),
+        false => !request.has_device_pool() && checkpoint.spec().kv_windows(layout).is_some(),
+    };
     let paged = |pools| if is_paged { device_size.paged(pools, layout, size) } else { pools };
     if !request.has_device_pool() {
         return device_size.one_pool(&host, size, flag_blocks as u64).map(paged);

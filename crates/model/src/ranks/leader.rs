@@ -100,7 +100,7 @@ impl<'a> Gathered<'a> {
         }
         Ok(Leader {
             membership: group.map(Membership::new),
-            deferred: defers.then(|| DeferredStates::new(pools.host, &memories, place.layout().block_tokens.into())),
+            deferred: defers.then(|| DeferredStates::new(slab.slots(), &memories, place.layout().block_tokens.into())),
             memories,
             layout: place.layout(),
             ranks: place.topology.summary(),
@@ -317,8 +317,9 @@ impl Leader {
         let (pass, spans, locks) = loop {
             let pass = Pass::write_back(self.next_number(), ours());
             let spans = pass.spans(&self.layout);
-            let locks = ledger::lock(&slab, &spans);
-            if pass.write_backs == ours() {
+            if let Some(locks) = ledger::lock_or_wait(&slab, &spans)
+                && pass.write_backs == ours()
+            {
                 break (pass, spans, locks);
             }
         };

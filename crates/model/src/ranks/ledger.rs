@@ -110,11 +110,15 @@ impl Ledger {
 /// Locks all pages of the blocks in `spans`. Whoever holds one may be waiting for another, so this waits with none in hand.
 pub(super) fn lock(slab: &KvSlab, spans: &[Span]) -> Locks {
     loop {
-        let page =
-            |page| spans.iter().map(|span| slab.try_seize(span.slot, page).ok_or((span.slot, page))).collect::<Result<Vec<_>, _>>();
-        match (0..slab.layers()).map(page).collect::<Result<Locks, _>>() {
-            Ok(locks) => return locks,
-            Err((slot, page)) => drop(slab.seize(slot, page)),
+        if let Some(locks) = lock_or_wait(slab, spans) {
+            return locks;
         }
     }
+}
+
+/// One try of [`lock`]. It never succeeds for a block that has lost its pages.
+pub(super) fn lock_or_wait(slab: &KvSlab, spans: &[Span]) -> Option<Locks> {
+    let page =
+        |page| spans.iter().map(|span| slab.try_seize(span.slot, page).ok_or((span.slot, page))).collect::<Result<Vec<_>, _>>();
+    (0..slab.layers()).map(page).collect::<Result<Locks, _>>().map_err(|(slot, page)| drop(slab.seize(slot, page))).ok()
 }

@@ -72,6 +72,9 @@ pub(super) struct StreamContext {
 impl StreamContext {
     /// Changes which pages a block has.
     pub(super) fn apply(&self, windows: &Windows, op: PageOp) {
+        if let PageOp::Discard { slot } = op {
+            return self.pages.model.invalidate(slot.0 as usize);
+        }
         for (layer, &windowed) in windows.layers().iter().enumerate() {
             match op {
                 PageOp::Set { slot, full, window } => {

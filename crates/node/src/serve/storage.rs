@@ -1,5 +1,5 @@
-//! The threads that carry out a storage tier's jobs. Several read. For shared storage one writes and deletes in order, and one
-//! sweeps; a disk has [its own](runs).
+//! The threads that carry out a storage tier's jobs. Several read. Several [write runs](runs), one renames and
+//! deletes in order, and one sweeps shared storage.
 //!
 //! The event loop at most copies a block out of the pool. It never waits for storage, so storage that hangs cannot stop the node.
 //! The queues here are bounded by the jobs that `millrace_core::tier` keeps in flight.
@@ -9,10 +9,11 @@ mod files;
 pub(super) mod metrics;
 mod options;
 mod runs;
+mod shared;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::convert::identity;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -23,7 +24,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytesize::ByteSize;
 use millrace_core::engine::Engine;
-use millrace_core::ids::BlockHash;
+use millrace_core::ids::{AttemptId, BlockHash, Generation};
 use millrace_core::layout::Windows;
 use millrace_core::message::ModelIdentity;
 use millrace_core::node::NodeInput;
@@ -42,12 +43,16 @@ const READERS: usize = 8;
 /// Runs that are written at a time, for each of a disk's drives.
 const WRITERS: usize = 4;
 
+/// Plain records keep every window that was ever valuable, so only chains up to this length get them.
+const PLAIN_WINDOWED_TOKENS_MAX: usize = 512;
+
 /// A node's tiers before their threads start.
 #[derive(Default)]
 pub(super) struct Setup {
     pub(super) config: TierConfig,
     directories: Vec<(Medium, Vec<Directory>)>,
     windows: Option<Windows>,
+    whole_format: Option<Format>,
 }
 
 impl Setup {
@@ -56,13 +61,21 @@ impl Setup {
         let format = Format::new(model.fingerprint(), model.layout.layers, model.layout.cell_bytes());
         // Other models keep the records that nodes of release 9a27f77 read.
         let windows = engine.windows();
-        let format = if windows.is_some() || engine.has_mixed_pages() { format.packed() } else { format };
+        let has_states = windows.as_ref().is_some_and(Windows::are_states);
+        let whole_format = if windows.is_some() && !has_states || engine.has_mixed_pages() { format.packed() } else { format };
+        let format = if has_states { format.packed() } else { whole_format };
         let head = engine.head_kv().map(|head| format.of_head(head.pages));
         let head_bytes = head.map_or(0, |head| head.bytes() as u64);
+        let bare = windows.as_ref().map(|windows| bare_bytes(&format, windows));
+        let pool_bytes = (pool_blocks * model.layout.block_bytes()) as u64;
         let mut config =
-            options::config(options, format.bytes() as u64 + head_bytes, (pool_blocks * model.layout.block_bytes()) as u64)?;
+            options::config(options, whole_format.bytes() as u64 + head_bytes, bare.map(|bytes| bytes + head_bytes), pool_bytes)?;
+        config.use_shared_runs(bare.unwrap_or(format.bytes() as u64));
+        if windows.is_some() {
+            config.plain_blocks = config.plain_blocks.min(model.layout.blocks(PLAIN_WINDOWED_TOKENS_MAX) + 1);
+        }
         config.window_record_bytes = windows.as_ref().map_or(0, |windows| format.bytes_with(windows.window_pages() as u16) as u64);
-        config.bare_record_bytes = windows.as_ref().map(|windows| bare_bytes(&format, windows) + head_bytes);
+        (config.hit_window_blocks, config.has_states) = (windows.as_ref().map_or(0, Windows::hit_blocks), has_states);
         let own = |directory: Directory| directory.with_head(head).with_windows(windows.is_some());
         let drive = |path: &PathBuf| match options.kv_disk_slots {
             Some(slots) => own(Directory::with_slots(path, format, slots)),
@@ -81,7 +94,7 @@ impl Setup {
         let shared = Vec::from_iter(options.kv_shared.iter().map(|path| own(Directory::new(Medium::Shared, path, format))));
         let directories =
             [(Medium::Disk, drives), (Medium::Shared, shared)].into_iter().filter(|(_, own)| !own.is_empty()).collect();
-        Ok(Self { config, directories, windows })
+        Ok(Self { config, directories, windows, whole_format: Some(whole_format) })
     }
 
     /// Starts the threads. They end when the result is dropped.
@@ -97,6 +110,9 @@ impl Setup {
                 bytes_max: limits.map_or(0, |limits| limits.bytes),
                 size_checked: Once::new(),
                 told_full: Once::new(),
+                whole_format: self.whole_format.unwrap_or(*directories[0].format()),
+                group_blocks: self.config.shared_run_blocks,
+                damaged: Mutex::default(),
                 directories,
                 window_record_bytes: self.config.window_record_bytes,
                 windows: self.windows.clone(),
@@ -125,24 +141,20 @@ impl Storage {
     pub(super) fn submit(&self, medium: Medium, job: Job) {
         let Some(Queues { tier, reads, updates }) = self.0.iter().find(|queues| queues.tier.medium == medium) else { return };
         // The threads outlive their queues.
-        match (job, updates) {
-            (job, _) if job.is_read() => drop(reads.send(job)),
-            (Job::WriteRun(run), Updates::Disk(updates)) => drop(updates.send(Update::Write(tier.begin_run(run, updates.clone())))),
-            (job, Updates::Disk(updates)) => drop(updates.send(Update::Job(job))),
-            (job, Updates::Shared(updates)) => {
-                let records = match &job {
-                    Job::Write { key, slot, .. } => Some(tier.copy(key, slot.0 as usize, None)),
-                    Job::WriteBare { key, slot, .. } => Some(tier.copy(key, slot.0 as usize, tier.windows.as_ref())),
-                    _ => None,
-                };
-                drop(updates.send((job, records)));
-            }
-        }
+        let update = match job {
+            _ if job.is_read() => return drop(reads.send(job)),
+            Job::WriteRun(run) | Job::WriteShared(run) => Update::Write(tier.begin_run(run, updates.clone())),
+            Job::Write { key, slot, .. } => Update::Job(job, Some(tier.copy(&key, slot.0 as usize, None))),
+            Job::WriteBare { key, slot, .. } => Update::Job(job, Some(tier.copy(&key, slot.0 as usize, tier.windows.as_ref()))),
+            job => Update::Job(job, None),
+        };
+        drop(updates.send(update));
     }
 }
 
 /// What is written of a block.
 struct Records {
+    format: Format,
     model: Buffer,
     head: Option<Buffer>,
 }
@@ -150,12 +162,7 @@ struct Records {
 struct Queues {
     tier: Arc<Tier>,
     reads: Sender<Job>,
-    updates: Updates,
-}
-
-enum Updates {
-    Disk(Sender<Update>),
-    Shared(Sender<(Job, Option<Records>)>),
+    updates: Sender<Update>,
 }
 
 impl Queues {
@@ -170,18 +177,15 @@ impl Queues {
             let jobs = read_jobs.clone();
             spawn("read", Box::new(move |tier| tier.run_reads(&jobs)))?;
         }
-        if tier.medium == Medium::Disk {
-            let ((updates, update_jobs), (writes, write_jobs)) = (channel(), channel());
-            for jobs in std::iter::repeat_n(Arc::new(Mutex::new(write_jobs)), WRITERS * tier.directories.len()) {
-                spawn("write", Box::new(move |tier| tier.run_writes(&jobs)))?;
-            }
-            spawn("order", Box::new(move |tier| tier.run_in_order(&update_jobs, &writes)))?;
-            return Ok(Self { tier, reads, updates: Updates::Disk(updates) });
+        let ((updates, update_jobs), (writes, write_jobs), (sweeps, sweep_jobs)) = (channel(), channel(), channel());
+        for jobs in std::iter::repeat_n(Arc::new(Mutex::new(write_jobs)), WRITERS * tier.directories.len()) {
+            spawn("write", Box::new(move |tier| tier.run_writes(&jobs)))?;
         }
-        let ((updates, update_jobs), (sweeps, sweep_jobs)) = (channel(), channel());
-        spawn("write", Box::new(move |tier| tier.run_updates(update_jobs, &sweeps)))?;
-        spawn("sweep", Box::new(move |tier| sweep_jobs.into_iter().for_each(|job| tier.report(tier.update(job, None)))))?;
-        Ok(Self { tier, reads, updates: Updates::Shared(updates) })
+        spawn("order", Box::new(move |tier| tier.run_in_order(&update_jobs, &writes, &sweeps)))?;
+        if tier.medium == Medium::Shared {
+            spawn("sweep", Box::new(move |tier| sweep_jobs.into_iter().for_each(|job| tier.report(tier.update(job, None)))))?;
+        }
+        Ok(Self { tier, reads, updates })
     }
 }
 
@@ -212,6 +216,12 @@ struct Tier {
     directories: Vec<Directory>,
     windows: Option<Windows>,
     window_record_bytes: u64,
+    /// That of a plain record with all pages, which earlier releases read.
+    whole_format: Format,
+    /// Of a run on shared storage.
+    group_blocks: usize,
+    /// The runs there that the next write replaces.
+    damaged: Mutex<BTreeSet<Key>>,
     context: StreamContext,
     throttle: Option<Arc<Throttle>>,
     /// Writes that have been submitted and have not ended, by the block that names their file. A read waits for them.
@@ -224,7 +234,8 @@ struct Tier {
 impl Tier {
     /// The records of the pages that the block in `slot` has, but for those of the windows `without`.
     fn copy(&self, key: &Key, slot: usize, without: Option<&Windows>) -> Records {
-        let (format, slab) = (self.directory().format(), &self.context.pages.model);
+        let (format, slab) =
+            (if without.is_none() { &self.whole_format } else { self.directory().format() }, &self.context.pages.model);
         let takes = |page: usize| slab.is_mapped(slot, page) && without.is_none_or(|windows| !windows.layers()[page]);
         let bytes = format.bytes_with((0..slab.layers()).filter(|page| takes(*page)).count() as u16);
         let mut model = self.buffer(bytes);
@@ -235,7 +246,7 @@ impl Tier {
             record
         });
         self.begin_writing(key.name);
-        Records { model, head }
+        Records { format: *format, model, head }
     }
 
     fn directory(&self) -> &Directory {
@@ -271,16 +282,6 @@ impl Tier {
         let _ = done.map(|done| self.context.events.blocking_send(Event::Node(NodeInput::StorageDone(self.medium, done))).is_ok());
     }
 
-    /// A sweep starts after the writes before it, and does not hold up those after it.
-    fn run_updates(&self, jobs: Receiver<(Job, Option<Records>)>, sweeps: &Sender<Job>) {
-        for (job, record) in jobs {
-            match job {
-                Job::Sweep(..) => drop(sweeps.send(job)),
-                _ => self.report(self.update(job, record)),
-            }
-        }
-    }
-
     fn update(&self, job: Job, record: Option<Records>) -> Option<Done> {
         let (directory, explain) = (self.directory(), |error| self.directory().explain(&error));
         Some(match job {
@@ -293,11 +294,15 @@ impl Tier {
                 written => written.unwrap_or_else(|error| Done::Written(key, Err(explain(error)))),
             },
             Job::Touch(key, keep_us) => Done::Touched(self.on_each(|directory| directory.touch(&key, keep_us))),
+            Job::TouchShared(group, at, windows, keep_us) => {
+                Done::Touched(self.touch_in(&group, at, &windows, keep_us).map_err(explain))
+            }
             Job::Remove(keys) => Done::Removed(keys.clone(), self.on_each(|directory| directory.remove(&keys))),
             Job::RemoveWindows(keys) => Done::Removed(keys.clone(), self.on_each(|directory| directory.remove_windows(&keys))),
             Job::Truncate(key, location) => Done::Removed(vec![key], self.on_each(|directory| directory.truncate(location))),
             Job::Sweep(bytes, quotas, evictions) => {
-                Done::Swept(directory.sweep(Sweep::new(bytes, quotas, &evictions)).map_err(explain))
+                let sweep = |evictions: Vec<_>| directory.sweep(Sweep::new(bytes, quotas, &evictions));
+                Done::Swept(directory.widen(evictions).and_then(sweep).map_err(explain))
             }
             Job::Mark(index) => Done::Touched(self.on_each(|directory| directory.mark(index))),
             _ => return None,
@@ -325,16 +330,16 @@ impl Tier {
         Done::Full(key, error)
     }
 
-    fn write(&self, key: &Key, Records { model: mut record, mut head }: Records, keep_us: u64) -> io::Result<Done> {
+    fn write(&self, key: &Key, Records { format, model: mut record, mut head }: Records, keep_us: u64) -> io::Result<Done> {
         let stored = self.directory().stored_bytes(key);
         let is_extended = stored.is_some_and(|bytes| self.is_bare(bytes) && bytes < record.len() as u64);
         let result = if stored.is_some() && !is_extended {
             self.directory().touch(key, keep_us).map(|()| Done::Written(*key, Ok(false)))
         } else {
-            self.directory().format().seal(key, &mut record);
+            format.seal(key, &mut record);
             let keep_us = if is_extended { keep_us.max(self.directory().retained_us(key)) } else { keep_us };
             let done = if is_extended { Done::Extended(*key) } else { Done::Written(*key, Ok(true)) };
-            self.directory().write(key, &record, keep_us).map(|()| done)
+            self.directory().write(&format, key, &record, keep_us).map(|()| done)
         };
         let result = result
             .and_then(|done| head.iter_mut().try_for_each(|head| self.directory().write_head(key, head, keep_us)).map(|()| done));
@@ -344,27 +349,17 @@ impl Tier {
     }
 
     fn run_reads(&self, jobs: &Mutex<Receiver<Job>>) {
-        let mut record = self.directory().read_buffer();
-        let mut run = self.run_buffer(0);
-        let mut head = self.directory().head().map(|format| (format, Buffer::new(format.bytes())));
+        let (model, head) = (self.directory().read_buffer(), self.directory().head().map(|format| Buffer::new(format.bytes())));
+        let (mut plain, mut run) = (Records { format: self.whole_format, model, head }, self.run_buffer(0));
         for job in std::iter::from_fn(|| jobs.lock().recv().ok()) {
             self.report(match job {
                 Job::Read { key, gate, generation, block } => {
-                    let place = |format: &Format, record: &[u8]| {
-                        self.context.place_record((gate, generation, block), (format, 0), (&key, record))
-                    };
-                    let read = self.read(&key, &mut record, place).map_or_else(identity, |format| {
-                        if let Some((own, record)) = &mut head
-                            && self.directory().read_head(&key, record)
-                        {
-                            self.throttle.iter().for_each(|throttle| throttle.wait(record.len()));
-                            self.context.place_record((gate, generation, block), (own, format.layers()), (&key, record));
-                        }
-                        if self.is_bare(record.len() as u64) { Read::Bare } else { Read::Hit }
-                    });
-                    Some(Done::Read(key, gate, block, read))
+                    Some(Done::Read(key, gate, block, self.read_plain(&key, (gate, generation, block), &mut plain)))
                 }
                 Job::ReadRun(read) => Some(Done::Read(read.key, read.gate, read.block, self.read_run(&read, &mut run))),
+                Job::ReadShared(read, group) => {
+                    Some(Done::Read(read.key, read.gate, read.block, self.read_shared(&read, &group, &mut plain, &mut run)))
+                }
                 Job::Probe(load, keys) => Some(Done::Probed(load, self.probe(&keys, None) as u32)),
                 Job::ProbeHit(load, keys) => Some(Done::Probed(load, self.probe(&keys, self.windows.as_ref()) as u32)),
                 _ => None,
@@ -372,13 +367,18 @@ impl Tier {
         }
     }
 
-    /// The leading blocks that have a record, and before whose end the records have these `windows`. What is being written counts.
-    fn probe(&self, keys: &[Key], windows: Option<&Windows>) -> usize {
-        let is_writing = |key: &Key| self.writing.lock().contains_key(&key.name);
-        let stored = keys.partition_point(|key| is_writing(key) || self.directory().has(key));
-        let has_window =
-            |key: &Key| is_writing(key) || self.directory().stored_bytes(key).is_some_and(|bytes| !self.is_bare(bytes));
-        windows.map_or(stored, |windows| windows.longest_hit(stored, |block| has_window(&keys[block])))
+    /// Copies a record that is a file of its own through a gate, with the head's.
+    fn read_plain(&self, key: &Key, to: (AttemptId, Generation, u32), Records { model, head, .. }: &mut Records) -> Read {
+        let place = |format: &Format, record: &[u8]| self.context.place_record(to, (format, 0), (key, record));
+        self.read(key, model, place).map_or_else(identity, |format| {
+            if let Some((own, record)) = self.directory().head().zip(head.as_mut())
+                && self.directory().read_head(key, record)
+            {
+                self.throttle.iter().for_each(|throttle| throttle.wait(record.len()));
+                self.context.place_record(to, (own, format.layers()), (key, record));
+            }
+            if self.is_bare(model.len() as u64) { Read::Bare } else { Read::Hit }
+        })
     }
 
     fn is_bare(&self, record_bytes: u64) -> bool {

@@ -12,6 +12,11 @@ const BLOCKS_FACTOR_MAX: usize = 64;
 /// The same where all layers have a window, so that a block without one costs no page.
 const BLOCKS_FACTOR_WITHOUT_FULL_PAGES: usize = 16;
 
+/// The windows on the grid add one part in this many to the other pages.
+const GRID_PARTS: usize = 8;
+/// They are at least so many tokens apart.
+const GRID_TOKENS_MIN: usize = 4096;
+
 /// The sliding-window layers of a model. They form one group, with the longest of their windows.
 ///
 /// This is no part of [`KvLayout`] or of the fingerprint: it changes which pages exist, never their bytes.
@@ -20,6 +25,7 @@ pub struct Windows {
     tokens: usize,
     block_tokens: usize,
     windowed: Arc<[bool]>,
+    are_states: bool,
 }
 
 impl Windows {
@@ -30,7 +36,35 @@ impl Windows {
         let sliding = windows.iter().map(|window| window.filter(|tokens| *tokens < context_tokens));
         let tokens = sliding.clone().flatten().max()?.max(1);
         let windowed = sliding.cycle().take(layout.layers.into()).map(|window| window.is_some()).collect();
-        Some(Self { tokens, block_tokens: layout.block_tokens.into(), windowed })
+        Some(Self { tokens, block_tokens: layout.block_tokens.into(), windowed, are_states: false })
+    }
+
+    /// Recurrent states as windows: a token reads only the block of the token before it. `None` if no page has a state.
+    #[must_use]
+    pub fn of_states(layout: &KvLayout, is_state: &[bool]) -> Option<Self> {
+        let windows = alloc::vec::Vec::from_iter(is_state.iter().map(|is_state| is_state.then_some(2)));
+        Some(Self { are_states: true, ..Self::new(layout, &windows, usize::MAX)? })
+    }
+
+    /// Whether it is [of states](Self::of_states).
+    #[must_use]
+    pub const fn are_states(&self) -> bool {
+        self.are_states
+    }
+
+    /// The blocks whose windows a hit needs.
+    #[doc(hidden)]
+    pub const fn hit_blocks(&self) -> usize {
+        (self.tokens - 1).div_ceil(self.block_tokens)
+    }
+
+    /// Whether a block's window is kept for prompts that leave its chain at an unforeseen point.
+    #[doc(hidden)]
+    pub fn is_on_grid(&self, block: usize) -> bool {
+        let (needed, window) = (self.hit_blocks(), self.window_pages());
+        let stride = (GRID_PARTS * needed * window).checked_div(self.full_pages()).unwrap_or(GRID_PARTS * needed);
+        let stride = stride.max(2 * needed).max(GRID_TOKENS_MIN.div_ceil(self.block_tokens));
+        block % stride + needed >= stride
     }
 
     /// For each page of a block, whether its layer has a window.
@@ -122,6 +156,10 @@ impl Windows {
     }
 
     fn blocks_with_slack(&self) -> usize {
+        // The last full block, where the next turn resumes, and the one that is being written.
+        if self.are_states {
+            return 2;
+        }
         let tokens = self.tokens + (self.tokens / 2).min(SLACK_TOKENS_MAX);
         (tokens.div_ceil(self.block_tokens) + 1).min(2 * self.tokens / self.block_tokens)
     }

@@ -101,8 +101,11 @@ async fn pool_wire_and_storage_take_at_most_a_tenth_more_than_the_true_bytes() {
         let number = |value: &Value| value.as_u64().unwrap_or(0);
         let (block_tokens, per_token) =
             (number(&shown["block_tokens"]), |kind| number(&shown["pages"][format!("{kind}_token_bytes")]));
-        let lasting = (per_token("full") + per_token("state")) * 481u64.next_multiple_of(block_tokens);
-        let allowed = (lasting + per_token("window") * number(&shown["window_kept_tokens"])) * 11 / 10;
+        let lasting = per_token("full") * 481u64.next_multiple_of(block_tokens);
+        let optional = per_token("window") * number(&shown["window_kept_tokens"]) + per_token("state") * 2 * block_tokens;
+        let allowed = (lasting + optional) * 11 / 10;
+        // The records of a short chain keep every state that the pool has, for earlier releases.
+        let allowed_shared = allowed + per_token("state") * 481;
         let (shared, size) = (tempfile::tempdir().unwrap(), allowed.to_string());
         let mut flags = vec!["--kv-disk-size", "16MiB", "--kv-shared", shared.path().to_str().unwrap(), "--kv-cache-size", &size];
         flags.extend(["--tensor-parallel-size", ranks]);
@@ -121,7 +124,8 @@ async fn pool_wire_and_storage_take_at_most_a_tenth_more_than_the_true_bytes() {
             let sizes = record_sizes(path);
             assert!(
                 // A disk keeps windows in records of their own.
-                (sizes.len() as u64 == 480 / block_tokens || path != shared.path()) && sizes.iter().sum::<u64>() <= allowed,
+                (sizes.len() as u64 == 480 / block_tokens || path != shared.path())
+                    && sizes.iter().sum::<u64>() <= if path == shared.path() { allowed_shared } else { allowed },
                 "{name}: {sizes:?}, {allowed}"
             );
         }
@@ -171,6 +175,56 @@ async fn a_record_gets_its_window_when_a_prompt_branches_there() {
         assert_eq!((cached(&third), hits(&third, tier)), (128, 128), "{tier}");
         assert_eq!(third.ids, ask(&cluster, &leaving_at(260, 7), 4, "fresh").await.ids);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_session_stores_its_newest_state_and_a_grid() {
+    for (name, tier, on_device) in
+        [("tiny-qwen3-5", "disk", false), ("tiny-gemma3", "shared", false), ("tiny-lfm2", "shared", true)]
+    {
+        let shared = tempfile::tempdir().unwrap();
+        let storage = if tier == "disk" { ["--kv-disk-size", "256MiB"] } else { ["--kv-shared", shared.path().to_str().unwrap()] };
+        let flags = [storage, ["--hf-overrides", r#"{"max_position_embeddings":8192}"#], ["--kv-cache-size", "64MiB"]].concat();
+        let env = on_device.then(|| ("MILLRACE_LIBTORCH_DECODER".into(), "true".into())).into_iter().collect();
+        let mut cluster = Cluster::start_with(Plan { prefill: 0, route: "auto", env, ..plan(name, 0) }, &flags).await;
+        let block_tokens = shown(name).await[0]["block_tokens"].as_u64().unwrap();
+        let (mut history, mut last) = (other_prompt(1, 4500), Answer::default());
+        for turn in 0..12 {
+            let known = history.len() as u64 / block_tokens * block_tokens;
+            history.extend(other_prompt(turn + 2, 70));
+            last = ask(&cluster, &history, 20, "").await;
+            assert!(turn == 0 || cached(&last) >= known, "{name}: {}", last.usage);
+        }
+        cluster.restart().await;
+        cluster.rests().await;
+
+        let stored = records(&if tier == "disk" { cluster.dir() } else { shared.path().to_owned() });
+        let beside = |file: &Path| stored.iter().filter(|(other, _)| other.parent() == file.parent()).count();
+        let windows = stored.len() - stored.iter().map(|(file, _)| beside(file)).max().unwrap();
+        assert!((2..=7).contains(&windows), "{name}: {windows} windows are stored");
+        let again = ask(&cluster, &history, 20, "").await;
+        assert_eq!(
+            (hits(&again, tier), &again.ids),
+            ((history.len() as u64 - 1) / block_tokens * block_tokens, &last.ids),
+            "{name}"
+        );
+        let branch = [&history[..4400], &other_prompt(20, 30)].concat();
+        let early = ask(&cluster, &branch, 8, "").await;
+        assert_eq!(cached(&early), 4096u64.next_multiple_of(block_tokens), "{name}");
+        assert_eq!(early.ids, ask(&cluster, &branch, 8, "fresh").await.ids);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_peer_before_protocol_5_gets_every_recurrent_state() {
+    let (name, mut sent) = ("tiny-lfm2", Vec::new());
+    for protocol in ["4", "5"] {
+        let cluster = Cluster::start(Plan { env: vec![("MILLRACE_PROTOCOL_MAX".into(), protocol.into())], ..plan(name, 32) }).await;
+        let first = row(name, 200);
+        sent.push(check(&cluster, &first, "turns").await.timings["handover"]["bytes"].as_u64().unwrap());
+        assert_eq!(cached(&next_turn(&cluster, &first, 4).await), 192);
+    }
+    assert!(sent[1] < sent[0], "{sent:?}");
 }
 
 /// `tiny-gemma3-softcap` has a window of half a block.

@@ -19,6 +19,8 @@ type Files = BTreeMap<Key, File>;
 pub(super) struct Disk {
     runs: Files,
     windows: Files,
+    /// The runs that a power cut has shortened since the last opening.
+    cut: Vec<Key>,
 }
 
 impl Disk {
@@ -41,12 +43,17 @@ impl Disk {
         bytes[byte] ^= 1;
     }
 
-    pub fn open(&self, now: Time, window_bytes: u64, opened: &mut Opened) {
+    pub fn open(&mut self, now: Time, window_bytes: u64, opened: &mut Opened) {
         let found = |(key, (records, stamp)): (&Key, &File)| {
             let first = Found::new(*key, records[0].1.len() as u64, stamp.0 as i64 - now.0 as i64);
             FoundRun::new(first, records.iter().map(|(key, _)| key.name).collect())
         };
-        opened.index_runs(self.runs.iter().map(found).collect(), self.windows.keys().copied().collect(), window_bytes);
+        let cut = self.cut.drain(..).map(|key| {
+            let mut run = FoundRun::new(Found::new(key, 0, 0), Vec::new());
+            run.is_cut = true;
+            run
+        });
+        opened.index_runs(self.runs.iter().map(found).chain(cut).collect(), self.windows.keys().copied().collect(), window_bytes);
     }
 }
 
@@ -82,9 +89,9 @@ impl Storage {
         Progress::Done
     }
 
-    /// Now and then the power fails, and the file is cut short.
-    fn write_run(&mut self, access: &mut Access<'_>, run: &RunWrite) -> Progress {
-        let (is_window, is_torn, mut records) = (run.pages == RunPages::Window, access.fault(2), Vec::new());
+    /// The records of the blocks that the pool still has.
+    pub(super) fn copy_run(&mut self, access: &mut Access<'_>, run: &RunWrite) -> Vec<(Key, Vec<u8>)> {
+        let (is_window, mut records) = (run.pages == RunPages::Window, Vec::new());
         for at in (0..run.blocks.len()).take_while(|at| run.is_valid(*at)) {
             let mut pages = access.node.memory.pages(run.blocks[at].1, self.format.layers());
             for (page, is_windowed) in pages.iter_mut().zip(self.windows.iter().flat_map(|windows| windows.layers())) {
@@ -94,6 +101,12 @@ impl Storage {
             records.push((run.key_at(at), self.seal(&run.key_at(at), &pages)));
         }
         self.cut_runs += u64::from(records.len() < run.blocks.len());
+        records
+    }
+
+    /// Now and then the power fails, and the file is cut short.
+    fn write_run(&mut self, access: &mut Access<'_>, run: &RunWrite) -> Progress {
+        let (is_window, is_torn, mut records) = (run.pages == RunPages::Window, access.fault(2), self.copy_run(access, run));
         if let Some(at) = run.replaces {
             let damaged = self.run_disks[access.host].runs.get_mut(&at.run).and_then(|(old, _)| old.get_mut(at.index as usize));
             let repaired = damaged.zip(records.pop()).map(|(old, new)| *old = new).iter().count();
@@ -106,6 +119,12 @@ impl Storage {
             records.truncate(access.random.below(run.blocks.len() as u64) as usize);
         }
         let disk = &mut self.run_disks[access.host];
+        if is_torn && !is_window {
+            // A run that was written earlier, and that others continue, may not have reached the disk either.
+            let earlier = access.random.below(disk.runs.len() as u64 + 1) as usize;
+            disk.runs.values_mut().nth(earlier).into_iter().for_each(|(records, _)| records.truncate(records.len().div_ceil(2)));
+            disk.cut.push(run.key);
+        }
         if !records.is_empty() {
             if is_window { &mut disk.windows } else { &mut disk.runs }.insert(run.key, (records, access.now.after(run.keep_us)));
         }

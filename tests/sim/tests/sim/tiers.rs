@@ -17,6 +17,7 @@ fn sixty_worlds_with_tiers_hold_every_invariant() {
         ("writes to a full file system", sum(|r| r.full_writes), 50),
         ("runs that an eviction cut short", sum(|r| r.cut_runs), 5),
         ("repaired records", sum(|r| r.repairs), 5),
+        ("reads of shared runs", sum(|r| r.shared_run_reads), 20),
         ("offers of a draining node", sum(|r| r.offers), 50),
         ("layers computed beside a fetch", sum(|r| r.overlapped_layers), 20),
         ("steps beside a fetch that were stopped", sum(|r| r.stopped_steps), 5),

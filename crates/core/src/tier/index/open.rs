@@ -6,6 +6,7 @@ use core::cmp::Reverse;
 
 use super::runs::{Place, RUNS_MAX, Run, RunId};
 use super::{Cut, Index, Runs};
+use crate::identity::Owner;
 use crate::ids::BlockHash;
 use crate::tier::run::FoundRun;
 use crate::tier::{Found, Key, Quotas};
@@ -37,6 +38,8 @@ impl Listed {
     pub fn new(mut found: Vec<FoundRun>, mut windows: Vec<Key>, window_bytes: u64) -> Self {
         // The newer of two runs keeps a block that both have.
         found.sort_unstable_by_key(|run| Reverse((run.first.stamp_us, run.first.key)));
+        let torn = BTreeSet::from_iter(found.iter().filter(|run| run.is_cut).map(|run| run.first.key.owner));
+        found.retain(|run| !run.names.is_empty());
         let mut index = Index { clock: found.len() as u64, ..Index::new(u64::MAX, Quotas::default(), window_bytes) };
         index.runs = Runs::with_room_for(found.iter().flat_map(|run| &run.names));
         let mut stamps_us = Vec::new();
@@ -44,10 +47,11 @@ impl Listed {
             let stamp_us = run.first.stamp_us;
             stamps_us.extend(index.enter(run, used).then_some(stamp_us));
         }
-        let order = index.link_all();
+
         windows.retain(|key| {
             index.runs.find(&key.name).inspect(|place| index.runs.get_mut(place.run()).windows |= place.bit()).is_none()
         });
+        let order = index.link_all(&torn);
         let kept = index.inherit(&order, &stamps_us);
         order.into_iter().for_each(|id| index.count(id, true));
         Self { index, kept, stray_windows: windows }
@@ -56,7 +60,7 @@ impl Listed {
 
 impl Index {
     /// False if nothing of the run is new.
-    fn enter(&mut self, FoundRun { first: Found { key, bytes, .. }, names }: FoundRun, used: u64) -> bool {
+    fn enter(&mut self, FoundRun { first: Found { key, bytes, .. }, names, .. }: FoundRun, used: u64) -> bool {
         let other = self.runs.find(&key.name);
         if other.is_some() || self.runs.len() == RUNS_MAX {
             // Two files of one name are deleted together, so this one stays until the other goes.
@@ -73,8 +77,9 @@ impl Index {
         true
     }
 
-    /// Links the runs to their parents, and cuts those that lead to no first block. Returns the others, parents first.
-    fn link_all(&mut self) -> Vec<RunId> {
+    /// Links the runs to their parents, and returns those that lead to a first block, parents first. The others
+    /// become strays if their tenant has a `torn` run, and are cut otherwise.
+    fn link_all(&mut self, torn: &BTreeSet<Owner>) -> Vec<RunId> {
         let parent = |run: &Run| self.runs.find(&run.parent?).filter(|parent| self.runs[parent.run()].owner == run.owner);
         self.links = BTreeSet::from_iter(self.runs.iter().filter_map(|(id, run)| Some((parent(run)?, id))));
         self.roots = self.runs.iter().filter(|(_, run)| run.parent.is_none()).map(|(id, run)| (run.owner, id)).collect();
@@ -89,8 +94,9 @@ impl Index {
         }
         self.links.retain(|(_, child)| is_reached[*child as usize]);
         for id in self.runs.ids().filter(|id| !is_reached[*id as usize]) {
-            let (key, record_bytes) = (self.runs[id].key(0), self.runs[id].record_bytes);
-            self.cuts.push(Cut::whole(key, record_bytes, self.runs.cut(Place::new(id, 0))));
+            let run = self.runs[id].clone();
+            self.runs.cut(Place::new(id, 0));
+            if torn.contains(&run.owner) { self.strays.add(run, self.window_bytes) } else { self.cuts.push(Cut::of(run)) }
         }
         order
     }

@@ -75,6 +75,15 @@ impl Run {
     pub fn key(&self, at: usize) -> Key {
         Key::new(self.owner, at.checked_sub(1).map(|before| self.names[before]).or(self.parent), self.names[at])
     }
+
+    /// The blocks from position `from` on that have a window record.
+    pub fn window_keys(&self, from: usize) -> Vec<Key> {
+        (from..self.names.len()).filter(|at| self.windows >> at & 1 == 1).map(|at| self.key(at)).collect()
+    }
+
+    pub const fn bytes(&self, window_bytes: u64) -> u64 {
+        self.names.len() as u64 * self.record_bytes + self.windows.count_ones() as u64 * window_bytes
+    }
 }
 
 #[derive(Clone, Debug, Default)]

@@ -1,4 +1,4 @@
-//! The cached blocks that a disk lacks and that are not due yet.
+//! The cached blocks that a tier lacks and that are not due yet.
 //!
 //! A session that goes on adds to its chain, or moves to another node. So a chain waits until it is idle: it then makes long runs,
 //! and the nodes that it has left write nothing. It does not wait beyond a limit, or once the pool comes close to evicting it.
@@ -40,6 +40,10 @@ pub(super) struct Backlog {
 impl Backlog {
     pub const fn set_delay(&mut self, delay_us: u64) {
         self.delay_us = delay_us;
+    }
+
+    pub const fn has_delay(&self) -> bool {
+        self.delay_us > 0
     }
 
     pub fn len(&self) -> usize {

@@ -41,6 +41,7 @@ impl Store {
         let Listed { index, kept, .. } = &mut listed;
         if self.medium == Medium::Disk {
             for what in &self.evictions[self.applied_evictions..] {
+                index.drop_strays(super::policy::owner_of(what));
                 self.load.deleted.count(Cause::Operator, index.doom(index.select(what)));
             }
             self.applied_evictions = self.evictions.len();

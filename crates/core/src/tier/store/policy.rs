@@ -37,6 +37,11 @@ impl Mark {
     }
 }
 
+/// `None` if an eviction may concern any tenant.
+pub(super) const fn owner_of(what: &Evict) -> Option<Owner> {
+    if let Evict::Owner(owner) = what { Some(*owner) } else { None }
+}
+
 impl Store {
     /// Carries out an operator's eviction, now or as soon as possible. Returns how many blocks are known to go. Of the first few
     /// thousand, it counts only those for which `counts` holds.
@@ -51,6 +56,7 @@ impl Store {
                 Evict::Prompt(_) => {}
             }
             self.evictions.push(what.clone());
+            self.index.drop_strays(owner_of(what));
             if !planted_tier(TierBug::EvictionMissesDisk) {
                 self.load.deleted.count(Cause::Operator, self.index.doom(trees));
             }

@@ -10,6 +10,7 @@ use crate::ids::{BlockHash, Slot, Time};
 use crate::planted::{TierBug, planted_tier};
 use crate::pool::Pool;
 use crate::tier::run::{Location, RunPages, RunRead, RunWrite};
+use crate::tier::shared::Group;
 use crate::tier::{Job, Key};
 
 /// Runs that the driver copies or writes.
@@ -23,9 +24,10 @@ impl Store {
     /// The pool has cached a block. `None` if it has evicted it since.
     pub fn on_cached(&mut self, now: Time, name: BlockHash, key: Option<Key>) {
         self.backlog.count_cached();
+        let waits = self.has_runs() || self.groups.blocks > 0 && self.backlog.has_delay();
         match key {
-            _ if self.index.is_damaged(&name) => self.queue.push_front(name),
-            Some(key) if self.has_runs() && !self.is_down() && !self.index.has(&name) => self.backlog.offer(now, key),
+            _ if self.index.is_damaged(&name) || self.index.has_strays_after(name) => self.queue.push_front(name),
+            Some(key) if waits && !self.is_down() && !self.index.has(&name) => self.backlog.offer(now, key),
             _ => self.offer(name),
         }
     }
@@ -70,8 +72,15 @@ impl Store {
     }
 
     /// Starts a [`Job::Read`]. With runs it reads a window record only if the load `needs_window`.
-    pub fn read_record(&mut self, now: Time, job: Job, needs_window: bool) {
+    pub fn read_record(&mut self, now: Time, job: Job, chain: &[BlockHash], needs_window: bool) {
         let job = match job {
+            Job::Read { key, gate, generation, block } if self.groups.blocks > 0 => {
+                let group = Group::of(key.owner, chain, block as usize, self.groups.blocks);
+                let location =
+                    Location { run: group.first, index: block % self.groups.blocks as u32, record_bytes: self.bare_record_bytes() };
+                let window = needs_window && self.bare_bytes.is_some();
+                Job::ReadShared(RunRead { key, location, window, gate, generation, block }, group)
+            }
             Job::Read { key, gate, generation, block } => self.locate_in_run(&key.name).map_or(job, |(location, has_window)| {
                 Job::ReadRun(RunRead { key, location, window: has_window && needs_window, gate, generation, block })
             }),
@@ -93,7 +102,7 @@ impl Store {
                 self.window_bytes,
             )
         } else {
-            (self.admit_run(now, pool, key, slot), RunPages::Bare, self.bare_bytes.unwrap_or(self.record_bytes))
+            (self.admit_run(now, pool, key, slot), RunPages::Bare, self.bare_record_bytes())
         };
         self.delete_removed(now);
         let bytes = bytes * blocks.len() as u64;
@@ -116,12 +125,14 @@ impl Store {
         let (mut blocks, mut next) = (Vec::new(), Some((key, slot)));
         while let Some((key, slot)) = next.take() {
             let is_retained = self.retention.left_us(now, &key.name) > 0;
-            if !self.index.admit(key, self.bare_bytes.unwrap_or(self.record_bytes), is_retained, !blocks.is_empty()) {
+            if !self.index.admit(key, self.bare_record_bytes(), is_retained, !blocks.is_empty()) {
                 self.refuse(key.name);
                 break;
             }
             blocks.push((key.name, slot));
-            let continues = |(child, _): &(Key, Slot)| child.parent == Some(key.name) && blocks.len() < self.run_blocks;
+            let continues = |(child, _): &(Key, Slot)| {
+                child.parent == Some(key.name) && blocks.len() < self.run_blocks && !self.index.is_busy()
+            };
             next = self.queue.front().and_then(|name| pool.record(name)).filter(continues);
             self.queue.drain(..usize::from(next.is_some()));
         }
@@ -149,7 +160,7 @@ impl Store {
     /// A record of a run waits for its block to be computed again. Losing it would lose all that continue it, which may be most of
     /// the disk.
     pub(super) fn on_unreadable(&mut self, now: Time, name: &BlockHash) {
-        let fits = |(location, _): (Location, bool)| location.record_bytes == self.bare_bytes.unwrap_or(self.record_bytes);
+        let fits = |(location, _): (Location, bool)| location.record_bytes == self.bare_record_bytes();
         if !(self.locate_in_run(name).is_some_and(fits) && self.index.set_damaged(name)) {
             self.lose(now, name);
         }

@@ -61,8 +61,10 @@ impl Store {
 
     /// A write found no space.
     pub(super) fn was_full(&mut self, now: Time, key: &Key, error: String) {
-        let is_window = self.run_writes.front().is_some_and(|write| write.pages == RunPages::Window);
-        let is_repair = self.run_writes.front().is_some_and(|write| write.replaces.is_some());
+        let write = self.run_writes.front().filter(|_| self.writes.front().is_some_and(|(_, is_run)| *is_run));
+        let is_window = write.is_some_and(|write| write.pages == RunPages::Window);
+        let is_repair = write.is_some_and(|write| write.replaces.is_some());
+        let last = write.and_then(|write| write.blocks.last()).map_or(key.name, |(name, _)| *name);
         self.end_write(now);
         self.load.full_writes += 1;
         // On a disk the blocks that continue it go too. All are written again.
@@ -76,7 +78,7 @@ impl Store {
             names
         } else {
             self.lose_window(now, *key);
-            alloc::vec![key.name]
+            alloc::vec![last]
         };
         self.reap(now);
         if self.state == State::Up {
@@ -96,7 +98,7 @@ impl Store {
             return;
         }
         // Only now does the index list what the disk holds.
-        if self.buffered_bytes > 0 || self.index.is_busy() {
+        if !self.writes.is_empty() || self.index.is_busy() {
             return;
         }
         if self.medium == Medium::Disk {

@@ -15,11 +15,14 @@ const ROUNDS_MAX: u32 = 32;
 const ROOTS_MAX: usize = 1 << 16;
 
 /// What a listing said about a block.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Block {
     /// Its record's tenant and stamp.
     found: Option<(Owner, i64)>,
+    /// Files that name it as their parent.
     children: usize,
+    /// For a block of a prompt: the parent that each of its files names. A run names the block before its first.
+    parents: Vec<Option<BlockHash>>,
 }
 
 #[derive(Debug, Default)]
@@ -57,6 +60,7 @@ impl Evictions {
     pub fn found(&mut self, Found { key, stamp_us, .. }: &Found) {
         if let Some(block) = self.blocks.get_mut(&key.name) {
             block.found = Some((key.owner, *stamp_us));
+            block.parents.extend((!self.prompts.is_empty()).then_some(key.parent));
         }
         if let Some(parent) = key.parent.and_then(|parent| self.blocks.get_mut(&parent)) {
             parent.children += 1;
@@ -77,7 +81,7 @@ impl Evictions {
     /// A child of an evicted record is outside the window.
     pub fn add_root(&mut self, Found { key, stamp_us, .. }: &Found) {
         if self.blocks.len() < ROOTS_MAX {
-            self.blocks.insert(key.name, Block { found: Some((key.owner, *stamp_us)), children: 0 });
+            self.blocks.insert(key.name, Block { found: Some((key.owner, *stamp_us)), ..Block::default() });
         } else {
             self.widened |= self.owners.insert(key.owner);
         }
@@ -99,16 +103,22 @@ impl Evictions {
 
     /// Moves the blocks of a prompt that no other prompt continues, and those behind a gap, to `roots`.
     fn take_unshared(&mut self, chain: &[BlockHash], roots: &mut BTreeMap<BlockHash, Block>) {
-        let held = chain.iter().take_while(|name| self.blocks[*name].found.is_some()).count();
-        let own_children = |at: usize| if at + 1 == chain.len() { usize::MAX } else { usize::from(at + 1 < held) };
-        let unshared = (0..held).rev().take_while(|at| self.blocks[&chain[*at]].children <= own_children(*at));
-        let first = unshared.last().unwrap_or(held);
-        if let Some(shared) = first.checked_sub(1).filter(|_| first < held).and_then(|at| self.blocks.get_mut(&chain[at])) {
-            shared.children = shared.children.saturating_sub(1);
+        let mut reached = BTreeSet::new();
+        for name in chain {
+            if self.blocks[name].parents.iter().any(|parent| parent.is_none_or(|parent| reached.contains(&parent))) {
+                reached.insert(*name);
+            }
         }
-        for name in &chain[first..] {
-            let block = self.blocks.get_mut(name).map(core::mem::take).filter(|block| block.found.is_some());
-            roots.extend(block.map(|block| (*name, block)));
+        for name in chain.iter().rev() {
+            let goes = |block: &&mut Block| block.children == 0 || chain.last() == Some(name) || !reached.contains(name);
+            let Some(block) = self.blocks.get_mut(name).filter(|block| block.found.is_some()).filter(goes).map(core::mem::take)
+            else {
+                continue;
+            };
+            for parent in block.parents.iter().flatten() {
+                self.blocks.entry(*parent).and_modify(|parent| parent.children = parent.children.saturating_sub(1));
+            }
+            roots.insert(*name, block);
         }
     }
 }

@@ -69,7 +69,7 @@ impl Oldest {
     pub fn into_window(self) -> Window {
         let end = self.heap.peek().filter(|_| self.overflowed).map(|last| (last.stamp_us, last.name));
         let mut records = self.heap.into_vec();
-        records.sort_unstable_by_key(|record| u128::from_le_bytes(record.name.0));
+        records.sort_unstable_by_key(|record| (u128::from_le_bytes(record.name.0), record.parent));
         let (nodes, order, unparented) = Default::default();
         let mut window = Window { records, nodes, order, unparented, end, whole: end.is_none() && self.after.is_none(), next: 0 };
         window.link();
@@ -138,7 +138,10 @@ impl Window {
 
     /// Marks a record as evicted, if it is here. Call [`Self::evict_descendants`] afterwards.
     pub fn evict(&mut self, name: &BlockHash) -> bool {
-        self.find(name).inspect(|at| self.nodes[*at].evicted = true).is_some()
+        let Some(first) = self.find(name) else { return false };
+        let files = self.records[first..].iter().take_while(|record| record.name == *name).count();
+        self.nodes[first..first + files].iter_mut().for_each(|node| node.evicted = true);
+        true
     }
 
     pub fn evict_descendants(&mut self) {
@@ -197,8 +200,10 @@ impl Window {
         Some((self.records[at], fate))
     }
 
+    /// The first record with this name.
     fn find(&self, name: &BlockHash) -> Option<usize> {
-        self.records.binary_search_by_key(&u128::from_le_bytes(name.0), |record| u128::from_le_bytes(record.name.0)).ok()
+        let at = self.records.partition_point(|record| u128::from_le_bytes(record.name.0) < u128::from_le_bytes(name.0));
+        self.records.get(at).filter(|record| record.name == *name).map(|_| at)
     }
 
     fn downwards(&mut self, inherit: impl Fn(&mut Node, &Node)) {
@@ -210,12 +215,14 @@ impl Window {
     }
 
     fn link(&mut self) {
-        let node = |record: &Record| {
-            let parent = record.key().parent.map(|parent| self.find(&parent));
+        let node = |(at, record): (usize, &Record)| {
+            // A draft head's file has the name of the model's. One counts as the other's child, so that both outlive their children.
+            let twin = self.records.get(at + 1).filter(|next| next.key() == record.key()).map(|_| Some(at + 1));
+            let parent = twin.or_else(|| record.key().parent.map(|parent| self.find(&parent)));
             let at = parent.flatten().map_or(NONE, |at| at as u32);
             Node { stamp_us: record.stamp_us, parent: at, orphan: parent == Some(None), ..Node::default() }
         };
-        self.nodes = self.records.iter().map(node).collect();
+        self.nodes = self.records.iter().enumerate().map(node).collect();
         self.order_children_first();
         self.unparented = (0..self.nodes.len() as u32).filter(|at| self.nodes[*at as usize].orphan).collect();
         self.unparented.sort_unstable_by_key(|at| u128::from_le_bytes(self.records[*at as usize].parent.0));

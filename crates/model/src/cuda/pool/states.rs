@@ -170,8 +170,14 @@ impl Pool {
     fn write_back_state(&mut self, host: usize) -> Result<(), ModelError> {
         let Some(state) = self.deferred.as_mut().and_then(|deferred| deferred.remove(&host)) else { return Ok(()) };
         // Asked again under the locks, and before them so as not to wait for the new owner.
-        let cells = self.is_live(host, &state).then(|| self.seize_states(host)).filter(|_| self.is_live(host, &state));
-        cells.map_or(Ok(()), |cells| self.copy_state_out(state.slot, cells))
+        while self.is_live(host, &state) {
+            match self.try_seize(&[(CARRIER, host)].into(), self.shard.own_pages()) {
+                Ok(cells) if self.is_live(host, &state) => return self.copy_state_out(state.slot, cells),
+                Ok(_) => {}
+                Err((host, page)) => drop(self.slab.seize(host, page)),
+            }
+        }
+        Ok(())
     }
 
     /// The rank's pages of a host block, for [`Self::copy_state_out`].

@@ -6,6 +6,7 @@
 //! power cut has torn fails its checksums. A file's modification time is its last use, or the end of its retention.
 
 mod runs;
+mod shared;
 
 use std::fs::{self, DirEntry, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
@@ -20,6 +21,7 @@ use data_encoding::HEXLOWER;
 use millrace_core::identity::Owner;
 use millrace_core::ids::BlockHash;
 use millrace_core::tier::record::{ALIGN, Format, VERSION};
+use millrace_core::tier::shared::window_file;
 use millrace_core::tier::{Cause, Deleted, Found, Key, Medium, Opened, Step, Sweep, Usage, Want};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
@@ -100,7 +102,7 @@ pub(super) struct Directory {
     /// Those that it reads, in the order in which it looks for a record. It writes the last.
     formats: Vec<Format>,
     head: Option<Format>,
-    /// That of a disk's window records.
+    /// That of window records.
     windows: Option<Format>,
     /// Names this process among the writers.
     writer: String,
@@ -146,7 +148,7 @@ impl Directory {
 
     /// With window records, if the model has sliding windows.
     pub(super) fn with_windows(mut self, has_windows: bool) -> Self {
-        self.windows = (has_windows && self.medium == Medium::Disk).then(|| self.format().of_windows());
+        self.windows = has_windows.then(|| self.format().of_windows());
         self
     }
 
@@ -260,16 +262,12 @@ impl Directory {
     fn write_mark(&self, index: u64) -> io::Result<()> {
         let model = self.model();
         make_directory(&model)?;
-        for own in self.all_models() {
+        for own in self.all_models().chain([self.model_of(&self.written_run_formats().0)]) {
             entries(&own)?.iter().filter(|path| path.is_dir()).try_for_each(|tenant| File::open(tenant)?.sync_all())?;
         }
         let mut file = create(File::options().write(true).truncate(true), &self.temporary())?;
         writeln!(file, "{index}")?;
         fs::rename(self.temporary(), model.join(MARK))
-    }
-
-    pub(super) fn has(&self, key: &Key) -> bool {
-        self.stored_bytes(key).is_some()
     }
 
     /// The size of a block's record, if it has one.
@@ -283,11 +281,6 @@ impl Directory {
         stamp.ok().and_then(|stamp| stamp.duration_since(SystemTime::now()).ok()).map_or(0, |left| left.as_micros() as u64)
     }
 
-    /// Stores a sealed record.
-    pub(super) fn write(&self, key: &Key, record: &Buffer, keep_us: u64) -> io::Result<()> {
-        self.write_as(self.format(), key, record, keep_us)
-    }
-
     /// Seals and stores a head's record, after the model's. One that shared storage has already stays.
     pub(super) fn write_head(&self, key: &Key, record: &mut Buffer, keep_us: u64) -> io::Result<()> {
         let Some(format) = &self.head else { return Ok(()) };
@@ -295,7 +288,7 @@ impl Directory {
             return Ok(());
         }
         format.seal(key, record);
-        self.write_as(format, key, record, keep_us)
+        self.write(format, key, record, keep_us)
     }
 
     /// Whether the block has an intact record of the head, which is then in `record`. A damaged one is deleted.
@@ -314,7 +307,8 @@ impl Directory {
         self.head.iter().try_for_each(|format| remove(&path(&self.model_of(format), key)).map(drop))
     }
 
-    fn write_as(&self, format: &Format, key: &Key, record: &Buffer, keep_us: u64) -> io::Result<()> {
+    /// Stores a sealed record.
+    pub(super) fn write(&self, format: &Format, key: &Key, record: &Buffer, keep_us: u64) -> io::Result<()> {
         let written = self.write_temporary(record, keep_us).and_then(|()| self.rename(&self.temporary(), format, key));
         written.inspect_err(|_| drop(fs::remove_file(self.temporary())))
     }
@@ -368,10 +362,14 @@ impl Directory {
             match sweep.poll() {
                 Step::List => list_for(&mut sweep, &models, start, &mut deleted)?,
                 Step::Remove(model, key, cause) => {
-                    deleted.count(cause, remove(&path(&models[model as usize], &key))?.into());
+                    let names = shared::remove_blocks(&models[model as usize], &key)?;
+                    deleted.count(cause, names.len() as u64);
                     // The block may have records in another format too, or of draft heads, and a sweep evicts each name once.
                     if cause == Cause::Operator && models.len() > 1 {
-                        models.iter().try_for_each(|model| remove(&path(model, &key)).map(drop))?;
+                        let windows = names.iter().map(|name| window_file(&Key::new(key.owner, None, *name)));
+                        for file in windows.chain([key]) {
+                            models.iter().try_for_each(|model| remove(&path(model, &file)).map(drop))?;
+                        }
                     }
                 }
                 Step::Stamp(model, key, stamp_us) => {
@@ -383,6 +381,7 @@ impl Directory {
                 _ => {}
             }
         };
+        usage.blocks = self.tidy(&models, usage.blocks)?;
         remove_abandoned(&self.root().join("tmp"))?;
         (usage.writers, usage.deleted) = (remove_abandoned(&writers)?, deleted);
         Ok(usage)
@@ -416,11 +415,15 @@ impl Directory {
         if record.len() < record.padded().len() {
             file.set_len(record.len() as u64)?;
         }
-        if self.medium == Medium::Shared && !self.direct.load(Relaxed) {
-            // A network file system reports a lack of space only when the data leaves the page cache.
+        if self.syncs() {
             file.sync_data()?;
         }
         if keep_us > 0 { file.set_modified(SystemTime::now() + Duration::from_micros(keep_us)) } else { Ok(()) }
+    }
+
+    /// A network file system reports a lack of space only when the data leaves the page cache.
+    fn syncs(&self) -> bool {
+        self.medium == Medium::Shared && !self.direct.load(Relaxed)
     }
 
     fn options(&self) -> OpenOptions {
@@ -474,7 +477,7 @@ fn list_for(sweep: &mut Sweep, models: &[PathBuf], start: SystemTime, deleted: &
         each_record(model, |key, entry| {
             match sweep.listed(&key) {
                 Want::Metadata => found(key, entry, start).iter().for_each(|found| sweep.found(number, found)),
-                Want::Removal => deleted.count(Cause::Operator, remove(&entry.path())?.into()),
+                Want::Removal => deleted.count(Cause::Operator, shared::remove_blocks(model, &key)?.len() as u64),
                 _ => {}
             }
             Ok(())

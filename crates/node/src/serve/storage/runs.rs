@@ -1,18 +1,20 @@
-//! The jobs of a disk, which keeps runs in one or more directories. Several threads copy and write, and one renames in order.
+//! The writes of runs, and the other jobs of a disk, which has one or more directories.
+//! Several threads copy and write, and one renames in order.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 
 use millrace_core::ids::BlockHash;
 use millrace_core::tier::record::{ALIGN, Format};
 use millrace_core::tier::run::{self, RunPages, RunRead, RunWrite};
-use millrace_core::tier::{Done, Job, Key, Opened, Read};
+use millrace_core::tier::{Done, Job, Key, Medium, Opened, Read};
 use parking_lot::Mutex;
 
 use super::directory::{Buffer, Directory, Temporary};
-use super::{Tier, files};
+use super::{Records, Tier, files};
 
 /// A run of up to this size is copied at once, which takes the event loop about 0.1 ms. A small pool then cannot evict it first.
 const COPIED_AT_ONCE_BYTES_MAX: usize = 1 << 20;
@@ -21,23 +23,27 @@ const WRITE_BYTES_MIN: usize = 4 << 20;
 
 /// For the thread that keeps the order.
 pub(super) enum Update {
-    Job(Job),
+    /// With the copy of a plain record.
+    Job(Job, Option<Records>),
     Write(Write),
     /// The files of the write with this serial number.
-    Written(u64, io::Result<Written>),
+    Written(u64, io::Result<Vec<Written>>),
 }
 
 /// A run on its way to a writer.
 pub(super) struct Write {
-    run: Arc<RunWrite>,
+    pub run: Arc<RunWrite>,
     /// The records of each [part](Tier::parts), if they were copied at once.
     copies: Option<Vec<Vec<u8>>>,
     result: Sender<Update>,
 }
 
+/// One run, under temporary names.
 pub(super) struct Written {
-    blocks: usize,
-    files: Vec<Temporary>,
+    /// Positions among the blocks of the write: those that it was to have, and how many of them it has.
+    pub wanted: Range<usize>,
+    pub blocks: usize,
+    pub files: Vec<Temporary>,
 }
 
 /// The records of one file: their format, which of the block's pages they begin with, and which they have.
@@ -68,9 +74,9 @@ impl Tier {
     }
 
     /// A job waits only for the writes before it that it concerns, so that deletions do not keep writes from running together.
-    pub(super) fn run_in_order(&self, updates: &Receiver<Update>, writers: &Sender<(u64, Write)>) {
+    pub(super) fn run_in_order(&self, updates: &Receiver<Update>, writers: &Sender<(u64, Write)>, sweeps: &Sender<Job>) {
         let (mut waiting, mut serial) = (VecDeque::new(), 0);
-        let mut writing: VecDeque<(u64, Arc<RunWrite>, Option<io::Result<Written>>)> = VecDeque::new();
+        let mut writing: VecDeque<(u64, Arc<RunWrite>, Option<_>)> = VecDeque::new();
         for update in updates {
             match update {
                 Update::Written(done, result) => writing
@@ -83,15 +89,16 @@ impl Tier {
             while let Some((_, run, Some(result))) = writing.pop_front_if(|(.., result)| result.is_some()) {
                 self.report(Some(self.commit(&run, result)));
             }
-            while let Some(next) = waiting.pop_front_if(|next| !writing.iter().any(|(_, run, _)| must_follow(next, &file_of(run))))
-            {
+            while let Some(next) = waiting.pop_front_if(|next| !writing.iter().any(|(_, run, _)| must_follow(next, run))) {
                 match next {
                     Update::Write(write) => {
                         serial += 1;
                         writing.push_back((serial, write.run.clone(), None));
                         drop(writers.send((serial, write)));
                     }
-                    Update::Job(job) => self.report(self.update(job, None)),
+                    // A sweep starts after the writes before it, and does not hold up those after it.
+                    Update::Job(job @ Job::Sweep(..), _) => drop(sweeps.send(job)),
+                    Update::Job(job, records) => self.report(self.update(job, records)),
                     Update::Written(..) => {}
                 }
             }
@@ -101,7 +108,13 @@ impl Tier {
     pub(super) fn run_writes(&self, writes: &Mutex<Receiver<(u64, Write)>>) {
         let mut buffer = self.run_buffer(WRITE_BYTES_MIN);
         for (serial, write) in std::iter::from_fn(|| writes.lock().recv().ok()) {
-            drop(write.result.send(Update::Written(serial, self.write_run(&write, serial, &mut buffer))));
+            let runs = if self.medium == Medium::Shared {
+                self.shared_runs(&write.run)
+            } else {
+                Vec::from_iter(Some(0..write.run.blocks.len()))
+            };
+            let written = runs.into_iter().map(|blocks| self.write_run(&write, blocks, serial, &mut buffer)).collect();
+            drop(write.result.send(Update::Written(serial, written)));
         }
     }
 
@@ -153,7 +166,7 @@ impl Tier {
     }
 
     /// Verifies record `index` of a file, and copies it through the gate as the pages from `first_page` on.
-    fn load(
+    pub(super) fn load(
         &self,
         read: &RunRead,
         (format, first_page): (&Format, u16),
@@ -187,7 +200,8 @@ impl Tier {
     /// The files of a run. A head's comes last, so that it never exists without the model's.
     fn parts(&self, pages: RunPages) -> Vec<Part> {
         let (directory, is_window) = (self.directory(), pages == RunPages::Window);
-        let format = *directory.window_format().filter(|_| is_window).unwrap_or(directory.format());
+        let (format, head_format) = directory.written_run_formats();
+        let format = directory.window_format().filter(|_| is_window).copied().unwrap_or(format);
         let is_windowed = |page| self.windows.as_ref().is_some_and(|windows| windows.layers()[page]);
         let model = Part {
             format,
@@ -195,7 +209,7 @@ impl Tier {
             has_page: (0..format.layers().into()).map(|page| is_windowed(page) == is_window).collect(),
         };
         let head = |head: &Format| Part { format: *head, first_page: format.layers(), has_page: vec![true; head.layers().into()] };
-        [model].into_iter().chain(directory.head().filter(|_| !is_window).map(head)).collect()
+        [model].into_iter().chain(head_format.as_ref().filter(|_| !is_window).map(head)).collect()
     }
 
     fn copy_record(&self, run: &RunWrite, at: usize, part: &Part, record: &mut [u8]) {
@@ -206,9 +220,16 @@ impl Tier {
         });
     }
 
-    fn write_run(&self, Write { run, copies, .. }: &Write, serial: u64, buffer: &mut Buffer) -> io::Result<Written> {
+    fn write_run(
+        &self,
+        Write { run, copies, .. }: &Write,
+        wanted: Range<usize>,
+        serial: u64,
+        buffer: &mut Buffer,
+    ) -> io::Result<Written> {
         let drive = self.drives_for(&run.key.name).next().expect("a disk has a directory");
-        let mut written = Written { blocks: run.blocks.len(), files: Vec::new() };
+        let (first, mut written) = (wanted.start, Written { blocks: wanted.len(), wanted, files: Vec::new() });
+        let serial = serial * run::BLOCKS_MAX as u64 + first as u64;
         for (number, part) in self.parts(run.pages).iter().enumerate() {
             let (mut file, bytes, mut blocks) = (drive.append(&part.format, serial, buffer)?, part.record_bytes(), 0);
             let fill = |at: usize, record: &mut [u8]| {
@@ -219,11 +240,12 @@ impl Tier {
                 part.format.seal(&run.key_at(at), record);
                 copies.is_some() || run.is_valid(at)
             };
-            while blocks < written.blocks && file.append(bytes, |record| fill(blocks, record))? {
+            while blocks < written.blocks && file.append(bytes, |record| fill(first + blocks, record))? {
                 blocks += 1;
             }
             if number == 0 {
-                let trailer = run::trailer(&Vec::from_iter(run.blocks[..blocks].iter().map(|(name, _)| *name)), bytes as u64);
+                let trailer =
+                    run::trailer(&Vec::from_iter(run.blocks[first..][..blocks].iter().map(|(name, _)| *name)), bytes as u64);
                 file.append(trailer.len(), |end| {
                     end.copy_from_slice(&trailer);
                     true
@@ -237,22 +259,32 @@ impl Tier {
         Ok(written)
     }
 
-    fn commit(&self, run: &RunWrite, written: io::Result<Written>) -> Done {
+    fn commit(&self, run: &RunWrite, written: io::Result<Vec<Written>>) -> Done {
         let (key, drive) = (run.key, self.drives_for(&run.key.name).next().expect("a disk has a directory"));
-        let result = written.and_then(|Written { blocks, files }| match run.replaces {
-            None => files.into_iter().try_for_each(|file| drive.commit(file, &key)).map(|()| blocks),
-            Some(location) => {
-                let patch =
-                    |file| self.directories.iter().try_fold(false, |found, drive| Ok(drive.patch(file, location)? || found));
-                // The model's record decides.
-                Ok(files.iter().map(patch).collect::<io::Result<Vec<bool>>>()?.first().map_or(0, |found| usize::from(*found)))
-            }
+        let result = written.and_then(|written| match self.medium {
+            Medium::Shared => self.commit_shared(run, written).map(|added| Done::WrittenShared(Ok(added))),
+            _ => written
+                .into_iter()
+                .map(|own| self.commit_to(drive, run, own))
+                .sum::<io::Result<usize>>()
+                .map(|blocks| Done::WrittenRun(Ok(blocks))),
         });
         self.end_writing(file_of(run).name);
-        match result {
-            Err(error) if files::is_full(&error) => self.full(key, drive.explain(&error)),
-            result => Done::WrittenRun(result.map_err(|error| drive.explain(&error))),
-        }
+        result.unwrap_or_else(|error| match self.medium {
+            _ if files::is_full(&error) => self.full(key, drive.explain(&error)),
+            Medium::Shared => Done::WrittenShared(Err(drive.explain(&error))),
+            _ => Done::WrittenRun(Err(drive.explain(&error))),
+        })
+    }
+
+    /// Returns the blocks that are stored.
+    fn commit_to(&self, drive: &Directory, run: &RunWrite, Written { blocks, files, .. }: Written) -> io::Result<usize> {
+        let Some(location) = run.replaces else {
+            return files.into_iter().try_for_each(|file| drive.commit(file, &run.key)).map(|()| blocks);
+        };
+        let patch = |file| self.directories.iter().try_fold(false, |found, drive| Ok(drive.patch(file, location)? || found));
+        // The model's record decides.
+        Ok(files.iter().map(patch).collect::<io::Result<Vec<bool>>>()?.first().map_or(0, |found| usize::from(*found)))
     }
 }
 
@@ -261,13 +293,17 @@ fn file_of(run: &RunWrite) -> Key {
     run.replaces.map_or(run.key, |location| location.run)
 }
 
-/// Whether an update has to wait for the write of this file. Writes end in their order anyway.
-fn must_follow(update: &Update, file: &Key) -> bool {
+/// Whether an update has to wait for a write. Writes end in their order anyway.
+fn must_follow(update: &Update, write: &RunWrite) -> bool {
+    let file = file_of(write);
     match update {
-        Update::Job(Job::Remove(keys) | Job::RemoveWindows(keys)) => keys.contains(file),
-        Update::Job(Job::Truncate(_, location)) => location.run == *file,
-        Update::Job(Job::Touch(key, _)) => key == file,
-        Update::Job(_) => true,
-        Update::Write(_) | Update::Written(..) => false,
+        Update::Job(Job::Remove(keys) | Job::RemoveWindows(keys), _) => keys.contains(&file),
+        Update::Job(Job::Truncate(_, location), _) => location.run == file,
+        Update::Job(Job::Touch(key, _), _) => *key == file,
+        Update::Job(Job::TouchShared(group, _, windows, _), _) => group.first == file || windows.contains(&file),
+        Update::Job(..) => true,
+        // On shared storage it writes only what the earlier one has left.
+        Update::Write(next) => next.run.key == file && next.run.pages == write.pages,
+        Update::Written(..) => false,
     }
 }

@@ -22,7 +22,7 @@ fn write(directory: &Directory, chain: u8, blocks: u8, keep_us: u64) -> Vec<Key>
         let mut record = Buffer::new(directory.format().bytes());
         record.fill(key.name.0[1]);
         directory.format().seal(key, &mut record);
-        directory.write(key, &record, keep_us).unwrap();
+        directory.write(directory.format(), key, &record, keep_us).unwrap();
     }
     keys
 }
@@ -45,7 +45,7 @@ fn a_disk_reopens_with_its_whole_records_of_this_model() {
     fs::write(&torn, b"MILLRKV").unwrap();
     let again = directory(Medium::Disk, scratch.path(), 1);
     assert_eq!(again.open().unwrap().mark, 7);
-    let mut found = Vec::from_iter(again.list_runs().unwrap().into_iter().map(|run| run.first));
+    let mut found = Vec::from_iter(again.list_runs().unwrap().into_iter().filter(|run| !run.is_cut).map(|run| run.first));
     found.sort_by_key(|found| found.key);
     assert_eq!(found.iter().map(|found| found.key).collect::<Vec<_>>(), keys[..2]);
     assert!(found.iter().all(|found| found.stamp_us > 0), "retention is in the stamp");
@@ -101,7 +101,7 @@ fn a_cut_or_torn_run_keeps_its_whole_records() {
     damage(&|content| content.truncate(bytes + 5));
     holds(1, &mut buffer);
     damage(&|content| content.truncate(bytes - 1));
-    assert!(disk.list_runs().unwrap().is_empty() && !path.exists());
+    assert!(disk.list_runs().unwrap().iter().all(|run| run.is_cut && run.names.is_empty()) && !path.exists());
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn packed_records_continue_a_chain_of_released_ones_which_a_released_node_does_n
         let mut record = Buffer::new(format.bytes_with(1));
         format.fill(&child.name, &mut record, |page| (page == 1).then_some(&[7u8; 100][..]));
         format.seal(&child, &mut record);
-        packed.write(&child, &record, 0).unwrap();
+        packed.write(&format, &child, &record, 0).unwrap();
         assert_eq!([&root, &child].map(|key| packed.stored_bytes(key)), [Some(4096), Some(228)]);
         assert_eq!(packed.list_runs().unwrap().len(), 2);
         let mut read = packed.read_buffer();
@@ -162,7 +162,7 @@ fn sweeps_beside_a_writer_delete_nothing() {
     // More names than one system call lists.
     let key = |at: u64| Key::new(Owner(1), at.checked_sub(1).map(name), name(at));
     std::thread::scope(|scope| {
-        let writing = scope.spawn(|| (0..1500).for_each(|at| writer.write(&key(at), &record, 0).unwrap()));
+        let writing = scope.spawn(|| (0..1500).for_each(|at| writer.write(writer.format(), &key(at), &record, 0).unwrap()));
         while !writing.is_finished() {
             sweeper.sweep(Sweep::new(u64::MAX, Quotas::default(), &[])).unwrap();
         }
@@ -233,6 +233,6 @@ fn the_group_can_write_under_any_umask() {
 fn a_size_below_one_block_names_its_flag() {
     let mut options = TierOptions::default();
     (options.kv_disk, options.kv_disk_size) = (Some("d".into()), Some(bytesize::ByteSize(100)));
-    let error = super::options::config(&options, 4096, 0).unwrap_err().to_string();
+    let error = super::options::config(&options, 4096, None, 0).unwrap_err().to_string();
     assert_eq!(error, "--kv-disk-size is 100 bytes, but one KV block of this model takes 4096");
 }

@@ -1,4 +1,4 @@
-//! A disk's runs, when they are written, and a cache that is larger than its share of the KV index.
+//! The runs of a disk and of shared storage, when they are written, and a cache that is larger than its share of the KV index.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +7,10 @@ use super::*;
 const LONG: [&str; 2] = ["--hf-overrides", r#"{"max_position_embeddings":8192}"#];
 /// 150 blocks, which is more than a run and more than the event loop copies.
 const LONG_TOKENS: usize = 2400;
+
+fn is_first(path: &Path) -> bool {
+    path.to_string_lossy().ends_with(&format!("-{:032}.kv", 0))
+}
 
 fn alone(kv_blocks: u32) -> Plan {
     Plan { prefill: 0, route: "auto", kv_blocks, coordinators: 1, decode: 1, ..Plan::checksum(0) }
@@ -49,7 +53,7 @@ async fn a_damaged_block_of_a_system_prompt_costs_no_session_its_history() {
     }
     cluster.restart().await;
     let before = records(&cluster.dir());
-    let is_first = |path: &Path| path.to_string_lossy().ends_with(&format!("-{:032}.kv", 0));
+
     let (path, record) = before.iter().filter(|(path, _)| is_first(path)).nth(2).unwrap();
     let mut bytes = fs::read(path).unwrap();
     bytes[record.start + 1000] ^= 1;
@@ -61,6 +65,70 @@ async fn a_damaged_block_of_a_system_prompt_costs_no_session_its_history() {
         let again = ask(&cluster, tokens).await;
         assert_eq!((cached(&again), &again.ids), (400, right));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cut_run_costs_only_the_blocks_that_it_lost() {
+    let mut cluster = Cluster::start_with(alone(48), &DISK).await;
+    let sessions = [1, 2, 3].map(|number| [prompt(0, 80), prompt(number, 321)].concat());
+    ask(&cluster, &prompt(0, 80)).await;
+    let mut right = Vec::new();
+    for tokens in &sessions {
+        right.push(ask(&cluster, tokens).await.ids);
+    }
+    cluster.restart().await;
+    let (path, record) = records(&cluster.dir()).into_iter().filter(|(path, _)| is_first(path)).nth(2).unwrap();
+    fs::File::options().write(true).open(path).unwrap().set_len(record.start as u64 + 1000).unwrap();
+    cluster.restart().await;
+    let first = ask(&cluster, &sessions[0]).await;
+    assert_eq!((cached(&first), &first.ids), (32, &right[0]));
+    index_is_current(&cluster).await;
+    for (tokens, right) in sessions.iter().zip(&right) {
+        let again = ask(&cluster, tokens).await;
+        assert_eq!((cached(&again), &again.ids), (400, right));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shared_storage_keeps_runs_and_finds_a_prefix_inside_them() {
+    let shared = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start_with(alone(600), &[["--kv-shared", shared.path().to_str().unwrap()], LONG].concat()).await;
+    let files = || BTreeSet::from_iter(records(shared.path()).into_iter().map(|(file, _)| file)).len();
+    // Two runs of 128 blocks. The other prompt leaves the first of them, and has one run and 22 blocks more.
+    let (long, other) = (prompt(1, 4096), [prompt(1, 1000), prompt(2, 1400)].concat());
+    let right = [ask(&cluster, &long).await.ids, ask(&cluster, &other).await.ids];
+    cluster.restart().await;
+    assert_eq!((records(shared.path()).len(), files()), (256 + 150, 3 + 22));
+    cluster.until("cache stat", |stat| stat["nodes"][0]["shared"]["blocks"] == 256 + 150).await;
+    let inside = ask(&cluster, &other[..1700]).await;
+    assert_eq!(hits(&inside, "shared"), 1696);
+    assert_eq!(inside.ids, ask_with(&cluster, &other[..1700], json!({"cache_salt": "fresh"})).await.ids);
+    let again = ask(&cluster, &long).await;
+    assert_eq!((cached(&again), &again.ids), (4080, &right[0]));
+
+    // Damage in a run costs the blocks from there on, once.
+    cluster.restart().await;
+    let in_runs = records(shared.path()).into_iter().filter(|(path, record)| is_first(path) && record.start == 100 * record.len());
+    for (path, record) in in_runs {
+        let mut bytes = fs::read(&path).unwrap();
+        bytes[record.start + 1000] ^= 1;
+        fs::write(path, bytes).unwrap();
+    }
+    for blocks in [100, 149] {
+        let again = ask(&cluster, &other).await;
+        assert_eq!((cached(&again), &again.ids), (blocks * 16, &right[1]));
+        cluster.restart().await;
+    }
+
+    // A prompt that ends inside a run takes that run and what continues it.
+    let before = records(shared.path()).len();
+    cluster.rests().await;
+    cluster.ctl(&format!("cache evict --tokens {}", listed(&other[..1700]))).await;
+    eventually("the prompt is deleted", WAIT_MAX, async || {
+        Some(records(shared.path()).len()).filter(|left| left + 150 > before).map_or(Ok(()), |left| Err(left.to_string()))
+    })
+    .await;
+    assert_eq!(cached(&ask(&cluster, &long).await), 1600);
 }
 
 /// The disk holds 400 blocks and the pool 320, so both evict while the writers copy.

@@ -1,4 +1,4 @@
-//! The files of a disk's runs (`millrace_core::tier::run`). The run of a draft head's pages has the same name, and no trailer.
+//! The files of runs (`millrace_core::tier::run`). The run of a draft head's pages has the same name, and no trailer.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -9,7 +9,8 @@ use std::time::{Duration, SystemTime};
 use millrace_core::ids::BlockHash;
 use millrace_core::tier::record::{ALIGN, Format};
 use millrace_core::tier::run::{self, FoundRun, Location};
-use millrace_core::tier::{Found, Key};
+use millrace_core::tier::shared::window_file;
+use millrace_core::tier::{Found, Key, Medium};
 
 use super::super::files::{create, is_gone, remove, unless_full};
 use super::{Buffer, Directory, each_record, path, stamp_us};
@@ -38,6 +39,7 @@ pub(in crate::serve::storage) struct Appender<'a> {
     buffer: &'a mut Buffer,
     buffered: usize,
     written: u64,
+    syncs: bool,
 }
 
 impl Appender<'_> {
@@ -62,6 +64,9 @@ impl Appender<'_> {
         if padded > self.buffered {
             self.file.set_len(self.written + self.buffered as u64)?;
         }
+        if self.syncs {
+            self.file.sync_data()?;
+        }
         if keep_us > 0 {
             self.file.set_modified(SystemTime::now() + Duration::from_micros(keep_us))?;
         }
@@ -80,7 +85,7 @@ impl Directory {
         let name = format!("{}-{serial}-{}", self.writer, BlockHash(format.directory()));
         let temporary = Temporary { path: self.temporary().with_file_name(name), format: *format };
         let file = create(self.options().write(true).truncate(true), &temporary.path)?;
-        Ok(Appender { file, temporary, buffer, buffered: 0, written: 0 })
+        Ok(Appender { file, temporary, buffer, buffered: 0, written: 0, syncs: self.syncs() })
     }
 
     /// Gives a finished file the name of its first record.
@@ -145,9 +150,10 @@ impl Directory {
     }
 
     pub(in crate::serve::storage) fn remove_windows(&self, keys: &[Key]) -> io::Result<()> {
+        let file = |key: &Key| if self.medium == Medium::Shared { window_file(key) } else { *key };
         self.windows
             .iter()
-            .try_for_each(|format| keys.iter().try_for_each(|key| remove(&path(&self.model_of(format), key)).map(drop)))
+            .try_for_each(|format| keys.iter().try_for_each(|key| remove(&path(&self.model_of(format), &file(key))).map(drop)))
     }
 
     /// The blocks that have a window record.
@@ -185,26 +191,32 @@ impl Directory {
 
     fn found_run(&self, path: &Path, format: &Format, key: &Key, now: SystemTime) -> io::Result<Option<FoundRun>> {
         let Ok(metadata) = path.metadata() else { return Ok(None) };
-        let (names, record_bytes) = match metadata.len() {
-            bytes if format.allows(bytes) => (vec![key.name], bytes),
-            bytes => match trailer_of(&File::open(path)?, bytes, format, key)? {
-                Some(listed) => listed,
-                None => keep(path, format, key, run::BLOCKS_MAX)?,
-            },
+        let listed = match metadata.len() {
+            bytes if format.allows(bytes) => Some((vec![key.name], bytes)),
+            bytes => trailer_of(&File::open(path)?, bytes, format, key)?,
         };
+        let is_cut = listed.is_none();
+        let (names, record_bytes) = listed.map_or_else(|| keep(path, format, key, run::BLOCKS_MAX), Ok)?;
         if names.is_empty() {
-            return self.remove_head(key).map(|()| None);
+            self.remove_head(key)?;
         }
         let bytes = record_bytes + self.head.map_or(0, |head| head.bytes() as u64);
-        Ok(Some(FoundRun::new(Found::new(*key, bytes, stamp_us(metadata.modified()?, now)), names)))
+        let mut run = FoundRun::new(Found::new(*key, bytes, stamp_us(metadata.modified()?, now)), names);
+        run.is_cut = is_cut;
+        Ok(Some(run))
     }
 }
 
-fn trailer_of(file: &File, file_bytes: u64, format: &Format, key: &Key) -> io::Result<Option<(Vec<BlockHash>, u64)>> {
+/// A run's blocks and the size of their records, if it ends with an intact trailer.
+pub(super) fn read_trailer(file: &File, file_bytes: u64) -> io::Result<Option<(Vec<BlockHash>, u64)>> {
     let mut end = vec![0; run::TRAILER_BYTES_MAX.min(file_bytes as usize)];
     let offset = file_bytes - end.len() as u64;
     file.read_exact_at(&mut end, offset)?;
-    Ok(run::read_trailer(&end, file_bytes).filter(|(names, record_bytes)| names[0] == key.name && format.allows(*record_bytes)))
+    Ok(run::read_trailer(&end, file_bytes))
+}
+
+fn trailer_of(file: &File, file_bytes: u64, format: &Format, key: &Key) -> io::Result<Option<(Vec<BlockHash>, u64)>> {
+    Ok(read_trailer(file, file_bytes)?.filter(|(names, record_bytes)| names[0] == key.name && format.allows(*record_bytes)))
 }
 
 /// The leading records that are whole and say that they continue one another.
