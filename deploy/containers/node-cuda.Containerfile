@@ -8,6 +8,8 @@ ARG PYTHON=docker.io/library/python:3.11-slim
 ARG TORCH=wheels
 # An image with CA certificates, which the slim base lacks. Nodes need them to download models.
 ARG ROOTS=gcr.io/distroless/cc-debian13
+# The stage or image that the node runs on. That of this file adds the libraries through which NCCL uses InfiniBand and RoCE to BASE.
+ARG SYSTEM=verbs
 
 FROM ${PYTHON} AS wheels
 RUN apt-get update && apt-get install -y --no-install-recommends g++
@@ -19,7 +21,10 @@ FROM ${TORCH} AS torch
 
 FROM ${ROOTS} AS roots
 
-FROM ${BASE}
+FROM ${BASE} AS verbs
+RUN apt-get update && apt-get install -y --no-install-recommends libibverbs1 ibverbs-providers && rm -r /var/lib/apt/lists
+
+FROM ${SYSTEM}
 LABEL org.opencontainers.image.title="Millrace CUDA node" org.opencontainers.image.licenses="Apache-2.0"
 # LibTorch finds the CUDA libraries relative to itself, so the wheels' layout stays.
 COPY --from=torch /wheels /opt/wheels

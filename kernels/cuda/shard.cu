@@ -68,3 +68,14 @@ extern "C" __global__ void load_runs(Slots slots, u32 slot, u32 windowed, const 
         copy_run(slots.cells + slot * slots.slot_bytes + run.device, host + on_host(slots, slot, run, page_bytes), run.bytes);
     }
 }
+
+// One layer of `count` blocks, each of which is a slot of the host and a page of the pool. `runs` are the layer's: offsets from those
+// two, and a length.
+extern "C" __global__ void load_layer(u8 *cells, u64 page_bytes, const u8 *host, u64 host_slot_bytes, const u32 *blocks, u32 count,
+                                      const u64 *runs, u32 run_count) {
+    for (u64 item = blockIdx.x; item < (u64)count * run_count; item += gridDim.x) {
+        const u32 *block = blocks + 2 * (item / run_count);
+        const u64 *run = runs + 3 * (item % run_count);
+        copy_run(cells + block[1] * page_bytes + run[1], host + block[0] * host_slot_bytes + run[0], run[2]);
+    }
+}

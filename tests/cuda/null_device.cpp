@@ -46,6 +46,11 @@ constexpr size_t CONTEXT_BYTES = 600 << 20;
 // Larger copies are left out, so that weights take no memory.
 constexpr size_t COPY_BYTES_MAX = 1 << 20;
 
+// No kernel runs, so a result is otherwise whatever was last uploaded to its memory.
+void clear_download(void *to, size_t bytes) {
+    if (getenv("NULL_DEVICE_DOWNLOADS_ZEROS")) memset(to, 0, bytes);
+}
+
 const Card &card() {
     static const bool l4 = getenv("NULL_DEVICE") && strcmp(getenv("NULL_DEVICE"), "L4") == 0;
     return l4 ? L4 : H100;
@@ -308,6 +313,7 @@ cudaError_t cudaHostAlloc(void **to, size_t bytes, unsigned) { return capturing 
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t bytes, cudaMemcpyKind kind, cudaStream_t stream) {
     if (capturing) return kind == cudaMemcpyDeviceToDevice ? enqueue("copy", "cudaMemcpyAsync", stream) : refuse_in_capture("cudaMemcpyAsync");
     if (bytes <= COPY_BYTES_MAX) memmove(to, from, bytes);
+    if (kind == cudaMemcpyDeviceToHost) clear_download(to, bytes);
     note_stream(stream, "cudaMemcpyAsync");
     return trace("%s %zu\n", kind == cudaMemcpyHostToDevice ? "upload" : kind == cudaMemcpyDeviceToHost ? "download" : "copy", bytes);
 }
@@ -414,7 +420,8 @@ int cuMemHostGetDevicePointer_v2(void **to, void *memory) { return give(to, memo
 // The engine downloads to pageable memory, which blocks.
 int cuMemcpyDtoHAsync_v2(void *to, void *from, size_t bytes, void *stream) {
     if (capturing) return refuse_in_capture("cuMemcpyDtoHAsync");
-    return memcpy(to, from, bytes), note_stream(stream, "cuMemcpyDtoHAsync_v2"), trace("download %zu blocking\n", bytes);
+    memcpy(to, from, bytes), clear_download(to, bytes);
+    return note_stream(stream, "cuMemcpyDtoHAsync_v2"), trace("download %zu blocking\n", bytes);
 }
 int cuModuleGetFunction(char **function, void *, const char *name) { return give(function, strdup(name)); }
 // NVRTC asks for the driver's cache of compiled code. A table begins with its size.

@@ -59,8 +59,8 @@ def gpt_oss(folder: Path, config: dict[str, Any]) -> int:
     return write(folder, config | {"quantization_config": {"quant_method": "mxfp4"}}, layer)
 
 
-def deepseek(folder: Path, config: dict[str, Any]) -> int:
-    """Writes a DeepSeek-V3 in blocks of FP8. Returns the bytes of its weights."""
+def deepseek(folder: Path, config: dict[str, Any], has_head: bool = False) -> int:
+    """Writes a DeepSeek-V3 in blocks of FP8, whose last layer may be an MTP head. Returns the bytes of its weights."""
     hidden, width, experts = config["hidden_size"], config["moe_intermediate_size"], config["n_routed_experts"]
     heads, queries, rank = config["num_attention_heads"], config["q_lora_rank"], config["kv_lora_rank"]
     plain, rotary, value = config["qk_nope_head_dim"], config["qk_rope_head_dim"], config["v_head_dim"]
@@ -82,7 +82,17 @@ def deepseek(folder: Path, config: dict[str, Any]) -> int:
     for name, shape in dense.items():
         first |= {f"{name}.{part}": tensor for part, tensor in projection("fp8-block", *shape).items()}
     firsts = [first] * config["first_k_dense_replace"]
-    return write(folder, config | {"quantization_config": FORMATS["fp8-block"]}, *firsts, layer)
+    config = config | {"quantization_config": FORMATS["fp8-block"]}
+    if not has_head:
+        return write(folder, config, *firsts, layer)
+    head = layer | {f"{name}.weight": ("BF16", [hidden]) for name in ("enorm", "hnorm", "shared_head.norm")}
+    head["eh_proj.weight"] = ("BF16", [hidden, 2 * hidden])
+    layers = config["num_hidden_layers"] - 1
+    size = write(folder, config, *firsts, *[layer] * (layers - len(firsts)), head)
+    (folder / "config.json").write_text(
+        json.dumps(config | {"num_hidden_layers": layers, "num_nextn_predict_layers": 1})
+    )
+    return size
 
 
 def write(folder: Path, config: dict[str, Any], *layers: Tensors) -> int:

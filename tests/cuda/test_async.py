@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import sys
 import unittest
 from pathlib import Path
+from unittest import mock
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 
@@ -21,10 +23,10 @@ STEPS = 40
 LETTERS = {"graph": "G", "download": "D", "wait": "W"}
 
 
-def decode_calls(flags: str) -> str:
+def decode_calls(flags: str, **options: object) -> str:
     """A letter for each graph, download, spill and wait of one request's decode steps."""
     with null_device.cluster("L4", LLAMA, f"{FLAGS} {flags}") as running:
-        running.complete([5, 6, 7], STEPS + 1)
+        running.complete([5, 6, 7], STEPS + 1, **options)
         calls = running.calls()[0]
     letters = "".join("S" if call[-1].startswith("spill") else LETTERS.get(call[0], "") for call in calls)
     return "G" + "G".join(letters.split("G")[-STEPS:])
@@ -36,11 +38,38 @@ class NullDevice(unittest.TestCase):
         tokens = kv = "WW"
         self.assertRegex(decode_calls(""), f"^GDS(GD{tokens}{kv}S){{{STEPS - 1}}}{tokens}")
 
+    def test_sampling_options_keep_it_so(self) -> None:
+        with mock.patch.dict(os.environ, NULL_DEVICE_DOWNLOADS_ZEROS="1"):
+            calls = decode_calls("", presence_penalty=1, min_p=0.1, logit_bias={"5": 1}, logprobs=5)
+        self.assertRegex(calls, f"^GD+S(GD+W+S){{{STEPS - 1}}}")
+
     def test_without_it_the_host_waits_after_every_step(self) -> None:
         self.assertEqual(decode_calls("--no-async-scheduling"), "GSWDW" * STEPS)
 
 
 class MockDriver(unittest.TestCase):
+    def test_sampling_options_give_the_tokens_of_a_cpu_node(self) -> None:
+        model, answers = mock_driver.DATA / "tiny-llama-gqa-tied", []
+        prompts = [row["prompt_ids"] for row in mock_driver.goldens(model)[:3]]
+        cases = [
+            {"frequency_penalty": 1.5, "presence_penalty": -0.5, "logprobs": 5},
+            {"repetition_penalty": 1.7, "logit_bias": {"9": 3, "10": -100}, "logprobs": 1},
+            {"temperature": 0.9, "seed": 3, "min_p": 0.3, "top_p": 0.9, "frequency_penalty": 0.5, "logprobs": 2},
+            {"allowed_token_ids": list(range(20, 60)), "presence_penalty": 2, "logprobs": 3},
+        ]
+        for env in ({}, mock_driver.environment()):
+            with mock_driver.cluster(model) as running:
+                running.start_node("decode-1", [*running.common, "--kv-blocks=64", "--speculative-tokens=0"], env)
+                running.wait_until_ready()
+                answers.append(
+                    [one for case in cases for one in client.complete(running.url, prompts, 20, **case)["choices"]]
+                )
+        for cpu, device in zip(*answers):
+            self.assertEqual(device["token_ids"], cpu["token_ids"])
+            for want, got in zip(cpu["logprobs"]["top_logprobs"], device["logprobs"]["top_logprobs"]):
+                self.assertEqual(got.keys(), want.keys())
+                self.assertLess(max(abs(got[token] - want[token]) for token in want), 1e-3)
+
     def test_answers_that_stop_or_leave_change_no_other_and_no_cached_block(self) -> None:
         model = mock_driver.DATA / "tiny-llama-gqa-tied"
         rows = mock_driver.goldens(model)[:3]

@@ -88,9 +88,9 @@ class Quantized(unittest.TestCase):
     def test_each_format_reaches_its_operator_and_never_waits_for_the_device(self) -> None:
         # A kernel of each path, in decode and in prefill.
         own, fp8, int4 = ("packed_matvec", "dequantize"), ("quantize_fp8",) * 2, ("tinygemm",) * 2
-        for card, blocks in [("H100", fp8), ("L4", own)]:
+        for card, eight_bits in [("H100", fp8), ("L4", own)]:
             with counts.engine(card, "--kv-blocks=512 --enforce-eager --disable-fast-paths=marlin") as engine:
-                for form, kernels in {"fp8": fp8, "fp8-block": blocks, "awq": int4, "nvfp4": own}.items():
+                for form, kernels in {"fp8": eight_bits, "fp8-block": eight_bits, "awq": int4, "nvfp4": own}.items():
                     model = self.folder()
                     sparse_quantized.llama(model, SMALL_LLAMA, form)
                     engine.open(model)
@@ -98,6 +98,17 @@ class Quantized(unittest.TestCase):
                         launched = [name for name in of_kind(step.calls, "launch") if kernel in name]
                         self.assertGreaterEqual(len(launched), 5, f"{form} on {card}: {kernel}")
                         self.assertLessEqual(step.of("download"), 1)
+
+    def test_no_format_uses_the_default_stream(self) -> None:
+        for card, flags in [(card, flags) for card in ("H100", "L4") for flags in ("", "--disable-fast-paths=marlin")]:
+            with counts.engine(card, f"--kv-blocks=512 --max-num-seqs=4 {flags}") as engine:
+                for form in sparse_quantized.FORMATS:
+                    model = self.folder()
+                    sparse_quantized.llama(model, SMALL_LLAMA, form)
+                    engine.open(model)
+                    steps = [engine.decode(3), engine.step((1, 200, 0))]
+                    self.assertEqual([step.of("default-stream") for step in steps], [0, 0], f"{form} on {card} {flags}")
+                    self.assertEqual(steps[0].of("graph"), 1, f"{form} on {card} {flags}")
 
     def test_experts_are_not_read_back_at_any_batch_size(self) -> None:
         with counts.engine("L4", "--max-num-seqs=256 --enforce-eager") as engine:

@@ -61,6 +61,22 @@ class VllmMock(unittest.TestCase):
         self.assertEqual(used, set())
         self.assertIn("run `make setup-cuda`", log)
 
+    def test_the_startup_check_finds_faults_that_only_large_steps_have(self) -> None:
+        faults = [
+            (None, GPT_OSS, set()),
+            ("marlin-above-256-rows", DATA / "quantized/gptq-act-order", {"marlin"}),
+            ("tables-from-row-9", DATA / "tiny-llama-gqa-tied", {"paged-flash"}),
+            ("one-split", DATA / "tiny-llama-gqa-tied", {"paged-flash"}),
+            ("experts-above-2048-tokens", GPT_OSS, {"marlin-moe"}),
+        ]
+        for fault, model, paths in faults:
+            kernels = mock.patch.dict(os.environ, MILLRACE_VLLM_KERNELS=str(self.folder))
+            with self.subTest(fault), kernels, cluster(model) as running:
+                running.start("decode", "--kv-blocks 256 --max-num-batched-tokens 2304", fault)
+                running.wait_until_ready()
+                [gpu] = [node["gpu"] for node in running.query("nodes list")["nodes"]]
+                self.assertEqual({failed["name"] for failed in gpu["failed_fast_paths"]}, paths)
+
     def test_the_startup_check_turns_a_wrong_kernel_off(self) -> None:
         used, log = self.serve(GPT_OSS, fault="moe_wna16_marlin_gemm")
         self.assertEqual(used & {"fwd", "moe_wna16_marlin_gemm"}, {"fwd"})

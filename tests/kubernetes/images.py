@@ -14,7 +14,7 @@ WORK = Path("/var/lib/images")
 PACKAGE = WORK / "package"
 CA_ROOTS = "/etc/ssl/certs/ca-certificates.crt"
 CONTROL_BYTES_MAX = 100_000_000
-CUDA_STAGES = {"TORCH": "torch", "BASE": "slim", "ROOTS": "base"}
+CUDA_STAGES = {"TORCH": "torch", "SYSTEM": "slim", "ROOTS": "base"}
 # The uncompressed size of each image that has been built.
 BYTES: dict[str, int] = {}
 

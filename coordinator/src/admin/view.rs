@@ -161,6 +161,8 @@ impl Admin {
         let adapter_failures = self.adapter_failures(&details);
         json!({
             "capabilities": capabilities,
+        "kv_offload": details.kv_offload.is_some(),
+        "warnings": Vec::from_iter(details.warnings.iter().map(|(warning, cure)| json!({"warning": warning, "cure": cure}))),
             "adapter_failures": adapter_failures,
             "id": node.node.0,
             "name": node.name,

@@ -7,12 +7,18 @@ use crate::misplaced::refuse_lfs_pointer;
 use std::fs::File;
 use std::io::Read;
 use std::ops::{Deref, Range};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+/// The coarsest timestamps of a file system.
+const TIMESTAMP_STEP_MAX: Duration = Duration::from_secs(2);
 
 /// A regular file, mapped read-only for as long as this value lives.
 pub(crate) struct MappedFile {
     path: PathBuf,
     map: memmap2::Mmap,
+    metadata: std::fs::Metadata,
 }
 
 impl MappedFile {
@@ -25,11 +31,19 @@ impl MappedFile {
         #[allow(unsafe_code)]
         let map = unsafe { memmap2::Mmap::map(&file) }.map_err(|e| CheckpointError::io(path, e))?;
         refuse_lfs_pointer(path, &map)?;
-        Ok(Self { path: path.into(), map })
+        Ok(Self { path: path.into(), map, metadata: file.metadata().map_err(|e| CheckpointError::io(path, e))? })
     }
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// What changes whenever its bytes do. `None` for a file so new that another write could get the same timestamp.
+    pub(crate) fn stamp(&self) -> Option<String> {
+        let Self { path, metadata: own, .. } = self;
+        let changed = SystemTime::UNIX_EPOCH + Duration::new(own.ctime().try_into().ok()?, own.ctime_nsec() as u32);
+        let stamp = (path.canonicalize().ok()?, own.ino(), own.len(), own.modified().ok()?, changed);
+        (changed.elapsed().ok()? > TIMESTAMP_STEP_MAX).then(|| format!("{stamp:?}"))
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {

@@ -8,6 +8,7 @@ mod caches;
 mod draft_head;
 mod excerpt;
 mod gpu_needs;
+mod kv_offload;
 mod kv_shard;
 mod layer_inputs;
 mod list;

@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 /// How much of a file is resident at a time for its digest.
 const DIGESTED_BYTES: usize = 8 << 20;
+/// The digest of less is not worth a file.
+const REMEMBERED_BYTES_MIN: usize = 16 << 20;
 pub(crate) const DIGEST_CONTEXT: &str = "millrace 2026 weights v1";
 
 /// Where one tensor lies.
@@ -161,9 +163,22 @@ impl Weights {
         self.slots.keys().map(String::as_str)
     }
 
-    /// Digest of all weight bytes and what says how to read them. Reads every byte. [`crate::hub::peers`] cuts the same input into
-    /// pieces.
+    /// Digest of all weight bytes and what says how to read them. Reads every byte, unless an earlier start has
+    /// read these very files.
     pub(crate) fn digest(&self) -> [u8; 32] {
+        let is_large = self.digested.iter().map(Range::len).sum::<usize>() >= REMEMBERED_BYTES_MIN;
+        let Some(stamps) = self.files.iter().map(MappedFile::stamp).collect::<Option<Vec<_>>>().filter(|_| is_large) else {
+            return self.hash();
+        };
+        let key = format!("{DIGEST_CONTEXT} {stamps:?} {:?}", self.digested).into_bytes().into_iter().chain(self.settings());
+        let Ok(digest) = millrace_files::cache::remembered("digests", &key.collect::<Vec<_>>(), || {
+            Ok::<_, std::convert::Infallible>(self.hash().into())
+        });
+        digest.try_into().unwrap_or_else(|_| self.hash())
+    }
+
+    /// [`crate::hub::peers`] cuts the same input into pieces.
+    fn hash(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key(DIGEST_CONTEXT);
         for (file, range) in self.files.iter().zip(&self.digested) {
             hasher.update(&(range.len() as u64).to_le_bytes());

@@ -85,6 +85,7 @@ pub(crate) struct Look<'a> {
     /// With its age.
     pub work: Option<(&'a Work, Duration)>,
     pub group: Option<u64>,
+    pub kv_offload: Option<millrace_core::device::KvOffload>,
 }
 
 /// Another live process under a name that somebody wants.
@@ -286,7 +287,15 @@ impl Nodes {
                 let is_usable = node.state.usable() && process.takes_work(&seen);
                 let work = process.work.as_ref().map(|reported| reported.with_age(now));
                 let group = process.details.data_parallel.map(|own| own.group);
-                Look { seen, is_usable, tiers: process.tiers.as_ref(), role: process.role, work, group }
+                Look {
+                    seen,
+                    is_usable,
+                    tiers: process.tiers.as_ref(),
+                    role: process.role,
+                    work,
+                    group,
+                    kv_offload: process.details.kv_offload,
+                }
             });
             each(node, look.as_ref());
         }

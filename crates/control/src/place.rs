@@ -380,7 +380,7 @@ impl Gateway {
             nodes.push(Candidate::new(view));
             if let Some((node, look)) = nodes.last_mut().zip(look) {
                 node.tiers = look.tiers.map(|load| TierView::new(member.node, 0, look.seen.usable(), load.clone()));
-                (node.report, node.group) = (look.role.filter(|_| is_elastic), look.group);
+                (node.report, node.group, node.kv_offload) = (look.role.filter(|_| is_elastic), look.group, look.kv_offload);
                 (node.work, node.work_age_us) = look.work.map_or((None, 0), |(work, age)| (Some(*work), age.as_micros() as u64));
             }
         });

@@ -16,6 +16,7 @@ mod io;
 mod loading;
 mod masks;
 mod migration;
+mod offload;
 mod options;
 mod order;
 mod pace;
@@ -136,6 +137,7 @@ pub struct Batch {
     config: BatchConfig,
     pool: Pool,
     device: Option<device::Device>,
+    offloading: offload::Offloading,
     /// Some tens, and in a crowd those that wait: few enough to go through all for whatever is asked of them.
     sequences: BTreeMap<Rank, Sequence>,
     ranks: HashMap<AttemptId, Rank>,
@@ -188,6 +190,7 @@ impl Batch {
         Self {
             pool: Pool::new(config.slots),
             device: None,
+            offloading: offload::Offloading::default(),
             config,
             sequences: BTreeMap::new(),
             ranks: HashMap::new(),

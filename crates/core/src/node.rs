@@ -28,6 +28,7 @@ mod overlap;
 mod paths;
 mod peers;
 mod precopies;
+mod preloads;
 mod rates;
 mod roles;
 mod serving;
@@ -131,6 +132,7 @@ pub struct Node {
     startup: Startup,
     migrating: migrating::Migrating,
     precopies: precopies::Precopies,
+    preloads: preloads::Preloads,
     upkeep: Upkeep,
     tiers: Tiers,
     rates: Rates,
@@ -281,7 +283,7 @@ impl Node {
             ("blocks in use", self.batch.pool_stats().in_use as usize),
             ("hand-overs that leave", self.leaving.len()),
             ("hand-overs that arrive", self.arriving.len()),
-            ("tickets that ask", self.asking.len()),
+            ("tickets that ask", self.asking.len() + self.preloads.len()),
             ("tickets that leave", self.splitting.len()),
             ("attempts with a gateway", self.gateways.len()),
             ("attempts that end", self.ending.len()),

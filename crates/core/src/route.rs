@@ -119,6 +119,8 @@ pub struct Candidate {
     pub zone: zones::Zone,
     /// Whether it may send KV to another node.
     pub can_send: bool,
+    /// `Some` if it takes sequences that are larger than its device.
+    pub kv_offload: Option<crate::device::KvOffload>,
 }
 
 impl Candidate {
@@ -131,6 +133,7 @@ impl Candidate {
             view,
             zone,
             can_send: true,
+            kv_offload: None,
             tiers: None,
             reach: None,
             report: None,

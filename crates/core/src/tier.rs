@@ -114,6 +114,8 @@ pub struct TierConfig {
     pub hit_window_blocks: usize,
     /// Whether the windows are recurrent states, which earlier releases expect in every record.
     pub has_states: bool,
+    /// The least bytes of a [slice](run::Slice) of a record. With 0 records are read whole.
+    pub slice_bytes_min: u64,
 }
 
 impl TierConfig {
@@ -267,7 +269,7 @@ pub enum Job {
     /// Store on shared storage what it lacks of the first blocks of a group, or a window: [`Done::WrittenShared`] or [`Done::Full`].
     WriteShared(Arc<RunWrite>),
     /// As [`Job::ReadRun`], where the location is that in a group.
-    ReadShared(RunRead, shared::Group),
+    ReadShared(alloc::boxed::Box<RunRead>, shared::Group),
     /// As [`Job::Touch`], for the record at this position of a group, and for the windows of these blocks.
     TouchShared(shared::Group, usize, Vec<Key>, u64),
 }
@@ -324,13 +326,15 @@ pub enum Read {
     Bare,
     /// The same, and the block's window record is missing or damaged.
     WindowLost,
+    /// The pages of this slice were intact. The others were not read.
+    Part(run::Slice),
 }
 
 impl Read {
     /// Whether the record's pages were copied.
     #[must_use]
     pub const fn is_intact(&self) -> bool {
-        matches!(self, Self::Hit | Self::Bare | Self::WindowLost)
+        matches!(self, Self::Hit | Self::Bare | Self::WindowLost | Self::Part(_))
     }
 }
 

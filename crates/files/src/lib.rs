@@ -3,6 +3,8 @@
 //! [`text`] handles encodings and line ends; [`table`] and [`json`] build on it. A file gives the result of its clean equivalent
 //! or an [`Error`] with line, column and cause. Skipped rows and guessed encodings are reported through [`warn`].
 
+#[doc(hidden)]
+pub mod cache;
 pub mod escape;
 pub mod json;
 mod number;

@@ -1,7 +1,8 @@
 //! Runs the steps that standard input names, on an engine that is opened as a node's is. `tests/cuda/counts.py` counts what each one
 //! asks of the null device.
 //!
-//! A line is `open MODEL`, or a step as groups of `SEQUENCES,NEW_TOKENS,CACHED_TOKENS`. Each is answered with one line.
+//! A line is `open MODEL`, or a step as groups of `SEQUENCES,NEW_TOKENS,CACHED_TOKENS`. The word `options` before a step gives its
+//! rows the sampling options of agents. Each line is answered with one line.
 
 use std::error::Error;
 use std::ops::ControlFlow;
@@ -33,13 +34,14 @@ struct Args {
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let (args, mut opened) = (Args::parse(), None);
+    let (args, mut opened, mut vocab) = (Args::parse(), None, 0);
     let compute = args.compute.paged_on_gpu();
     for line in std::io::stdin().lines() {
         let line = line?;
         match line.strip_prefix("open ") {
             Some(path) => {
                 drop(opened.take());
+                vocab = millrace_checkpoint::Checkpoint::open(Path::new(path))?.config.vocab_size;
                 let model =
                     ModelOptions { path: Path::new(path), name: None, dtype: args.dtype, block_tokens: 16, slots: args.kv_blocks };
                 let steps = StepLimits::new(args.step_tokens, args.max_num_seqs);
@@ -48,7 +50,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 println!("{}", blocks * u32::from(identity.layout.block_tokens));
             }
             None => {
-                step(opened.as_mut().ok_or("no model is open")?, &line)?;
+                step(opened.as_mut().ok_or("no model is open")?, vocab, &line)?;
                 println!("done");
             }
         }
@@ -57,9 +59,9 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Each sequence has blocks of its own, the same in every step of one shape.
-fn step(Opened { engine, slab, identity, .. }: &mut Opened, line: &str) -> Result<(), Box<dyn Error>> {
+fn step(Opened { engine, slab, identity, .. }: &mut Opened, vocab: usize, line: &str) -> Result<(), Box<dyn Error>> {
     let (mut rows, mut slots) = (Vec::new(), (0..).map(Slot));
-    for group in line.split(' ') {
+    for group in line.trim_start_matches("options ").split(' ') {
         let numbers = group.split(',').map(str::parse).collect::<Result<Vec<usize>, _>>()?;
         let [sequences, new, cached] = numbers[..] else { return Err(format!("{group} is not three numbers").into()) };
         for _ in 0..sequences {
@@ -67,6 +69,9 @@ fn step(Opened { engine, slab, identity, .. }: &mut Opened, line: &str) -> Resul
             let attempt = AttemptId { request: RequestId(rows.len() as u128), attempt: 0 };
             let mut row = StepRow::new(attempt, vec![1; new], cached as u32, table);
             row.sample = Some(sampler::greedy());
+            if line.starts_with("options ") {
+                millrace_model::bench::add_agent_options(&mut row, vocab, 0.05);
+            }
             rows.push(row);
         }
     }

@@ -102,7 +102,10 @@ impl ComputeArgs {
         // Ranks would measure while they compete for processors, and each would count all free memory as its own.
         let switch = if topology.is_some() && libtorch_above == Switch::Measured { Switch::Never } else { libtorch_above };
         let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype: kv_dtype.map(KvCacheDtype::in_layout) };
-        let (libtorch_decoder, paths) = (libtorch_decoder || fast_paths.mock_driver, FastPaths::from(fast_paths));
+        let (libtorch_decoder, paths) = (
+            libtorch_decoder || fast_paths.mock_driver,
+            FastPaths::from(fast_paths).offloading_kv(self.flags.gpu_memory.kv_offload),
+        );
         let (checks_paths, pages_device_pool) = (!fast_paths.skip_fast_path_check, self.pages_device_pool);
         Request {
             model,

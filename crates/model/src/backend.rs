@@ -66,8 +66,11 @@ pub(crate) trait Backend: Send + Sized + 'static {
     /// What lives for one pass, such as its attention plan.
     type Pass<'a>;
 
-    /// Whether it touches the pages of a layer only after the layer before has been reported.
-    const READS_BY_LAYER: bool;
+    /// Whether a pass can touch the pages of a layer only after the layer before has been reported.
+    fn reads_by_layer(&self) -> bool;
+
+    /// The next pass must do that, if it can.
+    fn read_next_by_layer(&mut self) {}
 
     /// Prepares what all layers share.
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Self::Pass<'a>, ModelError>;

@@ -15,7 +15,9 @@ use std::time::Instant;
 use millrace_checkpoint::Checkpoint;
 use millrace_kernels::{Isa, Team};
 use millrace_types::engine::{Engine, EngineError, StepInput, StepOutput, StepRow};
+use millrace_types::engine::{RowOptions, TokenMask};
 use millrace_types::ids::{AttemptId, RequestId, Slot, TokenId};
+use millrace_types::message::Options;
 use tch::{Device, Kind, Tensor};
 
 use self::shared_prefix::SharedPrefix;
@@ -308,4 +310,20 @@ pub(crate) fn greedy_row(tokens: &[TokenId], start: usize, slots: impl IntoItera
     let mut row = StepRow::new(AttemptId { request, attempt: 0 }, tokens.to_vec(), start as u32, table);
     row.sample = Some(greedy());
     row
+}
+
+/// Gives a row penalties, a bias, a grammar's mask that allows two tokens in three, and five top log probabilities.
+#[doc(hidden)]
+pub fn add_agent_options(row: &mut StepRow, vocab: usize, min_p: f32) {
+    let mut options = Options::default();
+    let logits = &mut options.logits;
+    (logits.presence_penalty, logits.frequency_penalty, logits.repetition_penalty) = (0.5, 0.25, Some(1.5));
+    (logits.logit_bias, logits.min_p, logits.logprobs) = (vec![(4, 2.0), (7, -100.0)], min_p, Some(5));
+    logits.grammar = Some("start: /.*/".into());
+    let mut own = RowOptions::new(row.attempt, options.into(), row.tokens.len() / 2);
+    own.new_tokens = row.tokens.clone();
+    let word =
+        |at: usize| (0..32).filter(|bit| !(32 * at + bit).is_multiple_of(3) && 32 * at + bit < vocab).map(|bit| 1u32 << bit).sum();
+    own.masks = vec![TokenMask::Only((0..vocab.div_ceil(32)).map(word).collect())];
+    row.options = Some(own);
 }

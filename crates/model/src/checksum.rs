@@ -199,6 +199,10 @@ impl Engine for ChecksumEngine {
         self.schedules_async
     }
 
+    fn takes_options_ahead(&self) -> bool {
+        true
+    }
+
     fn reads_by_layer(&self) -> bool {
         true
     }

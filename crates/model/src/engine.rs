@@ -39,7 +39,7 @@ use crate::ranks::Leader;
 use crate::sampler::Output;
 use crate::sampling::draft::DraftModel;
 use crate::sampling::grammar;
-use crate::sampling::options::{Sampler, needs_logits, score_prompt, with_options};
+use crate::sampling::options::{Sampler, StepEdits, score_prompt, with_options};
 use crate::sampling::processors::{Processors, Vocabulary};
 use crate::vision::VisionEncoder;
 use crate::{Compute, Dtype, ModelError};
@@ -57,6 +57,7 @@ pub struct ModelEngine {
     sampler: Sampler,
     speculation: Speculation,
     pub(crate) gpu: Option<GpuDetails>,
+    pub(crate) warnings: Vec<(String, String)>,
     pub(crate) schedules_async: bool,
     draft_model: Option<Box<DraftModel>>,
     head: Option<Box<Head>>,
@@ -77,6 +78,8 @@ struct OpenStep {
     rows: Vec<StepRow>,
     output: StepOutput,
     state: StepState,
+    /// Empty until its prompts are scored.
+    edits: StepEdits,
 }
 
 /// How an engine is made.
@@ -175,8 +178,8 @@ impl ModelEngine {
 
     /// The engine of rank 0, whose ranks have loaded.
     pub(crate) fn on_ranks(checkpoint: &Checkpoint, spec: &ModelSpec, leader: Leader) -> Result<Self, ModelError> {
-        let kv = (leader.layout, leader.slab.clone());
-        Self::over(Passes::Ranks(Box::new(leader)), Source::Checkpoint(checkpoint), spec, kv)
+        let (kv, warnings) = ((leader.layout, leader.slab.clone()), leader.warnings().to_vec());
+        Ok(Self { warnings, ..Self::over(Passes::Ranks(Box::new(leader)), Source::Checkpoint(checkpoint), spec, kv)? })
     }
 
     fn over(
@@ -213,6 +216,7 @@ impl ModelEngine {
             head: None,
             image_encoder: None,
             gpu: None,
+            warnings: Vec::new(),
             schedules_async: false,
             prefetches: Vec::new(),
             in_flight: VecDeque::new(),
@@ -292,11 +296,11 @@ impl ModelEngine {
         let output = StepOutput::for_step(&step);
         step.prefetches.extend_from_slice(&self.prefetches);
         let state = StepState { prefetches: step.prefetches, backup: step.repeatable.then(StateBackup::default) };
-        OpenStep { rows: step.rows, output, state }
+        OpenStep { rows: step.rows, output, state, edits: StepEdits::default() }
     }
 
     /// Checks a step and scores its prompts. They come before its main pass, so that the layers which that reports hold for them too.
-    fn score(&mut self, OpenStep { rows, output, state }: &mut OpenStep) -> Result<(), EngineError> {
+    fn score(&mut self, OpenStep { rows, output, state, .. }: &mut OpenStep) -> Result<(), EngineError> {
         check::step(&rows.iter().map(|row| Row::new(row, true)).collect::<Vec<_>>(), &self.layout, self.limits)?;
         for (row, output) in rows.iter_mut().zip(&mut output.rows) {
             match score_prompt(row, |rows| self.side_pass(rows, state))? {
@@ -307,13 +311,23 @@ impl ModelEngine {
         Ok(())
     }
 
-    /// Samples and drafts. Passes change only the KV memory, so nothing else has to be undone if one has failed.
+    /// Comes before a step's main pass.
+    fn prepare_sampling(&mut self, step: &mut OpenStep) {
+        step.edits = self.sampler.prepare(&step.rows, step.state.backup.is_some(), self.decoder.own().team());
+    }
+
+    /// Samples and drafts, or undoes a repeatable step that has failed.
     fn close_step(&mut self, step: OpenStep, computed: Result<Output, EngineError>) -> Result<StepOutput, EngineError> {
-        let OpenStep { rows, mut output, state } = step;
-        if let (Err(_), Some(backup)) = (&computed, state.backup) {
-            self.decoder.restore(backup);
-        }
-        self.sampler.sample(&rows, computed?, &mut output.rows, self.decoder.own().team());
+        let OpenStep { rows, mut output, state, edits } = step;
+        let computed = match computed {
+            Ok(computed) => computed,
+            Err(error) => {
+                state.backup.into_iter().for_each(|backup| self.decoder.restore(backup));
+                self.sampler.undo(edits);
+                return Err(error);
+            }
+        };
+        self.sampler.sample((&rows, &edits), computed, &mut output.rows, self.decoder.own().team());
         self.confirm_drafts(&rows, &output.rows)?;
         self.draft(&rows, &mut output.rows);
         output.device = self.decoder.device_report(&state.prefetches);
@@ -375,10 +389,10 @@ impl ModelEngine {
 impl Engine for ModelEngine {
     fn execute(&mut self, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
         let mut step = self.open_step(step);
-        let computed = self
-            .score(&mut step)
-            .and_then(|()| self.pool(&mut step))
-            .and_then(|()| self.forward(&main_pass(&step.rows), &mut step.state, on_layer));
+        let computed = self.score(&mut step).and_then(|()| self.pool(&mut step)).and_then(|()| {
+            self.prepare_sampling(&mut step);
+            self.forward(&main_pass(&step.rows, &step.edits), &mut step.state, on_layer)
+        });
         self.close_step(step, computed).inspect(|_| self.report_head(on_layer))
     }
 
@@ -388,6 +402,10 @@ impl Engine for ModelEngine {
 
     fn schedules_async(&self) -> bool {
         self.schedules_async
+    }
+
+    fn takes_options_ahead(&self) -> bool {
+        true
     }
 
     fn can_launch(&self, step: &StepInput) -> bool {
@@ -405,7 +423,8 @@ impl Engine for ModelEngine {
         let mut step = self.open_step(step);
         self.score(&mut step)?;
         self.pool(&mut step)?;
-        let (rows, leader) = (main_pass(&step.rows), self.decoder.leader().expect("only a pipeline is submitted to"));
+        self.prepare_sampling(&mut step);
+        let (rows, leader) = (main_pass(&step.rows, &step.edits), self.decoder.leader().expect("only a pipeline is submitted to"));
         let pass =
             (!rows.is_empty()).then(|| leader.start(&rows, &mut step.state, &mut |_| ControlFlow::Continue(()))).transpose()?;
         drop(rows);
@@ -416,7 +435,7 @@ impl Engine for ModelEngine {
     fn collect(&mut self, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
         let (step, pass) = self.in_flight.pop_front().expect("a step is collected after it was submitted");
         let computed = match pass.zip(self.decoder.leader()) {
-            Some((pass, leader)) => leader.finish(pass, &main_pass(&step.rows), on_layer),
+            Some((pass, leader)) => leader.finish(pass, &main_pass(&step.rows, &step.edits), on_layer),
             None => self.launched_output(),
         };
         self.close_step(step, computed).inspect(|_| self.report_head(on_layer))
@@ -478,7 +497,8 @@ impl Engine for ModelEngine {
     }
 
     fn layer_pages_max(&self) -> u16 {
-        self.pages.layer_pages_max() as u16
+        // The other ranks may be one layer further than the one that waits in `on_layer`.
+        self.pages.layer_pages_max() as u16 * if self.ranks().is_some() { 2 } else { 1 }
     }
 
     fn has_mixed_pages(&self) -> bool {
@@ -513,17 +533,21 @@ impl Engine for ModelEngine {
         Some(gpu)
     }
 
+    fn warnings(&self) -> Vec<(String, String)> {
+        self.warnings.clone()
+    }
+
     fn config_digest(&self) -> Option<[u8; 32]> {
         Some(self.config_digest)
     }
 }
 
 /// What is left of a step's rows once their prompts are scored.
-fn main_pass(rows: &[StepRow]) -> Vec<Row<'_>> {
-    let left = with_options(rows).filter(|(row, _)| !row.tokens.is_empty());
+fn main_pass<'a>(rows: &'a [StepRow], edits: &'a StepEdits) -> Vec<Row<'a>> {
+    let left = with_options(rows).enumerate().filter(|(_, (row, _))| !row.tokens.is_empty());
     // A draft row has its adapter from the sequence's first row.
     let adapter = |options: &RowOptions| Some(options.options.adapter.as_ref()?.digest);
-    left.map(|(row, options)| Row { adapter: options.and_then(adapter), ..Row::new(row, options.is_some_and(needs_logits)) })
+    left.map(|(index, (row, options))| Row { adapter: options.and_then(adapter), ..Row::new(row, false) }.edited(edits.of(index)))
         .flat_map(Row::split_at_images)
         .fold(Vec::new(), confirm::push_marked)
 }

@@ -18,6 +18,8 @@ pub(crate) struct FastPaths {
     mock_driver: bool,
     /// Cascade attention, which only the CPU backend has.
     pub(crate) cascade: bool,
+    /// Whether a step may read more blocks than the device holds, if the model allows that.
+    pub(crate) kv_offload: bool,
     /// Whether `probe` has checked them. Loading then checks what that could not: the real pool, and the all-reduce.
     pub(crate) is_checked: bool,
 }
@@ -31,7 +33,7 @@ pub(crate) struct Used {
 }
 
 impl FastPaths {
-    pub(crate) const ALL: Self = Self { off: 0, mock_driver: false, cascade: true, is_checked: false };
+    pub(crate) const ALL: Self = Self { off: 0, mock_driver: false, cascade: true, kv_offload: false, is_checked: false };
     /// The mock driver must be loaded. vLLM's kernels are off.
     #[cfg(test)]
     pub(crate) const ALL_ON_MOCK_DRIVER: Self = Self { mock_driver: true, ..Self::ALL }
@@ -54,6 +56,11 @@ impl FastPaths {
     #[must_use]
     pub(crate) fn checked(self, is_checked: bool) -> Self {
         Self { is_checked, ..self }
+    }
+
+    #[must_use]
+    pub(crate) const fn offloading_kv(self, kv_offload: bool) -> Self {
+        Self { kv_offload, ..self }
     }
 
     pub(crate) fn has(self, path: FastPath) -> bool {

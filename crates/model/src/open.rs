@@ -20,7 +20,7 @@ use tch::Device;
 pub(crate) use self::head::Chosen;
 use self::sizing::Beside;
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
-use crate::device::probe::{Probe, Probed};
+use crate::device::probe::{Probe, ProbeStep, Probed};
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, Pools, StepLimits};
@@ -130,6 +130,7 @@ impl Request<'_> {
         let device = self.device(self.topology.as_ref().map_or(first, |topology| topology.device(first, 0)))?;
         let checkpoint = self.checkpoint(self.model.path)?;
         self.check_ranks(&checkpoint)?;
+        sizing::check_kv_offload(self, &checkpoint)?;
         let schedules_async = self.async_scheduling.unwrap_or(self.has_device_pool());
         let (engine, slab): (Box<dyn Engine>, _) = match &self.engine {
             EngineKind::Model { speculative, .. } => {
@@ -165,17 +166,17 @@ impl Request<'_> {
         Ok(device)
     }
 
-    /// Checks the fast paths of the rank with this `spec`, and measures a step of so many tokens and rows. `None` on a CPU.
+    /// Checks the fast paths of the rank with this `spec`, and its largest step. `None` on a CPU.
     pub(crate) fn probe(
         &self,
         checkpoint: &Checkpoint,
         spec: &ModelSpec,
         device: Device,
-        step: Option<(u32, u32)>,
+        step: Option<ProbeStep>,
     ) -> Result<Option<Probed>, PoolError> {
         tch::set_num_threads(i32::try_from(self.compute.threads.max(1)).unwrap_or(i32::MAX));
         let probe = Probe { checkpoint, spec, settings: self.settings(device, 0) };
-        probe.run(self.placement.paths, self.placement.checks_paths, step.map(|(tokens, rows)| StepLimits::new(tokens, rows)))
+        probe.run(self.placement.paths, self.placement.checks_paths, step)
     }
 
     /// Opens the served model from `path`.
@@ -225,7 +226,7 @@ impl Request<'_> {
         }
     }
 
-    /// Tries the devices, sizes the pools, loads the weights on all ranks, and warms a device up.
+    /// Tries the devices, sizes the pools, and starts the engine.
     fn load(
         &self,
         checkpoint: &Checkpoint,
@@ -235,8 +236,8 @@ impl Request<'_> {
         let gathered = self.topology.as_ref().map(|topology| Gathered::new(self, topology, checkpoint, device));
         let (gathered, spec) = (gathered.transpose().map_err(PoolError::Ranks)?, checkpoint.spec());
         // A pool of a stated size needs no measurement.
-        let measured = self.placement.sizing.filter(|(size, ..)| matches!(size, PoolSize::Auto | PoolSize::Unstated));
-        let step = measured.map(|(_, _, steps)| steps.flags());
+        let is_measured = |size| matches!(size, PoolSize::Auto | PoolSize::Unstated);
+        let step = self.placement.sizing.map(|(size, _, steps)| ProbeStep { flags: steps.flags(), is_measured: is_measured(size) });
         let probed = match &gathered {
             Some(ranks) => ranks.probe(step).map_err(PoolError::Ranks)?,
             None => self.probe(checkpoint, &spec, device, step)?.into_iter().collect(),
@@ -252,31 +253,58 @@ impl Request<'_> {
             EngineKind::Model { images: true, .. } => VisionEncoder::load(checkpoint, self.settings(device, 0)),
             _ => VisionEncoder::absent("it runs with --language-model-only"),
         };
-        let head = self.head(checkpoint)?;
         let other_bytes = draft_model.as_ref().map_or(0, |model| model.bytes) + vision.bytes;
-        let beside = Beside::of(other_bytes, head.as_ref());
-        let pools = sizing::pools(self, checkpoint, (&gpus, paths), beside)?;
-        let taps = head.as_ref().map_or(&[][..], |chosen| &chosen.head.spec.taps);
-        let (settings, backend) = (self.settings(device, pools.host), self.backend(pools.device, paths));
-        let mut engine = match gathered {
-            Some(ranks) => {
-                ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools, paths, head.as_ref()).map_err(PoolError::Ranks)?)?
+        let size = |head: Option<&Chosen>| sizing::pools(self, checkpoint, (&gpus, paths), Beside::of(other_bytes, head));
+        let mut head = self.head(checkpoint)?.map(|head| self.affordable(head, size)).transpose()?.flatten();
+        // The ranks of a data-parallel group run a head's passes together.
+        if !gathered.as_ref().map_or(Ok(true), |ranks| ranks.holds_for_group(head.is_some())).map_err(PoolError::Ranks)? {
+            head = None;
+        }
+        let may_retry = gathered.is_none() && head.is_some() && self.has_automatic_head();
+        let start = |gathered, head: Option<&Chosen>| {
+            let pools = size(head)?;
+            self.start(checkpoint, gathered, (device, pools, paths), head).map(|engine| (engine, pools))
+        };
+        let (mut engine, pools) = match start(gathered, head.as_ref()) {
+            Err(error) if may_retry => {
+                tracing::warn!(%error, "the model did not start with its MTP head; trying without it");
+                head = None;
+                release_cached(device).map_err(ModelError::from)?;
+                start(None, None)?
             }
+            started => started?,
+        };
+        let beside = Beside::of(other_bytes, head.as_ref()).without(vision.activation_bytes);
+        engine.take_images(vision.within(sizing::beside_pool(self, checkpoint, beside, pools.host)?));
+        engine.gpu = Probed::details(&probed, &engine.used());
+        engine.warnings.extend(crate::cuda::missing_kernels(self.placement.paths, device));
+        engine.warnings.iter().for_each(|(what, cure)| tracing::warn!("{what}; {cure}"));
+        engine.await_group().map_err(|error| PoolError::Ranks(error.0))?;
+        Ok((engine, draft_model))
+    }
+
+    /// Loads the weights on all ranks, and warms a device up.
+    fn start(
+        &self,
+        checkpoint: &Checkpoint,
+        gathered: Option<Gathered<'_>>,
+        (device, pools, paths): (Device, Pools, FastPaths),
+        head: Option<&Chosen>,
+    ) -> Result<ModelEngine, PoolError> {
+        let (spec, settings, backend) = (checkpoint.spec(), self.settings(device, pools.host), self.backend(pools.device, paths));
+        let mut engine = match gathered {
+            Some(ranks) => ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools, paths, head).map_err(PoolError::Ranks)?)?,
             None => ModelEngine::paged(Source::Checkpoint(checkpoint), &spec, (settings, pools.extra_pages), backend)?,
         };
-        engine.tap(taps, device)?;
-        let spare = sizing::beside_pool(self, checkpoint, beside.without(vision.activation_bytes), pools.host)?;
-        engine.take_images(vision.within(spare));
-        engine.gpu = Probed::details(&probed, &engine.used());
-        if let Some(Chosen { head, layout, parts, .. }) = &head {
+        engine.tap(head.map_or(&[][..], |chosen| &chosen.head.spec.taps), device)?;
+        if let Some(Chosen { head, layout, parts, .. }) = head {
             engine.add_head((head, &parts[0].spec, *layout), settings, backend)?;
         }
         release_cached(device).map_err(ModelError::from)?;
         if let Some((_, _, steps)) = self.placement.sizing.filter(|_| self.has_device_pool()) {
             warm_up(&mut engine, steps, pools.device, spec.max_positions).map_err(PoolError::WarmUp)?;
         }
-        engine.await_group().map_err(|error| PoolError::Ranks(error.0))?;
-        Ok((engine, draft_model))
+        Ok(engine)
     }
 
     fn mock(&self, checkpoint: &Checkpoint, token_delay: Duration) -> Result<(ChecksumEngine, Arc<KvSlab>), PoolError> {

@@ -65,8 +65,11 @@ fn drafting(mut rows: Vec<StepRow>) -> Vec<StepRow> {
 
 /// `blocks` is the size of the device's pool, and `positions` the model's context. It writes to slots that nothing has cached yet.
 pub(crate) fn warm_up(engine: &mut ModelEngine, limits: StepLimits, blocks: usize, positions: usize) -> Result<(), EngineError> {
-    let (worst, began) = (WorstSteps { limits, layout: engine.layout(), blocks }, std::time::Instant::now());
-    let context = positions.min(blocks * usize::from(worst.layout.block_tokens));
+    let (mut worst, began) = (WorstSteps { limits, layout: engine.layout(), blocks }, std::time::Instant::now());
+    let longest = engine.device_report().and_then(|report| report.offload).map_or(blocks, |offload| offload.longest_blocks());
+    let block_tokens = usize::from(worst.layout.block_tokens);
+    let tokens = |blocks: usize| positions.min(blocks * block_tokens);
+    let context = tokens(blocks);
     let slab = engine.slab().clone();
     let cells = (0..blocks).flat_map(|slot| (0..slab.layers()).map(move |page| (slot, page)));
     let borrowed: Vec<_> = cells.filter(|&(slot, page)| !slab.is_mapped(slot, page)).collect();
@@ -81,6 +84,12 @@ pub(crate) fn warm_up(engine: &mut ModelEngine, limits: StepLimits, blocks: usiz
             .filter(|rows| speculation.head && rows.len() < speculation.rows_max)
             .map(drafting)
             .try_for_each(&mut run)?;
+    }
+    let context = tokens(longest.min(slab.slots()));
+
+    if context > tokens(blocks) {
+        // The history takes a block too.
+        worst.limits.tokens = worst.limits.tokens.min(tokens(blocks - 1).max(1));
     }
     if let Err(error) = worst.long(context).into_iter().try_for_each(&mut run) {
         tracing::warn!(context, %error, "prompts near the longest context will fail; lower --step-tokens or the KV pool's size");

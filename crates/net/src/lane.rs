@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use millrace_types::version::Version;
 use parking_lot::Mutex;
 use quinn::{ConnectionError, RecvStream, VarInt};
 use tokio::runtime::Handle;
@@ -48,7 +49,9 @@ use crate::transport::{KV_SEND_WINDOW, Traffic, is_near};
 /// The largest [`EndpointConfig::datagram_max`] at which an endpoint neither sends fragments nor invites them.
 pub const UNFRAGMENTED_DATAGRAM_MAX: u16 = fragment::SHORT_PACKET_BYTES_MAX as u16 - 1;
 /// Lanes of one link; a further one is refused.
-pub const LANES_MAX: usize = 8;
+pub const LANES_MAX: usize = 32;
+/// Those that a peer takes before protocol 5.
+const OLDER_LANES_MAX: usize = 8;
 /// Lanes of all links of an endpoint; a further one is refused. Of the second half each must first show that it hears at its address.
 pub const LANES_OF_ALL_MAX: usize = 4096;
 /// Time for a lane that a peer opens to prove whose it is.
@@ -290,12 +293,12 @@ impl Lanes {
     }
 
     /// Opens all lanes where the peer takes them.
-    pub(crate) async fn dial(self: &Arc<Self>, at: u16) -> Result<(), LinkError> {
+    pub(crate) async fn dial(self: &Arc<Self>, at: u16, version: Version) -> Result<(), LinkError> {
         let Some(port) = &self.port else { return Ok(()) };
         let mut addr = self.control.remote_address();
         addr.set_port(at);
         let mut dialing = JoinSet::new();
-        for thread in port.threads.each() {
+        for thread in port.threads.each().take(if version >= Version::V5 { LANES_MAX } else { OLDER_LANES_MAX }) {
             let (lanes, port) = (Arc::clone(self), Arc::clone(port));
             let dial = async move {
                 let sizer = port.sizer(addr, lanes.control.min_rtt());

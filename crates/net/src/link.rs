@@ -390,7 +390,7 @@ impl LinkReceiver {
             }
             Ok(Some(_)) | Err(_) => return Err(protocol(&self.link.0.connection, "it does not say where it takes KV")),
         };
-        self.link.0.lanes.dial(port).await
+        self.link.0.lanes.dial(port, self.link.version()).await
     }
 
     /// The next frame in its current form ([`Frame::into_current`]); `None` when the link has ended ([`Link::closed`] says why).

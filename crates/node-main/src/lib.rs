@@ -34,6 +34,7 @@ fn run(role: Role, flags: NodeCommandLine) -> ExitCode {
     let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags.of_process();
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
     let overrides = engine.hf_overrides.clone().unwrap_or_default();
+    let ranks = usize::from(engine.parallel.tensor_parallel_size) * usize::from(engine.parallel.pipeline_parallel_size);
     let compute = ComputeArgs::from(engine);
     let default_step = compute.default_step();
     let compute = move |links: HostLinks| compute.on_hosts(Hosts::new(links.index, links.count, move || links.connect()));
@@ -44,7 +45,9 @@ fn run(role: Role, flags: NodeCommandLine) -> ExitCode {
             Err(error) => format!("{error:#}"),
         });
     }
-    let node = limits.on_device(node, default_step);
+    let mut node = limits.on_device(node, default_step);
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    node.data_connections.get_or_insert(millrace_options::defaults::data_connections(cores, ranks));
     run_node(role, &node, &hosts, |links| {
         let node = links.fetch_model(&node, &overrides)?;
         let steps = StepLimits::new(node.step_tokens, node.rows);

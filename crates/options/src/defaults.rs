@@ -27,6 +27,12 @@ pub fn gpu_step(name: &str, memory_bytes: u64) -> StepSize {
     if is_large { LARGE_GPU_STEP } else { SMALL_GPU_STEP }
 }
 
+/// `--data-connections` of a node with so many ranks. One core fills one, and has other things to do.
+#[must_use]
+pub fn data_connections(cores: usize, ranks: usize) -> usize {
+    (cores / 4).clamp(1, (4 * ranks).clamp(1, millrace_net::lane::LANES_MAX))
+}
+
 /// The help of a flag whose default is this `part` of the device's step.
 pub(crate) fn step_help(help: &str, part: fn(StepSize) -> u32) -> String {
     format!("{help}; on a GPU the default is {}, or {} on an H100 and larger", part(SMALL_GPU_STEP), part(LARGE_GPU_STEP))
@@ -46,5 +52,11 @@ mod tests {
         ] {
             assert_eq!(gpu_step(name, mib << 20), StepSize::new(tokens, sequences), "{name}");
         }
+    }
+
+    #[test]
+    fn data_connections_grow_with_cores_and_ranks() {
+        let counts = [(2, 8), (128, 1), (128, 2), (64, 8), (256, 16)].map(|(cores, ranks)| data_connections(cores, ranks));
+        assert_eq!(counts, [1, 4, 8, 16, 32]);
     }
 }

@@ -118,7 +118,7 @@ pub struct NodeFlags {
     /// Serve /livez, /readyz and /metrics on this address, over plain HTTP
     #[arg(long, value_name = "IP:PORT", help_heading = "Process")]
     pub health: Option<SocketAddr>,
-    /// QUIC connections that carry KV to each peer, 1 to 8; each has its own thread, socket and window [default: one per 4 cores, at most 4]
+    /// QUIC connections that carry KV to each peer, 1 to 32; each has its own thread, socket and window [default: one per 4 cores, at most 4 per rank]
     #[arg(long, env = "MILLRACE_DATA_CONNECTIONS", value_name = "N", value_parser = parse_data_connections, help_heading = "Network")]
     pub data_connections: Option<usize>,
     /// Send and receive each QUIC packet of KV as one UDP datagram. Costs more CPU time at MTU 1500. Otherwise packets shrink only under loss

@@ -37,6 +37,9 @@ pub struct GpuMemoryFlags {
     /// Host memory for the KV of a GPU node, such as 200GiB, including a copy of the GPU's pool [default: twice that pool, if it fits]
     #[arg(long, value_name = "SIZE")]
     pub kv_host_size: Option<ByteSize>,
+    /// Serve sequences that are larger than the GPU's KV pool: each step streams their older blocks from host memory, layer by layer
+    #[arg(long)]
+    pub kv_offload: bool,
 }
 
 // Not derived, because a derived struct cannot tell `--kv-blocks 2048` from the default.

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use millrace_core::device::DeviceReport;
+use millrace_core::device::{DeviceReport, KvOffload};
 use millrace_core::engine::{SampledToken, StepInput, StepOutput, StepRow};
 use millrace_core::ids::{Slot, Time};
 use millrace_timing::{DraftHead, Shape, Work};
@@ -54,6 +54,7 @@ impl Engine {
         let head_us = head
             .map_or(0.0, |(head, drafts)| head.step_us(&setup.device, &work, &drafts.answer(&step.rows, &mut output, vocab_size)));
         let takes_us = ((self.shape.step_us(&setup.device, &work) + head_us) as u64).max(self.stages);
+        let takes_us = takes_us.max(self.cache.as_mut().map_or(0, |cache| cache.stream(&step.rows)));
         let uploaded = self.cache.as_mut().map_or(now, |cache| cache.load(now, &step.rows));
         let (begins, stage_us) = (uploaded.max(self.first_free), takes_us / self.stages);
         let ends = begins.after(takes_us).max(self.last_free.after(stage_us));
@@ -87,6 +88,8 @@ impl Engine {
 pub(crate) struct DeviceCache {
     blocks: u32,
     held: u32,
+    offload: Option<KvOffload>,
+    streamed_blocks: u64,
     block_tokens: u32,
     upload_block_us: f64,
     uploads_end: Time,
@@ -103,12 +106,22 @@ impl DeviceCache {
         let mut ring = vec![ABSENT; head as usize];
         ring.push((head, head));
         let (block_tokens, upload_block_us) = (layout.block_tokens.into(), layout.block_bytes() as f64 / bytes_per_us);
-        Self { blocks: host.blocks.device, held: 0, block_tokens, upload_block_us, uploads_end: Time(0), ring }
+        Self {
+            blocks: host.blocks.device,
+            held: 0,
+            offload: host.blocks.offload,
+            streamed_blocks: 0,
+            block_tokens,
+            upload_block_us,
+            uploads_end: Time(0),
+            ring,
+        }
     }
 
     pub fn report(&self) -> DeviceReport {
         let mut report = DeviceReport::default();
-        report.blocks = self.blocks;
+        // Only a change of the bytes is read.
+        (report.blocks, report.offload, report.streamed_bytes) = (self.blocks, self.offload, self.streamed_blocks);
         report
     }
 
@@ -138,10 +151,22 @@ impl DeviceCache {
 
     /// Brings a block table to the device. Returns whether any of its first `computed` blocks has to be uploaded.
     fn bring(&mut self, now: Time, table: &[Slot], computed: usize) -> bool {
+        // `stream` counts the uploads of a larger one.
+        if table.len() > self.blocks as usize && self.offload.is_some() {
+            return false;
+        }
         let missing = table.iter().take(computed).filter(|slot| !self.holds(**slot)).count();
         table.iter().rev().for_each(|slot| self.touch(*slot));
         self.uploads_end = self.uploads_end.max(now).after((missing as f64 * self.upload_block_us) as u64);
         missing > 0
+    }
+
+    /// How long a step uploads what does not fit, beside its layers. Blocks that sequences share count for each.
+    fn stream(&mut self, rows: &[StepRow]) -> u64 {
+        let tables = || rows.chunk_by(|a, b| a.attempt == b.attempt).flat_map(<[StepRow]>::last).map(|row| row.table.len());
+        let Some(offload) = self.offload.filter(|_| tables().any(|blocks| blocks > self.blocks as usize)) else { return 0 };
+        self.streamed_blocks += offload.streamed_blocks(tables().sum(), self.blocks as usize) as u64;
+        offload.upload_us(tables().sum(), self.blocks as usize)
     }
 
     /// When the device has all that the rows read.

@@ -3,6 +3,7 @@
 use millrace_checkpoint::spec::{GpuNeeds, GpuStep, Parallel};
 use millrace_core::batch::BatchConfig;
 use millrace_core::cluster::{NODES_MAX, REPLICAS_MAX};
+use millrace_core::device::KvOffload;
 use millrace_core::layout::KvLayout;
 use millrace_core::message::ModelIdentity;
 use millrace_core::route::policy::Policy;
@@ -91,6 +92,8 @@ pub struct Setup {
     pub device_blocks: Option<u32>,
     /// `--kv-host-size`, which includes a copy of the device's pool. By default twice that pool.
     pub host_bytes: Option<u64>,
+    /// `--kv-offload`.
+    pub kv_offload: bool,
     /// `--kv-disk-size`; 0 for no disk.
     pub disk_bytes: u64,
     /// `--kv-shared-size`; 0 for no shared storage.
@@ -112,6 +115,7 @@ pub struct Setup {
 pub(crate) struct Blocks {
     pub device: u32,
     pub host: u32,
+    pub offload: Option<KvOffload>,
 }
 
 impl Setup {
@@ -137,6 +141,7 @@ impl Setup {
             gpu_memory_utilization: defaults::GPU_MEMORY_UTILIZATION,
             device_blocks: None,
             host_bytes: None,
+            kv_offload: false,
             disk_bytes: 0,
             shared_bytes: 0,
             write_delay_us: None,
@@ -199,8 +204,17 @@ impl Setup {
             let (model, ranks, gpu) = (&self.model.name, pool.parallel.world(), &self.device.name);
             return Err(SetupError(format!("{model} leaves no memory for KV on {ranks} x {gpu}; raise --tensor-parallel-size")));
         }
-        let host = self.host_bytes.map_or(defaults::HOST_POOL_RATIO * device, |bytes| bytes / self.block_bytes()).max(device);
-        Ok(Blocks { device: device.min(BLOCKS_MAX) as u32, host: host.min(BLOCKS_MAX + 1) as u32 })
+        let blocks = device.min(BLOCKS_MAX) as u32;
+        let offload = self.kv_offload.then(|| self.model.kv_offload(pool.parallel, blocks, &self.device.datasheet));
+        let offload = offload.transpose().map_err(|error| SetupError(error.to_string()))?;
+        if offload.is_some() && self.drafts.is_some() {
+            return Err(SetupError("--kv-offload does not support a draft head".into()));
+        }
+        let longest =
+            offload.map_or(0, |offload| offload.longest_blocks().min(self.model.layout.blocks(self.model.spec.max_positions)));
+        let default = (defaults::HOST_POOL_RATIO * device).max(device + longest as u64);
+        let host = self.host_bytes.map_or(default, |bytes| bytes / self.block_bytes()).max(device);
+        Ok(Blocks { device: blocks, host: host.min(BLOCKS_MAX + 1) as u32, offload })
     }
 
     pub(crate) fn check_size(&self, hosts: &[Host]) -> Result<(), SetupError> {

@@ -9,6 +9,7 @@ use millrace_checkpoint::{
     Architecture, Attention, AttentionKind, Checkpoint, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind,
     Positions, Rope, Scaling,
 };
+use millrace_types::device::KvOffload;
 use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
 
 use crate::{Datasheet, TimingError};
@@ -124,6 +125,15 @@ impl Model {
             blocks = blocks.min(needs.blocks(layout, share_bytes));
         }
         Ok(blocks)
+    }
+
+    /// How a node with `--kv-offload` and a device pool of `blocks` streams what does not fit.
+    ///
+    /// # Errors
+    /// The model cannot be divided so, or its KV cannot be streamed.
+    pub fn kv_offload(&self, parallel: Parallel, blocks: u32, gpu: &Datasheet) -> Result<KvOffload, TimingError> {
+        let refused = |reason| TimingError(format!("--kv-offload does not support {}: {reason}", self.name));
+        self.spec.kv_offload(parallel, self.layout, (blocks, gpu.host_gb_per_s * 1e9)).map_err(refused)
     }
 }
 

@@ -60,7 +60,7 @@ pub struct Work {
     decode_bytes: f64,
     draft_tokens: f64,
     samples: f64,
-    /// Of all data-parallel ranks, and whether they differ between the ranks. `None`: all ranks have as many as this one.
+    /// Of all data-parallel ranks, and whether they differ much between the ranks. `None`: all ranks have as many as this one.
     round_tokens: Option<(f64, bool)>,
 }
 
@@ -87,10 +87,12 @@ impl Work {
 
     /// Makes the work of each data-parallel rank a part of one round.
     pub fn join(ranks: &mut [Self]) {
-        let (tokens, is_uneven) = (ranks.iter().map(Self::tokens).sum(), ranks.iter().any(|rank| rank.prompt_tokens > 0.0));
-        // Decode steps are padded to one graph.
+        let (tokens, has_prompts): (f64, _) =
+            (ranks.iter().map(Self::tokens).sum(), ranks.iter().any(|rank| rank.prompt_tokens > 0.0));
+        // Decode steps are padded to one graph. Of nearly even steps with prompts only the exchange is, which is not counted.
         let padded = ranks.len() as f64 * ranks.iter().map(Self::tokens).fold(0.0, f64::max);
-        ranks.iter_mut().for_each(|rank| rank.round_tokens = Some((if is_uneven { tokens } else { padded }, is_uneven)));
+        let round = if has_prompts { (tokens, padded > 1.5 * tokens) } else { (padded, false) };
+        ranks.iter_mut().for_each(|rank| rank.round_tokens = Some(round));
     }
 
     fn tokens(&self) -> f64 {
@@ -206,10 +208,10 @@ impl Shape {
         matmuls + self.layers * (launches + activations + 2.0 * self.all_reduce_us(device, tokens)) + exchanges
     }
 
-    /// An all-gather in bf16 and a reduce-scatter in f32, each half of an all-reduce. Uneven rounds use two whole ones.
+    /// An all-gather and a reduce-scatter in bf16, each half of an all-reduce. Uneven rounds use two whole ones.
     fn exchange_us(&self, device: &Device, tokens: f64) -> f64 {
         let c = &device.coefficients;
-        let bytes = (2.0 + 4.0) * tokens * self.hidden * (self.data_ranks - 1.0) / self.data_ranks;
+        let bytes = (2.0 + 2.0) * tokens * self.hidden * (self.data_ranks - 1.0) / self.data_ranks;
         c.all_reduce_us * self.data_ranks.log2() + bytes / (device.datasheet.peer_gb_per_s * 1e3 * c.all_reduce_bandwidth)
     }
 

@@ -41,13 +41,24 @@ pub struct RowOptions {
     pub draft: Option<DraftRequest>,
     /// What the grammar allows in this row and in each of its draft rows. Empty if the engine is to compute that in the step.
     pub masks: Vec<TokenMask>,
+    /// The row was planned [ahead](StepRow::follows), so `new_tokens` lack its own token. They have it in the sequence's next step.
+    pub is_ahead: bool,
 }
 
 impl RowOptions {
     /// For a row that scores nothing and has no draft or masks.
     #[must_use]
     pub const fn new(attempt: AttemptId, options: Arc<Options>, prompt_tokens: usize) -> Self {
-        Self { attempt, options, prompt_tokens, new_tokens: Vec::new(), targets: Vec::new(), draft: None, masks: Vec::new() }
+        Self {
+            attempt,
+            options,
+            prompt_tokens,
+            new_tokens: Vec::new(),
+            targets: Vec::new(),
+            draft: None,
+            masks: Vec::new(),
+            is_ahead: false,
+        }
     }
 }
 
@@ -151,6 +162,11 @@ pub trait Engine: Send {
     /// Whether the node plans a decode step while the one before computes ([`StepRow::follows`]). The engine gets such a step as it
     /// is only if it [`Self::can_launch`] both; otherwise the node fills the tokens in first. Not with a pipeline.
     fn schedules_async(&self) -> bool {
+        false
+    }
+
+    /// With async scheduling: whether it takes rows with [`RowOptions::is_ahead`].
+    fn takes_options_ahead(&self) -> bool {
         false
     }
 
@@ -264,6 +280,11 @@ pub trait Engine: Send {
     /// The GPU and its fast paths, for operators. `None` on CPUs.
     fn gpu(&self) -> Option<crate::message::GpuDetails> {
         None
+    }
+
+    /// For [`NodeDetails::warnings`](crate::message::NodeDetails::warnings).
+    fn warnings(&self) -> Vec<(String, String)> {
+        Vec::new()
     }
 
     /// The digest of the model's config alone. A coordinator without the weights admits only nodes that report its own.

@@ -131,7 +131,13 @@ prefill:
   gpuMemoryUtilization: ""
   # Host memory for KV on a GPU, such as 200GiB, including a copy of the GPU's pool. Empty takes the node's default.
   kvHostSize: ""
-  # QUIC connections that carry KV to each peer, 1 to 8; 0 takes the node's default.
+  # Serves contexts that are larger than the GPU's pool, by streaming their older KV from host memory.
+  kvOffload: false
+  # Adds the capability IPC_LOCK, with which NCCL may lock memory for InfiniBand. See docs/kubernetes.md.
+  ipcLock: false
+  # Where a node keeps checksums of weights and compiled kernels. The default, an emptyDir, outlives a container but not its pod.
+  cacheVolume: {}
+  # QUIC connections that carry KV to each peer, 1 to 32; 0 takes the node's default.
   dataConnections: 0
   kvDisk:
     # With a size such as 100GiB, each pod also keeps so much KV on disk. Without claim or volume it ends with the pod.
@@ -181,6 +187,9 @@ decode:
   kvCacheSize: auto
   gpuMemoryUtilization: ""
   kvHostSize: ""
+  kvOffload: false
+  ipcLock: false
+  cacheVolume: {}
   dataConnections: 0
   kvDisk: {size: "", claim: {size: "", className: ""}, volume: {}, slots: 0}
   resources:

@@ -39,6 +39,14 @@ fn function<F>(name: &str) -> Result<Symbol<F>, GpuError> {
     unsafe { library.get(name.as_bytes()) }.map_err(|_| MISSING)
 }
 
+/// NVRTC's major and minor version, if it tells.
+fn version() -> Option<(c_int, c_int)> {
+    let (get, mut major, mut minor) =
+        (function::<unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int>("nvrtcVersion").ok()?, 0, 0);
+    // SAFETY: both point to numbers.
+    (unsafe { get(&raw mut major, &raw mut minor) } == 0).then_some((major, minor))
+}
+
 fn checked(doing: &str, result: c_int) -> Result<(), GpuError> {
     if result == 0 { Ok(()) } else { Err(GpuError::Compile(format!("{doing} failed with NVRTC error {result}"))) }
 }
@@ -88,7 +96,7 @@ impl Program {
 }
 
 /// The machine code (an ELF image) of CUDA C++ for devices of one compute capability. A node loads its kernels several times
-/// while it starts, so each text is compiled once.
+/// while it starts, so each text is compiled once, and kept on disk for the next start.
 ///
 /// # Errors
 /// [`GpuError::Library`] without NVRTC, [`GpuError::Compile`] when it refuses the text or does not know such devices.
@@ -100,7 +108,14 @@ pub fn machine_code(text: &str, (major, minor): (i32, i32)) -> Result<Vec<u8>, G
     if let Some(code) = compiled().get(&key) {
         return Ok(code.clone());
     }
-    let code = Program::new(&key.0)?.compile(&[&key.1, c"--std=c++17"])?;
+    let options = [&key.1, c"--std=c++17"];
+    let compile = || Program::new(&key.0)?.compile(&options);
+    let code = match version() {
+        Some(version) => {
+            millrace_files::cache::remembered("kernels", format!("{version:?} {options:?} {:?}", key.0).as_bytes(), compile)?
+        }
+        None => compile()?,
+    };
     compiled().insert(key, code.clone());
     Ok(code)
 }

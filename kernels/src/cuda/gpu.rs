@@ -3,10 +3,11 @@
 //! Streams and their order. LibTorch computes on the thread's current stream (`stream`), in the primary context, which is the one that
 //! is opened here. The kernels that LibTorch's work depends on are launched on that very stream, so the order of calls is the order of
 //! work. Spilling has a stream of its own; an event makes it wait for the layer that it spills, and its [`Landing`] says when the cells
-//! stand. Prefetches have a third (`upload`).
+//! stand. Prefetches have a third (`upload`), and uploads by layer a fourth (`layers`).
 
 #![allow(unsafe_code)]
 
+mod layers;
 mod mapped;
 mod numbers;
 mod shard;
@@ -22,6 +23,8 @@ use cudarc::driver::{
 };
 use cudarc::nvrtc::Ptx;
 
+pub use self::layers::LayerBlock;
+use self::layers::LayerUploads;
 use self::mapped::Mapped;
 use self::numbers::Numbers;
 use self::shard::RunTable;
@@ -190,6 +193,7 @@ struct Functions {
     spill: CudaFunction,
     spill_runs: CudaFunction,
     load_runs: CudaFunction,
+    load_layer: CudaFunction,
     /// `attend` and `merge`, for shapes that they are for.
     attention: Option<(CudaFunction, CudaFunction)>,
 }
@@ -209,6 +213,7 @@ pub struct Gpu {
     prefetches: Prefetches,
     /// `None` where the pool holds whole blocks.
     runs: Option<RunTable>,
+    layer_uploads: Option<LayerUploads>,
 }
 
 /// Cells on their way, locked until they have landed.
@@ -284,7 +289,7 @@ impl Gpu {
         let mapped = Mapped::new(piece, &context)?;
         let slots = pool.slots + window_slots;
         let (homes, prefetches) = (Homes::new(slots, slab.slots(), &context)?, Prefetches::new(slots, &context)?);
-        Ok(Self { pool, slot_bytes, layers, compute, copies, kinds, mapped, homes, prefetches, runs: None })
+        Ok(Self { pool, slot_bytes, layers, compute, copies, kinds, mapped, homes, prefetches, runs: None, layer_uploads: None })
     }
 
     /// Waits for all that was launched, by LibTorch too.
@@ -354,7 +359,7 @@ impl Gpu {
     /// # Errors
     /// As [`Gpu::scatter`].
     pub fn gather(&self, layer: usize, table: OnDevice<i32>, tokens: usize, to: OnDevice<u8>) -> Result<(), GpuError> {
-        let (kind, (cells, slot_bytes)) = self.cells(layer)?;
+        let (kind, (cells, slot_bytes)) = self.cells_to_read(layer)?;
         let table = table.at_least("slots", tokens.div_ceil(kind.shape.block_tokens))?;
         let to = to.at_least("bytes for keys and values", tokens * kind.shape.dense_token_bytes())?;
         let count = tokens as u32;
@@ -369,7 +374,7 @@ impl Gpu {
     /// # Errors
     /// As [`Gpu::scatter`].
     pub fn attend_with(&self, layer: usize, singles: &Singles, scores: Scores) -> Result<(), GpuError> {
-        let (kind @ Functions { shape, .. }, (cells, slot_bytes)) = self.cells(layer)?;
+        let (kind @ Functions { shape, .. }, (cells, slot_bytes)) = self.cells_to_read(layer)?;
         let unfit = || GpuError::Shape { what: "numbers of a head", got: shape.head_dim, expected: 8 };
         let (attend, merge) = kind.attention.as_ref().ok_or_else(unfit)?;
         let Singles { count, table_len, parts_max, .. } = *singles;
@@ -484,6 +489,7 @@ impl Functions {
             spill: function(&module, "spill")?,
             spill_runs: function(&module, "spill_runs")?,
             load_runs: function(&module, "load_runs")?,
+            load_layer: function(&module, "load_layer")?,
             attention: attention.transpose()?,
         })
     }

@@ -20,13 +20,15 @@ pub use compile::machine_code;
 pub use delta_net::{DeltaCall, DeltaKernels, DeltaShape, SEGMENT_NUMBERS};
 pub use flash::{Flash, FlashCall, FlashError, TorchTensor};
 pub use gpu::{
-    CellRun, Gpu, GpuError, Landing, OnDevice, Pool, Scores, Shard, ShardLayer, Singles, Split, Staging, WindowPool,
+    CellRun, Gpu, GpuError, Landing, LayerBlock, OnDevice, Pool, Scores, Shard, ShardLayer, Singles, Split, Staging, WindowPool,
     device_capability, device_memory, device_name,
 };
 pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,
 };
-pub use ops::{AddNorm, Addend, ExpertMatvec, GateKind, GatedActivation, LatentNorm, LatentRope, Ops, SampleRow};
+pub use ops::{
+    AddNorm, Addend, EditRow, EditedRows, ExpertMatvec, GateKind, GatedActivation, LatentNorm, LatentRope, Ops, SampleRow,
+};
 pub use quantized::{PackedFormat, PackedMatrix, PackedOps, PackedRows};
 pub use stream::{OwnStream, StreamUse};
 pub use text::{

@@ -4,12 +4,14 @@
 
 mod fused;
 mod latent;
+mod logits;
 
 use cudarc::driver::{CudaFunction, LaunchConfig, PushKernelArg, sys};
 use cudarc::nvrtc::Ptx;
 
 pub use self::fused::{AddNorm, Addend, GateKind, GatedActivation};
 pub use self::latent::{LatentNorm, LatentRope};
+pub use self::logits::{EditRow, EditedRows};
 use super::compile::machine_code;
 use super::gpu::{GpuError, OnDevice, doing, open_context};
 use super::stream::Compute;
@@ -26,6 +28,7 @@ pub struct Ops {
     stream: Compute,
     fused: fused::Functions,
     latent: latent::Functions,
+    logits: logits::Functions,
     sample: CudaFunction,
     expert_matvec: CudaFunction,
 }
@@ -113,7 +116,8 @@ impl Ops {
             sinkhorn: function("sinkhorn")?,
         };
         let latent = latent::Functions { split: function("latent_split")?, rotate: function("latent_rotate")? };
-        Ok(Self { element, capability, stream: Compute::of(&context), fused, latent, sample, expert_matvec })
+        let logits = logits::Functions { edit_logits: function("edit_logits")?, top_logprobs: function("top_logprobs")? };
+        Ok(Self { element, capability, stream: Compute::of(&context), fused, latent, logits, sample, expert_matvec })
     }
 
     /// The device's compute capability, major and minor.

@@ -64,6 +64,7 @@ pub fn text(shape: &DecodeShape) -> Option<String> {
 pub fn ops_text(element: Element) -> Option<String> {
     let kernels = [
         include_str!("../../cuda/sample.cu"),
+        include_str!("../../cuda/logits.cu"),
         include_str!("../../cuda/add_norm.cu"),
         include_str!("../../cuda/activation.cu"),
         include_str!("../../cuda/sinkhorn.cu"),

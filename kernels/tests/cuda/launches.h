@@ -34,6 +34,8 @@ extern "C" bool run(const char *name, Launch how, void **args) {
     KERNEL(quantize_fp8)
 #elif defined(SAMPLE_THREADS)
     KERNEL(sample)
+    KERNEL(edit_logits)
+    KERNEL(top_logprobs)
     KERNEL(add_norm)
     KERNEL(gated_activation)
     KERNEL(sinkhorn)
@@ -55,6 +57,7 @@ extern "C" bool run(const char *name, Launch how, void **args) {
     KERNEL(spill)
     KERNEL(spill_runs)
     KERNEL(load_runs)
+    KERNEL(load_layer)
 #endif
 #ifdef ATTEND
     if (strncmp(name, "attend", 6) == 0) return launch(how, ATTEND, args);

@@ -1,7 +1,7 @@
 //! A device pool that is smaller than the host's, on streams that run only what somebody waits for: an order that no event states does not hold.
 
 use libloading::os::unix::Library;
-use millrace_kernels::cuda::{Gpu, GpuError, Pool};
+use millrace_kernels::cuda::{CellRun, Gpu, GpuError, LayerBlock, Pool, ShardLayer};
 use millrace_kernels::{DecodeShape, KvSlab};
 
 use super::{LAYERS, SHAPE, on, room};
@@ -38,6 +38,7 @@ pub fn check() {
     a_reused_slot_is_not_overwritten_by_an_old_prefetch(&mut gpu, &slab);
     a_prefetch_waits_for_earlier_readers(&mut gpu);
     a_spill_goes_to_the_assigned_host_slot(&mut gpu, &slab);
+    a_layer_is_uploaded_after_earlier_readers_and_before_its_own(&mut gpu, &slab);
     assert!(matches!(gpu.assign(DEVICE_SLOTS, 0), Err(GpuError::Shape { what: "slot of the device", .. })));
     assert!(matches!(gpu.assign(0, HOST_SLOTS), Err(GpuError::Shape { what: "slot of the host", .. })));
     assert!(gpu.prefetch(&[DEVICE_SLOTS]).is_err());
@@ -121,4 +122,34 @@ fn a_spill_goes_to_the_assigned_host_slot(gpu: &mut Gpu, slab: &KvSlab) {
     let changed = |slot: usize| slab.read(slot, 1).iter().filter(|byte| **byte != filling(slot, 1)).count();
     assert_eq!((0..HOST_SLOTS).map(changed).collect::<Vec<_>>(), [0, 0, 0, 0, 0, 0, token_bytes, 0]);
     assert_eq!(slab.read(6, 1)[0], u8::MAX);
+}
+
+/// Layer 1 of one block goes to the page that layer 0 of the next had, as in the staging area.
+fn a_layer_is_uploaded_after_earlier_readers_and_before_its_own(gpu: &mut Gpu, slab: &KvSlab) {
+    let bytes = SHAPE.cell_bytes();
+    let layer = |at: usize| ShardLayer::new(Some((SHAPE.into(), at * bytes)), vec![CellRun::new(at * bytes, at, 0..bytes)]);
+    gpu.allow_layer_uploads(&[layer(0), layer(1)], slab, 2).unwrap();
+    gpu.set_layer_blocks(&[LayerBlock::new(3, 0), LayerBlock::new(5, 1)], true).unwrap();
+    let read = |gpu: &Gpu, layer: usize, first_page: &[i32; 1], dense: &mut Vec<u128>| {
+        gpu.gather(layer, on(first_page), SHAPE.block_tokens, room(dense)).unwrap();
+    };
+    let [mut early, mut late] = [(); 2].map(|()| vec![0u128; bytes / 16]);
+    gpu.upload_layer(0).unwrap();
+    gpu.order_after_layer().unwrap();
+    read(gpu, 0, &[1], &mut early);
+    gpu.upload_layer(1).unwrap();
+    // This waits for the uploads alone, so the reader has run only if they waited for it.
+    gpu.set_layer_blocks(&[LayerBlock::new(4, 0)], true).unwrap();
+    gpu.wait().unwrap();
+    assert_eq!(early[0] as u8, filling(5, 0), "the next layer has overwritten a page that was still to be read");
+
+    gpu.upload_layer(1).unwrap();
+    gpu.order_after_layer().unwrap();
+    read(gpu, 1, &[0], &mut late);
+    gpu.wait().unwrap();
+    assert_eq!(late[0] as u8, filling(4, 1), "a layer was read before its upload");
+
+    assert!(gpu.set_layer_blocks(&[LayerBlock::new(HOST_SLOTS, 0)], true).is_err());
+    assert!(gpu.set_layer_blocks(&[LayerBlock::new(0, DEVICE_SLOTS * LAYERS - 1)], true).is_err());
+    gpu.set_layer_blocks(&[], false).unwrap();
 }

@@ -281,7 +281,8 @@ struct Marlin {
 Results marlin(const Call &call) {
     Marlin matrix(call, {});
     Tensor out = Tensor::empty({matrix.x.sizes[0], matrix.outputs}, matrix.x.dtype);
-    for (int64_t row = 0; row < out.sizes[0]; row++) matrix.multiply(0, row, 1, out, row);
+    bool is_wrong = is_named("MOCK_DRIVER_FAULT", "marlin-above-256-rows");
+    for (int64_t row = 0; row < out.sizes[0]; row++) matrix.multiply(0, is_wrong ? row % 256 : row, 1, out, row);
     return {out};
 }
 
@@ -294,6 +295,7 @@ Results marlin_experts(const Call &call) {
     for (int64_t place = 0; place < *call["num_tokens_past_padded"].ints(); place++) {
         int64_t pair = call["sorted_token_ids"].ints()[place], expert = call["expert_ids"].ints()[place / size];
         REQUIRE(expert >= 0 && expert < experts);
+        if (is_named("MOCK_DRIVER_FAULT", "experts-above-2048-tokens") && chosen > 1 && matrices.x.sizes[0] > 2048) expert = 0;
         if (pair < out.sizes[0]) matrices.multiply(expert, pair / chosen, call.flag("mul_topk_weights") ? call["topk_weights"].floats()[pair] : 1, out, pair);
     }
     return {out};
@@ -315,17 +317,18 @@ Results attend(const Call &call) {
     REQUIRE(!sinks || (sinks.dtype == dtype && sinks.sizes == Sizes{heads}));
     REQUIRE(std::all_of(tables.ints(), tables.ints() + tables.len(), [&](int32_t slot) { return slot >= 0 && slot < k.sizes[0]; }));
     Tensor out = Tensor::empty({q.sizes[0], heads, width}, dtype), logs = Tensor::empty({heads, q.sizes[0]}, aoti_torch_dtype_float32());
+    bool drops_half = call.is_faulty || (is_named("MOCK_DRIVER_FAULT", "one-split") && call.integer("num_splits") == 1);
     double scale = call.real("softmax_scale"), cap = call.real("softcap");
     for (int64_t row = 0; row < rows; row++) {
         int64_t tokens = starts[row + 1] - starts[row];
         REQUIRE(tokens <= call.integer("max_seqlen_q") && contexts[row] <= std::min(call.integer("max_seqlen_k"), tables.sizes[1] * block));
-        const int32_t *table = tables.ints() + row * tables.sizes[1];
+        const int32_t *table = tables.ints() + (is_named("MOCK_DRIVER_FAULT", "tables-from-row-9") ? row % 8 : row) * tables.sizes[1];
         for (int64_t at = 0; at < tokens * heads; at++) {
             // The last query is aligned with the last key.
             int64_t token = starts[row] + at / heads, head = at % heads, last = contexts[row] - tokens + at / heads;
             std::vector<double> values(width);
             double total = sinks ? std::exp(sinks.get(head)) : 0;
-            for (int64_t seen = left < 0 ? 0 : std::max<int64_t>(last - left, 0); seen <= (call.is_faulty ? last / 2 : last); seen++) {
+            for (int64_t seen = left < 0 ? 0 : std::max<int64_t>(last - left, 0); seen <= (drops_half ? last / 2 : last); seen++) {
                 auto place = [&](const Tensor &of) { return table[seen / block] * of.strides[0] + seen % block * of.strides[1] + head / (heads / k.sizes[2]) * of.strides[2]; };
                 int64_t key = place(k), value = place(v);
                 double score = 0;

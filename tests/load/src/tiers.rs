@@ -1,9 +1,7 @@
-//! KV tiers in a running cluster: the first token from disk and from a peer, DualPath, the cost of offloading, and reopening a disk.
+//! KV tiers in a running cluster: the first token beside a load, from disk and from a peer, DualPath, and the cost of offloading.
 
-use std::fs::{self, File};
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::{try_join, try_join_all};
@@ -25,8 +23,10 @@ const HISTORIES: usize = 18;
 /// The cluster does not come up, a request fails, or a history is not found where it should be.
 pub async fn measure(model: &Path, (runs, quick): (usize, bool), out: &dyn Fn(Row)) -> Result<()> {
     let tokens = if quick { 400 } else { 4000 };
+    beside_load(model, tokens, runs, out).await?;
     from_disk(model, tokens, runs, out).await?;
     from_peer(model, tokens, runs, out).await?;
+
     for (paths, flags) in [("prefill path", &["--no-dual-path"][..]), ("both paths", &[])] {
         let rates = shared(model, flags, tokens / 4, runs).await?;
         out(Row::new(format!("shared storage at {READ_RATE}/s a node, {} tokens, {paths}, requests/s", tokens / 4), rates));
@@ -37,11 +37,6 @@ pub async fn measure(model: &Path, (runs, quick): (usize, bool), out: &dyn Fn(Ro
             beside_prefills(model, flags, tokens / 8, runs).await?,
         ));
     }
-    let gib = if quick { 1 } else { 10 };
-    out(Row::new(
-        format!("disk of {gib} GiB (sparse records), from kill -9 until indexed again, s"),
-        vec![reopen(model, gib).await?],
-    ));
     Ok(())
 }
 
@@ -66,38 +61,52 @@ async fn from_disk(model: &Path, tokens: usize, runs: usize, out: &dyn Fn(Row)) 
     for history in &histories {
         computed.push(ttft_ms(&cluster.ask(history, 2).await?));
     }
-    let bytes = (tokens / BLOCK_TOKENS - 1) as u64 * fs::metadata(first_record(&cluster.dir())?)?.len();
-    let mut fio_rates = Vec::new();
+
     for history in histories.iter().cycle().take(runs) {
         loaded.push(reused(&cluster, history).await?);
-        fio_rates.extend(fio_read(&cluster.dir().join("fio"), bytes).await?);
     }
     out(Row::new(format!("history of {tokens} tokens, recomputed, TTFT, ms"), computed));
     out(Row::new(format!("history of {tokens} tokens, from disk, TTFT, ms"), loaded.iter().map(ttft_ms).collect()));
-    let rate = |record: &Record| Some(bytes as f64 / record.server.as_ref()?.queue_us as f64);
-    let rates: Vec<f64> = loaded.iter().map(rate).collect::<Option<_>>().context("an answer without its times")?;
-    let ratios: Vec<f64> = rates.iter().zip(&fio_rates).map(|(ours, fio)| ours / fio).collect();
-    out(Row::new(format!("history of {tokens} tokens, from disk into the pool, MB/s"), rates));
-    if ratios.is_empty() {
-        eprintln!("fio is not installed, so disk loads are not compared with it");
-    } else {
-        out(Row::new("fio, the same bytes from one file, MB/s".to_owned(), fio_rates));
-        out(Row::new("from disk into the pool / fio".to_owned(), ratios));
-    }
     cluster.stop().await
 }
 
-/// fio's rate in MB/s for one pass over `file`, with 32 direct reads of 1 MiB in flight. `None` if fio is not installed.
-async fn fio_read(file: &Path, bytes: u64) -> Result<Option<f64>> {
-    let mut fio = tokio::process::Command::new("fio");
-    fio.args(["--name=read", "--rw=read", "--direct=1", "--ioengine=libaio", "--iodepth=32", "--bs=1M", "--output-format=json"]);
-    let output = match fio.arg(format!("--size={bytes}")).arg("--filename").arg(file).output().await {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        output => output?,
+/// A turn whose history is on a disk that takes as long as its new tokens do, where overlapping them matters most.
+async fn beside_load(model: &Path, tokens: usize, runs: usize, out: &dyn Fn(Row)) -> Result<()> {
+    let (history, new_tokens) = (unique_prompt(tokens), tokens / 8);
+    let turn = async |cluster: &Cluster| {
+        let record = cluster.ask(&[history.clone(), unique_prompt(new_tokens)].concat(), 2).await?;
+        ensure!(record.cached_tokens.unwrap_or(0) as usize + BLOCK_TOKENS >= tokens, "the history was computed again");
+        Ok(ttft_ms(&record))
     };
-    ensure!(output.status.success(), "fio: {}", String::from_utf8_lossy(&output.stderr));
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout).context("fio's report")?;
-    Ok(Some(report["jobs"][0]["read"]["bw_bytes"].as_f64().context("fio's read bandwidth")? / 1e6))
+    let blocks = ((tokens + new_tokens) / BLOCK_TOKENS + 2).to_string();
+    let flags = ["--route", "whole", "--kv-blocks", &blocks, "--kv-disk-size", "8GiB"];
+    let cluster = Cluster::start_with(model, "bf16", 1, &flags).await?;
+    cluster.ask(&history, 2).await?;
+    let seconds = turn(&cluster).await? / 1e3;
+    let mut show = tokio::process::Command::new(std::env::current_exe()?.with_file_name("millctl"));
+    let shown = show.args(["model", "show", "--kv-dtype=bf16", "-ojson"]).arg(model).output().await?;
+    let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).context("millctl model show")?;
+    let own = shown["kv"].as_array().into_iter().flatten().find(|kv| kv["own"] == true);
+    let bytes = own.and_then(|kv| kv["block_bytes"].as_f64()).context("the size of a block")? * (tokens / BLOCK_TOKENS) as f64;
+    cluster.stop().await?;
+
+    let rate = ((bytes / seconds) as u64).to_string();
+    let cluster = Cluster::start_with(model, "bf16", 1, &[&flags[..], &["--kv-read-rate", &rate]].concat()).await?;
+    let (other, mut times) = (unique_prompt(tokens + new_tokens), [(); 4].map(|()| Vec::new()));
+    cluster.ask(&history, 2).await?;
+    for _ in 0..runs {
+        cluster.ask(&other, 2).await?;
+        let load_ms = ttft_ms(&reused(&cluster, &history).await?);
+        let compute_ms = turn(&cluster).await?;
+        cluster.ask(&other, 2).await?;
+        let both_ms = turn(&cluster).await?;
+        let figures = [load_ms, compute_ms, both_ms, both_ms / load_ms.max(compute_ms)];
+        times.iter_mut().zip(figures).for_each(|(times, figure)| times.push(figure));
+    }
+    for (what, figures) in ["load alone, ms", "compute alone, ms", "TTFT, ms", "TTFT / the longer"].into_iter().zip(times) {
+        out(Row::new(format!("{new_tokens} new tokens on {tokens} from a throttled disk, {what}"), figures));
+    }
+    cluster.stop().await
 }
 
 /// The prefill node forgets a history that the decode node still has.
@@ -151,44 +160,4 @@ async fn beside_prefills(model: &Path, flags: &[&str], tokens: usize, runs: usiz
         gaps_ms.push((answer.last_ns - answer.first_ns) as f64 / 1e6 / f64::from(ANSWER_TOKENS - 1));
     }
     cluster.stop().await.map(|()| gaps_ms)
-}
-
-/// Opening reads names and sizes only, so records without contents cost the same as real ones.
-async fn reopen(model: &Path, gib: u64) -> Result<f64> {
-    let cluster =
-        Cluster::start_with(model, "bf16", 1, &["--route", "whole", "--kv-disk-size", &format!("{}GiB", gib + 1)]).await?;
-    cluster.ask(&unique_prompt(4 * BLOCK_TOKENS), 32).await?;
-    let record = first_record(&cluster.dir())?;
-    let (bytes, tenant) = (fs::metadata(&record)?.len(), record.parent().context("a record's directory")?);
-    let blocks = (gib << 30) / bytes;
-    for block in 1..=blocks {
-        let parent = if block % 256 == 1 { 0 } else { block - 1 };
-        File::create(tenant.join(format!("{block:032x}-{parent:032x}.kv")))?.set_len(bytes)?;
-    }
-    let decode = async || {
-        let status = cluster.millctl(&["cluster", "status", "-o", "json"]).await.ok()?;
-        let nodes = serde_json::from_slice::<serde_json::Value>(&status).ok()?["nodes"].take();
-        nodes.as_array()?.iter().find(|node| node["name"] == "decode-1").cloned()
-    };
-    let pid = decode().await.context("the decode node's status")?["pid"].to_string();
-    ensure!(tokio::process::Command::new("kill").args(["-KILL", &pid]).status().await?.success(), "killing the decode node");
-    let began = Instant::now();
-    while decode().await.is_none_or(|node| node["blocks"]["cached"].as_u64() < Some(blocks)) {
-        ensure!(began.elapsed() < Duration::from_secs(120), "the disk's blocks did not reach the index");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let took = began.elapsed().as_secs_f64();
-    cluster.stop().await.map(|()| took)
-}
-
-/// A record on the decode node's disk.
-fn first_record(cluster: &Path) -> Result<PathBuf> {
-    let mut open = vec![cluster.join("kv/decode-1")];
-    while let Some(path) = open.pop() {
-        if path.extension().is_some_and(|extension| extension == "kv") {
-            return Ok(path);
-        }
-        open.extend(fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()));
-    }
-    anyhow::bail!("the decode node has written no record")
 }

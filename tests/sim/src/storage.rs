@@ -10,6 +10,7 @@ use millrace_core::ids::{AttemptId, BlockHash, Generation, Time};
 use millrace_core::layout::Windows;
 use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
+use millrace_core::tier::run::{RunRead, Slice};
 use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, Sweep};
 use millrace_core::tier::{Limits, TierConfig};
 
@@ -126,6 +127,7 @@ impl Storage {
         (config.disk, config.shared) = (limits(4), limits(2));
         config.run_blocks = random.pick(&[0, 1, 3, 8, 128]);
         config.shared_run_blocks = random.pick(&[0, 1, 2, 2, 3]);
+        config.slice_bytes_min = u64::from(config.run_blocks != 3);
         config.plain_blocks = random.pick(&[0, config.shared_run_blocks]);
         config.write_delay_us = random.pick(&[0, 0, 2_000, 100_000]);
         config.index_share = random.pick(&[None, None, Some(16), Some(64), Some(1000)]);
@@ -370,6 +372,24 @@ impl Storage {
         assert!(intact, "I2: a damaged record is copied into the pool");
         access.node.record_arrives(gate, generation, &cells);
         if Some(record.len()) == self.bare_bytes() { Read::Bare } else { Read::Hit }
+    }
+
+    /// The same for a record of a run, of which only a slice may be needed.
+    fn load_slice(&mut self, access: &mut Access<'_>, read: &RunRead, record: &[u8]) -> Read {
+        if read.slice == Slice::WHOLE {
+            return self.load(access, &read.key, (read.gate, read.generation, read.block), record);
+        }
+        let pages = read.slice.pages(self.format.layers());
+        if !self.format.verify_some(&read.key, record, pages.clone(), |_, _| ()) {
+            self.damaged += 1;
+            return Read::Damaged;
+        }
+        let mut cells = self.cells(&read.key, record, read.block);
+        cells.retain(|cell| pages.contains(&cell.layer));
+        let intact = cells.iter().all(|cell| digest(&read.key.name, cell.layer, &cell.words) == cell.digest);
+        assert!(intact, "I2: a damaged page is copied into the pool");
+        access.node.record_arrives(read.gate, read.generation, &cells);
+        Read::Part(read.slice)
     }
 
     /// A file has been written to shared storage.

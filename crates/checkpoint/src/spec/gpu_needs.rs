@@ -120,6 +120,12 @@ impl GpuNeeds {
         Self { weight_bytes: self.weight_bytes + draft_bytes, ..self }
     }
 
+    /// With `--kv-offload`, where the GPU has so many layers.
+    #[must_use]
+    pub fn with_kv_offload(self, layers: usize) -> Self {
+        Self { context_factor: layers.div_ceil(2) as u64, ..self }
+    }
+
     /// The blocks of `layout` that fit with all this, and with CUDA itself, in `share_bytes` of a GPU.
     pub fn blocks(&self, layout: KvLayout, share_bytes: u64) -> u64 {
         let Self { weight_bytes, step_bytes, context_token_bytes, positions, context_factor } = *self;

@@ -6,16 +6,20 @@
 
 use alloc::vec::Vec;
 
+use super::options::row_options;
 use super::pipeline::StepInFlight;
 use super::sequence::{Phase, Sequence};
 use super::{Batch, Flight, Rank};
 use crate::engine::{StepInput, StepRow};
 use crate::ids::Time;
+use crate::message::LogitsOptions;
 
 /// What a batch keeps for async scheduling.
 #[derive(Debug, Default)]
 pub(super) struct Ahead {
     pub is_enabled: bool,
+    /// See [`Engine::takes_options_ahead`](crate::engine::Engine::takes_options_ahead).
+    pub takes_options: bool,
     /// The step in flight has had its one chance of a step ahead.
     pub is_decided: bool,
 }
@@ -25,6 +29,11 @@ impl Batch {
     /// call this after [`Self::enable_pipeline`].
     pub const fn enable_async_scheduling(&mut self) {
         self.ahead.is_enabled = self.depth == 1;
+    }
+
+    /// Lets a step ahead have sequences with logits processors ([`RowOptions::is_ahead`](crate::engine::RowOptions::is_ahead)).
+    pub const fn allow_options_ahead(&mut self) {
+        self.ahead.takes_options = true;
     }
 
     /// Whether the next step would be one ahead.
@@ -43,7 +52,7 @@ impl Batch {
         if !flight.iter().all(|row| self.make_room_ahead(row.rank)) {
             return None;
         }
-        let rows = before.iter().map(|(index, row)| self.sequences[&row.rank].row_ahead(*index)).collect();
+        let rows = before.iter().map(|(index, row)| self.sequence(row.rank).row_ahead(*index, row)).collect();
         let cost = self.flight[0].cost.map(|_| super::speculate::step_cost(&flight));
         self.start_step(StepInFlight { began: now, rows: flight, cost });
         Some(StepInput::new(rows))
@@ -58,7 +67,8 @@ impl Batch {
             let has_room = sequence.tokens.len() < self.config.context_max as usize;
             sequence.phase == Phase::Running && has_room && sequence.answered() + 1 < sequence.sampling.max_new
         };
-        let allowed = rows.iter().all(|row| is_plain(row) && self.sequences[&row.rank].may_run_ahead());
+        let may_run_ahead = |sequence: &Sequence| sequence.may_run_ahead(self.ahead.takes_options) && !self.is_streamed(sequence);
+        let allowed = rows.iter().all(|row| is_plain(row) && may_run_ahead(&self.sequences[&row.rank]));
         allowed.then(|| (0..).zip(rows).filter(goes_on).map(|(index, row)| (index, row.clone())).collect())
     }
 
@@ -82,18 +92,21 @@ impl Batch {
 
 impl Sequence {
     /// Whether it decodes here, and nothing on the host has to see its token before the next is sampled.
-    fn may_run_ahead(&self) -> bool {
-        let is_plain = self.extras.as_ref().is_none_or(|extras| extras.options.logits.is_plain() && !extras.options.needs_engine());
+    fn may_run_ahead(&self, takes_options: bool) -> bool {
+        let allows = |logits: &LogitsOptions| if takes_options { !logits.needs_each_token() } else { logits.is_plain() };
+        let is_plain = self.extras.as_ref().is_none_or(|extras| allows(&extras.options.logits) && !extras.options.needs_engine());
         is_plain && !self.split && !self.is_paused && !self.stats_due && self.images().is_none() && !self.is_suspect()
     }
 
-    fn row_ahead(&self, follows: u32) -> StepRow {
+    fn row_ahead(&mut self, follows: u32, flight: &Flight) -> StepRow {
         let start = self.tokens.len();
         let table = self.table[..=start / self.block_tokens].iter().map(|at| at.slot).collect();
         let mut row = StepRow::new(self.attempt, alloc::vec![0], start as u32, table);
         row.sample = Some(self.sampling.clone());
         row.defers_state = true;
         row.follows = Some(follows);
+        row.options = row_options(self, flight);
+        row.options.iter_mut().for_each(|options| options.is_ahead = true);
         row
     }
 }

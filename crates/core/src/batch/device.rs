@@ -8,13 +8,15 @@
 //!
 //! With sliding windows a sequence counts with the windows that it keeps while it decodes. A chunk that reads more takes what is left.
 //! Recurrent states count as such windows.
+//!
+//! With offloading, a sequence that is larger than the device counts with its staging area and the blocks of a chunk.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use super::sequence::{Phase, Sequence};
 use super::{Batch, Rank};
-use crate::device::{DeviceMemory, DeviceReport, Prefetch};
+use crate::device::{DeviceMemory, DeviceReport, KvOffload, Prefetch};
 use crate::ids::SlotRef;
 use crate::layout::Windows;
 use crate::message::Load;
@@ -49,7 +51,12 @@ impl Need {
         let bytes = |memory: &DeviceMemory| self.blocks * memory.block_bytes + self.windows.min(self.blocks) * memory.window_bytes;
         let of =
             |memory: &DeviceMemory| (bytes(memory) as u128 * total as u128).div_ceil(memory.total_bytes.max(1) as u128) as usize;
-        report.memories.iter().map(of).max().unwrap_or(self.blocks)
+        report
+            .memories
+            .iter()
+            .map(of)
+            .max()
+            .unwrap_or_else(|| (self.blocks as u64 * total as u64).div_ceil(report.blocks.max(1).into()) as usize)
     }
 
     fn fits(self, report: &DeviceReport) -> bool {
@@ -63,11 +70,16 @@ struct Distinct {
     need: Need,
     /// The most windows that a sequence counts with.
     kept: usize,
+    offload: Option<KvOffload>,
 }
 
 impl Distinct {
     /// Returns what the set needs with a sequence in it that has `table` and `more` other blocks.
     fn add(&mut self, table: &[SlotRef], more: usize) -> Need {
+        if let Some(offload) = self.offload.filter(|offload| table.len() + more > offload.blocks as usize) {
+            self.need = self.need.plus(offload.device_blocks(table.len() + more), 0);
+            return self.need;
+        }
         for at in table {
             let (word, bit) = (&mut self.bits[(at.slot.0 / u64::BITS) as usize], 1 << (at.slot.0 % u64::BITS));
             self.need.blocks += usize::from(*word & bit == 0);
@@ -83,7 +95,8 @@ impl Batch {
     pub fn device_reported(&mut self, report: DeviceReport) {
         assert!(report.blocks > 0, "a device without blocks");
         let (block_tokens, kept) = (u32::from(self.config.block_tokens), self.device_windows_kept(Some(&report)));
-        let fits = |blocks: usize| Need { blocks, windows: kept }.fits(&report);
+        let on_device = |blocks| report.offload.map_or(blocks, |offload| offload.device_blocks(blocks));
+        let fits = |blocks: usize| Need { blocks: on_device(blocks), windows: kept }.fits(&report);
         let longest = largest(self.config.context_max.div_ceil(block_tokens) as usize, fits) as u32;
         self.config.context_max = self.config.context_max.min(longest.saturating_mul(block_tokens));
         let device = self.device.get_or_insert_default();
@@ -99,6 +112,10 @@ impl Batch {
         Some((report, self.device_need().need.share(report, report.blocks as usize) as u32))
     }
 
+    pub(crate) fn device_report(&self) -> Option<&DeviceReport> {
+        Some(&self.device.as_ref()?.report)
+    }
+
     /// What the engine is to upload beside the step in flight.
     #[must_use]
     pub fn prefetches(&self) -> Vec<Prefetch> {
@@ -111,7 +128,7 @@ impl Batch {
     }
 
     /// Restates the blocks of `host` as the device's, because the router asks what can be admitted. The host pool still bounds the room, and
-    /// its pins count as far as they leave less than the device holds. With windows the unit is as in [`Pool::reported_stats`](crate::pool::Pool).
+    /// its pins count as far as they leave less than the device holds. With offloading the whole device counts as the longest sequence. With windows the unit is as in [`Pool::reported_stats`](crate::pool::Pool).
     pub(super) fn within_device(&self, host: Load) -> Load {
         let Some(Device { report, .. }) = &self.device else { return host };
         let total_blocks = report.blocks.max(self.config.context_max.div_ceil(self.config.block_tokens.into()));
@@ -151,19 +168,25 @@ impl Batch {
         fits
     }
 
-    /// How many of a sequence's next `tokens` tokens the device has windows for. Adds those to the step that is being planned.
+    /// How many of a sequence's next `tokens` tokens the device has windows for, or blocks if it is streamed. Adds those to the step
+    /// that is being planned.
     pub(super) fn fit_device_windows(&mut self, rank: Rank, tokens: usize) -> usize {
+        let offload = self.kv_offload().filter(|_| self.is_streamed(&self.sequences[&rank]));
         let Some(Device { planned, report, .. }) = &mut self.device else { return tokens };
         let (start, block_tokens) = (|| self.sequences[&rank].computed, usize::from(self.config.block_tokens));
         let counted_end = match self.pool.windows() {
             Some(windows) => windows.first_needed(start()) + windows.kept_blocks_max(),
             None if has_states(report) => start().saturating_sub(1) / block_tokens + DeviceMemory::SEQUENCE_STATES,
-            None => return tokens,
+            None => match offload {
+                Some(offload) => start() / block_tokens + offload.chunk_blocks(),
+                None => return tokens,
+            },
         };
         let start = start();
         let lacking = (start + tokens).div_ceil(block_tokens).saturating_sub(counted_end);
-        let more = largest(lacking, |more| planned.plus(0, more).fits(report));
-        *planned = planned.plus(0, more);
+        let with = |more| if offload.is_some() { planned.plus(more, 0) } else { planned.plus(0, more) };
+        let more = largest(lacking, |more| with(more).fits(report));
+        *planned = with(more);
         tokens.min((counted_end + more) * block_tokens - start)
     }
 
@@ -213,7 +236,7 @@ impl Batch {
 
     fn no_blocks(&self) -> Distinct {
         let bits = alloc::vec![0; self.pool.stats().total.div_ceil(u64::BITS) as usize];
-        Distinct { bits, need: Need::default(), kept: self.device_windows_kept(self.device.as_ref().map(|own| &own.report)) }
+        Distinct { bits, need: Need::default(), kept: self.device_windows_kept(self.device_report()), offload: self.kv_offload() }
     }
 
     /// A scheduler without windows may have an engine with them, which then needs no more than all.

@@ -3,10 +3,11 @@
 use alloc::vec::Vec;
 
 use super::pipeline::StepInFlight;
-use super::schedule::chunk;
+use super::schedule::{ROW_TOKENS_MAX, chunk};
 use super::sequence::Phase;
 use super::windows::{Claim, Hit};
 use super::{Batch, Flight, Rank, SchedulerOutput};
+use crate::device::KvOffload;
 use crate::engine::{StepInput, StepRow};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time};
@@ -81,13 +82,24 @@ impl Batch {
 
     /// A step of a loading sequence alone, for the tokens after its first `blocks` blocks. It counts only after [`Self::adopt_step`].
     /// The engine gets no options with it, so it samples only if it needs none.
-    pub(crate) fn step_beside_load(&mut self, now: Time, attempt: AttemptId, blocks: usize) -> Option<StepInput> {
+    /// It may have `free_tokens` more than another step, which it computes before the load ends and while it can still be stopped.
+    pub(crate) fn step_beside_load(
+        &mut self,
+        now: Time,
+        attempt: AttemptId,
+        blocks: usize,
+        free_tokens: usize,
+    ) -> Option<StepInput> {
         let rank = self.loading(attempt).filter(|_| self.flight.is_empty()).filter(|rank| self.enter_device(*rank))?;
         let (sequence, block_tokens) = (&self.sequences[&rank], usize::from(self.config.block_tokens));
         let extras = sequence.extras.as_ref();
         let plain = extras.is_none_or(|extras| extras.options.logits.is_plain());
         let start = blocks * block_tokens;
         let most = self.tokens_alone().max(self.config.step_tokens_max as usize).max(block_tokens);
+        let may_grow = self.config.prompt_step_us > 0;
+        let most = if may_grow { most.saturating_add(free_tokens).min(ROW_TOKENS_MAX as usize).max(most) } else { most };
+        let room = |offload: KvOffload| (offload.blocks as usize).saturating_sub(offload.staging_blocks(blocks)) * block_tokens;
+        let most = self.kv_offload().filter(|_| self.is_streamed(sequence)).map_or(most, |offload| most.min(room(offload)));
         let tokens = chunk(start, sequence.tokens.len() - start - usize::from(!plain), most, block_tokens);
         if tokens == 0
             || sequence.images().is_some()
@@ -161,6 +173,14 @@ impl Batch {
         let table = claim.table.clone();
         self.holds.insert(id, claim);
         Some(Chain { owner, names: names[..blocks].to_vec(), table, cached })
+    }
+
+    /// The full blocks of a request's tokens.
+    pub(crate) fn names_of(&self, assignment: &crate::message::Assignment) -> Vec<BlockHash> {
+        let ticket = &assignment.ticket;
+        let chain = crate::identity::Chain::new(ticket.tenant_key, &self.config.fingerprint, &ticket.cache_salt);
+        let mut chain = chain.with_images(&assignment.options.images);
+        ticket.tokens.chunks_exact(self.config.block_tokens.into()).map(|block| chain.push(block)).collect()
     }
 
     /// Caches the first `blocks` blocks of a held chain, which are in place and verified.

@@ -110,6 +110,11 @@ impl Batch {
         }
     }
 
+    /// The time until a sequence's next token is due. `None` without a TPOT SLO, and before its first.
+    pub(super) fn token_slack_us(&self, sequence: &Sequence) -> Option<f64> {
+        sequence.slack_us(self.now, self.pace.token_us()).filter(|_| self.pace.tpot_slo_us > 0)
+    }
+
     pub(super) fn decoding_shape(&self, decoding: &[(Rank, usize)]) -> StepShape {
         let context = decoding.iter().map(|(rank, _)| self.sequences[rank].computed).sum::<usize>();
         StepShape::decoding(decoding.len() as f64, context as f64)
@@ -181,6 +186,14 @@ impl Batch {
 }
 
 impl ChunkBudget {
+    /// The step takes this long anyway, and its chunks hide behind that.
+    pub(super) fn allow_us(&mut self, step_us: u64, block_tokens: usize) {
+        if step_us > 0 {
+            (self.limit_us, self.worthwhile_tokens) = (self.limit_us.max(step_us as f64), 0);
+            self.sure_tokens = self.sure_tokens.max(block_tokens);
+        }
+    }
+
     /// Takes the next chunk of a prompt, of at most `most` tokens, and returns its size.
     pub(super) fn take(&mut self, now: Time, prompt: &Sequence, most: usize, block_tokens: usize) -> usize {
         let (start, pending) = (prompt.computed, prompt.pending());

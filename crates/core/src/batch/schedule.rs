@@ -37,7 +37,9 @@ impl Batch {
         self.advance_trials();
         self.share_device();
         self.forgive_delays();
-        let mut plan = self.plan();
+        let mut runnable = self.runnable();
+        self.hold_back_streamed(&mut runnable);
+        let mut plan = self.plan(runnable);
         plan.iter_mut().for_each(|(rank, tokens)| *tokens = self.fit_windows(*rank, *tokens));
         self.fit_images(&mut plan);
         if plan.is_empty() {
@@ -211,15 +213,19 @@ impl Batch {
         self.preemptions += 1;
     }
 
-    /// Who computes how many tokens: decoding sequences first, then prompts.
-    fn plan(&self) -> Vec<(Rank, usize)> {
-        let block_tokens = usize::from(self.config.block_tokens);
+    /// The sequences that could be in the next step, by priority, with the tokens that they have left.
+    fn runnable(&self) -> Vec<(Rank, usize)> {
         let running =
             self.by_priority(Phase::Running).into_iter().filter(|(rank, s)| self.is_on_device(*rank) && !self.lacks_a_window(s));
         let running = running.filter(|(_, sequence)| !sequence.sits_out() && !sequence.lacks_a_block());
         let running = running.filter(|(_, sequence)| self.tokens_before_image(sequence) > 0);
-        let pending = running.map(|(rank, sequence)| (rank, sequence.pending()));
-        let (mut plan, mut prompts): (Vec<_>, Vec<_>) = pending.partition(|&(_, pending)| pending == 1);
+        running.map(|(rank, sequence)| (rank, sequence.pending())).collect()
+    }
+
+    /// Who computes how many tokens: decoding sequences first, then prompts.
+    fn plan(&self, runnable: Vec<(Rank, usize)>) -> Vec<(Rank, usize)> {
+        let block_tokens = usize::from(self.config.block_tokens);
+        let (mut plan, mut prompts): (Vec<_>, Vec<_>) = runnable.into_iter().partition(|&(_, pending)| pending == 1);
         if let Some(&check) = self.ranks.get(&ENGINE_CHECK).filter(|rank| plan.contains(&(**rank, 1))) {
             return Vec::from_iter((!self.sequences[&check].in_flight).then_some((check, 1)));
         }
@@ -239,6 +245,8 @@ impl Batch {
         self.keep_share(&mut prompts);
         let is_overdue = prompts.first().is_some_and(|(rank, _)| self.has_overdue_turn(&self.sequences[rank]));
         let mut budget = self.chunk_budget(&decoding, self.decoding_shape(&plan), is_overdue);
+        let upload_us = self.upload_us(&Vec::from_iter(plan.iter().chain(prompts.first()).map(|(rank, _)| (*rank, 1))));
+        budget.iter_mut().for_each(|budget| budget.allow_us(upload_us, block_tokens));
         if prompts.first() != first.as_ref() {
             alone = 0;
         }

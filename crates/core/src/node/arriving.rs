@@ -41,17 +41,23 @@ pub(super) struct Arriving {
 }
 
 impl Node {
-    /// A sender asks for slots.
-    pub(super) fn on_open(&mut self, link: LinkNo, open: OpenTransfer) {
+    /// Why this node does not take a KV transfer.
+    pub(super) fn refusal(&self, open: &OpenTransfer) -> Option<&'static str> {
+        let ticket = &open.assignment.ticket;
+        let meant = ticket.decode.as_ref().map(|peer| (peer.node, peer.epoch));
+        if meant.is_none() || meant != self.joined() || self.stopping.is_some() {
+            return Some("the assignment does not name this epoch of this node, or it is stopping");
+        }
+        // Without a link to the gateway tokens would go nowhere, and the gateway, which may hold the link for up already, would wait for them.
+        self.uplinks.link(ticket.gateway).is_none().then_some("there is no connection to the request's gateway")
+    }
+
+    /// Finds slots for the KV transfer that a sender opens.
+    pub(super) fn reserve(&mut self, link: LinkNo, open: OpenTransfer) {
         let ticket = &open.assignment.ticket;
         let attempt = ticket.attempt;
-        let meant = ticket.decode.as_ref().map(|peer| (peer.node, peer.epoch));
-        let here = meant.is_some() && meant == self.joined() && self.stopping.is_none();
-        // Without a link to the gateway tokens would go nowhere, and the gateway, which may hold the link for up already, would wait for them.
-        if !here || self.uplinks.link(ticket.gateway).is_none() {
-            let other = "the assignment does not name this epoch of this node, or it is stopping";
-            let detail = if here { "there is no connection to the request's gateway" } else { other }.into();
-            return self.send(link, Message::Declined { attempt, kind: FailKind::PeerLost, detail });
+        if let Some(detail) = self.refusal(&open) {
+            return self.send(link, Message::Declined { attempt, kind: FailKind::PeerLost, detail: detail.into() });
         }
         if self.gateways.contains_key(&attempt) {
             return self.on_reopen(link, attempt);

@@ -1,7 +1,7 @@
 //! What the batch wants done, and the step in flight.
 
 use super::{Node, NodeOutput};
-use crate::batch::{SchedulerInput, SchedulerOutput};
+use crate::batch::{Batch, SchedulerInput, SchedulerOutput};
 use crate::engine::{EngineError, StepInput, StepOutput, StepRow};
 use crate::message::{Frame, ScoredToken};
 use crate::transfer::send;
@@ -125,9 +125,11 @@ impl Node {
         }
         self.in_flight.pop_front();
         let (is_ok, accepted_before) = (result.is_ok(), self.batch.speculation_stats().accepted_tokens);
+        let streamed_bytes = |batch: &Batch| batch.device_report().map(|report| report.streamed_bytes);
+        let streamed_before = streamed_bytes(&self.batch);
         self.batch.feed(self.now, SchedulerInput::Stepped(result));
-        // A step that fails at once is no fast one: the node would look like the best of all.
-        if is_ok {
+        // A step that fails at once is no fast one: the node would look like the best of all. One that streams KV says nothing of others.
+        if is_ok && streamed_bytes(&self.batch) == streamed_before {
             self.rates.stepped(self.now, self.batch.speculation_stats().accepted_tokens - accepted_before, elapsed_us);
         } else {
             self.rates.failed();

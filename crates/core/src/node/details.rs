@@ -22,6 +22,7 @@ impl Node {
         let mut details = self.details.clone();
         // The target of a live migration fetches its blocks.
         details.live_migration = self.tiers.enabled;
+        details.kv_offload = self.batch.kv_offload();
         if let Some(capabilities) = &mut details.capabilities {
             capabilities.context_tokens = self.batch.context_max();
         }

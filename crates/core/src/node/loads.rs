@@ -18,7 +18,8 @@ use crate::ids::{AttemptId, BlockHash, Generation, RequestId, Time};
 use crate::message::{Fetch, FetchRequest, Frame, Hits};
 use crate::planted::{TierBug, planted_tier};
 use crate::route::reads;
-use crate::tier::{Done, Job, Key, Medium};
+use crate::tier::run::Slice;
+use crate::tier::{Done, Job, Key, Medium, Read, TierConfig};
 use crate::transfer::Cells;
 use crate::transfer::gate::{Gate, Standing};
 
@@ -30,6 +31,8 @@ pub(super) const SILENCE_US: u64 = 2_000_000;
 const LOAD_US: u64 = 5_000_000;
 /// The link of a gate that no stream may write through.
 const NO_LINK: LinkNo = LinkNo(u64::MAX);
+/// A step beside a load from storage ends about one slice of its layers after the load.
+const SLICES_MAX: u16 = 16;
 
 /// Who waits for a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,9 +45,16 @@ pub(super) enum Purpose {
     Offer(LinkNo),
     /// The node from which a sequence is migrating here.
     Precopy,
+    /// A node that asks for slots for a KV transfer.
+    Transfer,
 }
 
 impl Purpose {
+    /// Whether a request waits that can get the blocks in another way.
+    const fn is_awaited(self) -> bool {
+        matches!(self, Self::Sequence | Self::Transfer)
+    }
+
     const fn first_block(self) -> usize {
         if let Self::Serve { from } = self { from } else { 0 }
     }
@@ -69,6 +79,7 @@ struct Load {
     /// Finished parts that are not counted in `have` yet: what was asked, and up to where it arrived.
     finished: Vec<(Path, Range<usize>, usize)>,
     hits: Hits,
+    began: Time,
     until: Time,
     /// A step has run beside it. One that was stopped is not tried again.
     overlapped: bool,
@@ -89,11 +100,14 @@ struct Part {
     /// For storage: the next block to read, and the reads in flight.
     next: usize,
     reading: usize,
-    /// For a node: who, the pages that it has delivered, and when it was last heard.
+    /// For storage: what is being read of each block, and the blocks that the driver has read whole.
+    slice: Slice,
+    whole: BTreeSet<usize>,
+    /// For a node: who it is. Then the pages that have arrived, and when the node was last heard.
     holder: Option<Holder>,
     pages: u64,
     heard: Time,
-    /// For a fetch by layer: the leading layers that are verified in all its blocks.
+    /// For a part that arrives by layer: the leading layers that are verified in all its blocks.
     layers: Option<u16>,
     /// For a node: whether it sends the draft head's pages too. `None` until it has said so, or said what it sends.
     has_head: Option<bool>,
@@ -128,7 +142,7 @@ impl Loads {
     /// Blocks that loads still have to read from a tier.
     pub(super) fn queued_blocks(&self, medium: Medium) -> u64 {
         let parts = self.parts.values().filter(|part| part.path == Path::Storage(medium));
-        parts.map(|part| (part.end.saturating_sub(part.next) + part.reading) as u64).sum()
+        parts.map(|part| part.unread_blocks() as u64).sum()
     }
 
     /// The blocks that a load has once its round succeeds, and how many of their layers are verified. `None` if a part falls short.
@@ -146,12 +160,17 @@ impl Loads {
 
     /// A load whose first layer is verified and which has had no step yet, with what [`Self::verified`] says of it.
     pub(super) fn take_overlappable(&mut self, all_layers: u16, ahead: u16) -> Option<(AttemptId, usize, u16)> {
-        let by_layer = self.parts.values().filter(|part| part.layers > Some(0) && !self.loads[&part.load].overlapped);
+        let may_overlap = |load: &Load| load.purpose == Purpose::Sequence && !load.overlapped;
+        let by_layer = self.parts.values().filter(|part| part.layers > Some(0) && may_overlap(&self.loads[&part.load]));
         let mut ready =
             by_layer.filter_map(|part| self.verified(part.load, all_layers).map(|(end, layers)| (part.load, end, layers)));
         let found = ready.find(|(.., layers)| *layers > ahead)?;
         self.loads.get_mut(&found.0)?.overlapped = true;
         Some(found)
+    }
+
+    pub(super) fn elapsed_us(&self, id: AttemptId, now: Time) -> u64 {
+        now.since(self.loads[&id].began)
     }
 
     fn gates(&self, of: impl Fn(&Part) -> bool) -> Vec<AttemptId> {
@@ -189,7 +208,7 @@ impl Node {
         let have = purpose.first_block().max(chain.cached);
         let until = self.now.after(LOAD_US + 3 * self.compute_us(chain.names.len() - have));
         let (finished, hits, overlapped, paused) = Default::default();
-        let load = Load { purpose, have, chain, sources, finished, hits, until, overlapped, paused };
+        let load = Load { purpose, have, chain, sources, finished, hits, began: self.now, until, overlapped, paused };
         self.tiers.loads.loads.insert(id, load);
         self.next_round(id);
     }
@@ -223,7 +242,14 @@ impl Node {
                 if let Some(part) = self.tiers.loads.parts.get_mut(&gate) {
                     part.reading -= 1;
                     part.end = if read.is_intact() { part.end } else { part.end.min(block as usize) };
+                    if let Read::Part(slice) = read {
+                        part.pages += slice.pages(self.layout.layers).len() as u64;
+                    } else if part.slice != Slice::WHOLE && part.whole.insert(block as usize) {
+                        part.pages += u64::from(self.layout.layers);
+                    }
+                    part.skip_to_unread();
                     self.settle(gate);
+                    self.look_for_layers(gate);
                 }
             }
             _ => {}
@@ -248,6 +274,10 @@ impl Node {
         } else {
             self.settle(gate)
         }
+        self.look_for_layers(gate);
+    }
+
+    fn look_for_layers(&mut self, gate: AttemptId) {
         let part = &self.tiers.loads.parts[&gate];
         let may_have_a_layer_more = |layers: u16| part.pages >= (u64::from(layers) + 1) * (part.end - part.asked.start) as u64;
         if !part.closing && part.layers.is_some_and(may_have_a_layer_more) {
@@ -260,6 +290,13 @@ impl Node {
         if let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| !part.closing) {
             let whole = |layer: &u16| (part.asked.start..part.end).all(|block| stands.has(*layer, block as u32));
             part.layers = part.layers.map(|known| known + (known..self.layout.layers).take_while(whole).count() as u16);
+            let id = part.load;
+            if let Some((blocks, layers @ 1..)) = self.tiers.loads.verified(id, self.layout.layers)
+                && self.send_layers(id, blocks, layers)
+            {
+                // Another round would write what streams read.
+                self.tiers.loads.loads.entry(id).and_modify(|load| load.overlapped = true);
+            }
             return;
         }
         let Some(part) = self.close_part(gate) else { return };
@@ -340,15 +377,18 @@ impl Node {
 
     /// Whether a sequence should compute the rest of a part, now that more is known of its storage.
     fn is_too_slow(&self, medium: Medium, part: &Part) -> bool {
-        let left = part.end.saturating_sub(part.next) + part.reading;
+        let left = part.unread_blocks();
+        // No block that is read in slices is whole before the last one.
+        let saved = if part.slice.is_last() { left } else { part.end - part.asked.start };
         let silent_us = self.tiers.store(medium).map_or(0, |store| store.silent_us(self.now));
-        self.tiers.loads.loads[&part.load].purpose == Purpose::Sequence
-            && (!self.reads_in_time(medium, left as u64, left) || silent_us > SILENCE_US + 2 * self.compute_us(left))
+        self.tiers.loads.loads[&part.load].purpose.is_awaited()
+            && (!self.reads_in_time(medium, left as u64, saved) || silent_us > SILENCE_US + 2 * self.compute_us(saved))
     }
 
     fn next_round(&mut self, id: AttemptId) {
         let load = &self.tiers.loads.loads[&id];
-        let (chain, in_time) = (&load.chain, self.now < load.until);
+        let has_sent = load.overlapped && load.purpose != Purpose::Sequence;
+        let (chain, in_time) = (&load.chain, self.now < load.until && !has_sent);
         let parts = if in_time { self.plan(load) } else { Vec::new() };
         let end = parts.last().map_or(load.have, |(_, range, _)| range.end);
         let probes = load.sources.shared == Shared::Unknown && end < chain.names.len() && in_time;
@@ -370,14 +410,22 @@ impl Node {
             return self.stop_overlap(id);
         }
         let overlaps = self.tiers.overlaps && load.purpose == Purpose::Sequence && !load.overlapped;
+        // Slices take more reads, which pays only if something waits for them.
+        let slices = if overlaps && !self.batch.has_runnable() || self.tiers.serving.is_by_layer(id) { self.slices() } else { 1 };
         self.map_pages();
         self.batch.expect(id, end);
         for (path, range, holder) in parts {
-            // Storage delivers whole blocks, so nothing is gained while a part of it follows.
-            let by_layer = overlaps && holder.is_some() && range.end == end;
-            self.begin_part(id, (path, by_layer), range, holder);
+            // Nothing is gained while a part follows that delivers whole blocks.
+            let by_layer = slices > 1 || overlaps && holder.is_some() && range.end == end;
+            self.begin_part(id, (path, by_layer.then_some(slices)), range, holder);
         }
         self.read_more();
+    }
+
+    /// How many slices a record is read in, if its first layers are awaited.
+    fn slices(&self) -> u8 {
+        let TierConfig { record_bytes, slice_bytes_min, .. } = self.tiers.config;
+        record_bytes.checked_div(slice_bytes_min).unwrap_or(1).clamp(1, SLICES_MAX.min(self.layout.layers).into()) as u8
     }
 
     /// Divides the missing blocks among the sources. The decode node takes the front of what is on shared storage, because its pool
@@ -388,7 +436,7 @@ impl Node {
         let (mut parts, mut at) = (Vec::new(), load.have);
         let mut add = |path, end: usize, holder: Option<&Holder>| {
             let blocks = end.min(names.len()).saturating_sub(at);
-            let worth = |medium| load.purpose != Purpose::Sequence || self.is_worth_reading(medium, blocks);
+            let worth = |medium| !load.purpose.is_awaited() || self.is_worth_reading(medium, blocks);
             let usable =
                 if let Path::Storage(medium) = path { self.tiers.readable(medium).is_some() && worth(medium) } else { true };
             if blocks > 0 && usable {
@@ -433,7 +481,8 @@ impl Node {
         self.next_round(id);
     }
 
-    fn begin_part(&mut self, id: AttemptId, (path, by_layer): (Path, bool), asked: Range<usize>, holder: Option<Holder>) {
+    /// With `slices`, the part arrives by layer.
+    fn begin_part(&mut self, id: AttemptId, (path, slices): (Path, Option<u8>), asked: Range<usize>, holder: Option<Holder>) {
         let gate = self.fresh_id();
         self.generation = Generation(self.generation.0.wrapping_add(1));
         let (generation, next, end) = (self.generation, asked.start, asked.end);
@@ -441,7 +490,7 @@ impl Node {
         let open =
             Gate::new(self.grid(end, true), next as u32, generation, chain.table[..end].to_vec(), chain.names[..end].to_vec());
         self.effects.push_back(NodeOutput::OpenGate(gate, NO_LINK, Box::new(open.skipping(self.load_skip(id)))));
-        let (heard, layers, closing, reading, pages, has_head) = (self.now, by_layer.then_some(0), false, 0, 0, None);
+        let (heard, layers, closing, reading, pages, has_head) = (self.now, slices.map(|_| 0), false, 0, 0, None);
         let part = Part {
             load: id,
             path,
@@ -451,6 +500,8 @@ impl Node {
             window_from: self.batch.load_window_from(id),
             next,
             reading,
+            slice: Slice { index: 0, of: slices.unwrap_or(1) },
+            whole: BTreeSet::new(),
             holder: holder.clone(),
             pages,
             heard,
@@ -501,8 +552,9 @@ impl Node {
             while part.next < part.end && store.may_read() {
                 let key = Key::of(chain.owner, &chain.names, part.next);
                 let job = Job::Read { key, gate: *gate, generation: part.generation, block: part.next as u32 };
-                store.read_record(self.now, job, &chain.names, part.next >= part.window_from);
+                store.read_record(self.now, job, &chain.names, part.next >= part.window_from, part.slice);
                 (part.next, part.reading) = (part.next + 1, part.reading + 1);
+                part.skip_to_unread();
             }
         }
         self.drain_stores();
@@ -575,12 +627,33 @@ impl Node {
         match load.purpose {
             Purpose::Offer(link) => self.on_offer_loaded(id, link),
             Purpose::Precopy => self.on_round_loaded(id, load.have),
+            Purpose::Transfer => self.on_preloaded(id),
             _ => self.send_blocks(id, load.have),
         }
     }
 }
 
 impl Part {
+    /// Moves `next` past blocks that are whole, and from the end of a slice to the start of the next.
+    fn skip_to_unread(&mut self) {
+        loop {
+            while self.whole.contains(&self.next) {
+                self.next += 1;
+            }
+            if self.next < self.end || self.slice.is_last() {
+                return;
+            }
+            (self.slice.index, self.next) = (self.slice.index + 1, self.asked.start);
+        }
+    }
+
+    /// What storage still has to deliver, in blocks.
+    fn unread_blocks(&self) -> usize {
+        let later =
+            usize::from(self.slice.of - 1 - self.slice.index) * (self.end - self.asked.start).saturating_sub(self.whole.len());
+        (self.end.saturating_sub(self.next) + self.reading + later).div_ceil(self.slice.of.into())
+    }
+
     fn is_from(&self, link: LinkNo) -> bool {
         matches!(self.holder, Some(Holder::Linked(own)) if own == link)
     }

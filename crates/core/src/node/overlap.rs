@@ -96,7 +96,9 @@ impl Node {
         }
         let ahead = self.tiers.pages_ahead;
         let Some((load, blocks, layers)) = self.tiers.loads.take_overlappable(self.layout.layers, ahead) else { return };
-        let Some(step) = self.batch.step_beside_load(self.now, load, blocks) else { return };
+        let left_us = self.tiers.loads.elapsed_us(load, self.now) * u64::from(self.layout.layers - layers) / u64::from(layers);
+        let free_tokens = left_us.saturating_mul(1_000) / self.rates.prompt_ns_per_token().max(1);
+        let Some(step) = self.batch.step_beside_load(self.now, load, blocks, free_tokens as usize) else { return };
         let allowed_layers = (layers - ahead).min(self.layout.layers - 1);
         self.effects.push_back(NodeOutput::LimitLayers(allowed_layers));
         self.start_step(step.clone());

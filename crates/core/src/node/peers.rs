@@ -65,6 +65,7 @@ impl Node {
             self.send_input(attempt, send::Input::LinkLost);
             self.reach(attempt);
         }
+        self.end_preloads(link, None);
         let arriving: Vec<_> = self.awaits().filter(|(over, _)| *over == link).map(|(_, attempt)| attempt).collect();
         for attempt in arriving {
             if self.asking.remove(&attempt).is_some() {
@@ -177,6 +178,7 @@ impl Node {
 
     /// The other half of a hand-over gives up.
     fn on_abort(&mut self, link: LinkNo, attempt: AttemptId, kind: FailKind, detail: String) {
+        self.end_preloads(link, Some(attempt));
         if self.arrives_on(attempt, link) {
             self.recv_input(attempt, recv::Input::Aborted(kind, detail));
         } else if self.asking.get(&attempt).is_some_and(|asking| asking.link == link) {

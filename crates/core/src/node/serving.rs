@@ -30,8 +30,11 @@ struct Served {
     by_layer: bool,
     /// Pages of a block that it sends.
     layers: u16,
-    /// What is still to send; `None` while the blocks are being loaded.
-    spans: Option<VecDeque<Span>>,
+    /// What is still to send of the pages that are in place.
+    spans: VecDeque<Span>,
+    is_loading: bool,
+    /// The leading layers that were given streams during the load.
+    early_layers: u16,
     failed: bool,
     /// Streams that still read the slots.
     undrained: u32,
@@ -49,6 +52,10 @@ impl Serving {
         self.fetches.len()
     }
 
+    pub(super) fn is_by_layer(&self, id: AttemptId) -> bool {
+        self.fetches.get(&id).is_some_and(|served| served.by_layer)
+    }
+
     pub(super) fn has(&self, id: AttemptId) -> bool {
         self.fetches.contains_key(&id)
     }
@@ -57,7 +64,7 @@ impl Serving {
 impl Served {
     /// Sends nothing more. True the first time.
     fn give_up(&mut self) -> bool {
-        self.spans = Some(VecDeque::new());
+        self.spans.clear();
         !core::mem::replace(&mut self.failed, true)
     }
 }
@@ -94,7 +101,9 @@ impl Node {
             from,
             by_layer,
             layers,
-            spans: None,
+            spans: VecDeque::new(),
+            is_loading: true,
+            early_layers: 0,
             failed: false,
             undrained: 0,
             told,
@@ -109,11 +118,26 @@ impl Node {
     pub(super) fn send_blocks(&mut self, id: AttemptId, blocks: usize) {
         let skip = self.load_skip(id);
         let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
-        let layout = KvLayout { layers: served.layers, ..self.layout };
-        served.spans =
-            Some(spans(&layout, served.from..blocks, served.by_layer).into_iter().flat_map(|span| span.without(&skip)).collect());
+        served.is_loading = false;
+        if !served.failed {
+            let rest = spans(&self.layout, served.early_layers..served.layers, served.from..blocks, served.by_layer);
+            served.spans.extend(rest.into_iter().flat_map(|span| span.without(&skip)));
+        }
+        let blocks = if served.failed { 0 } else { blocks };
         self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(id, Some(blocks as u32))));
         self.send_more(id);
+    }
+
+    /// So many leading `layers` of a load's blocks are verified. Sends them if it is for a fetch by layer, and says whether it is.
+    pub(super) fn send_layers(&mut self, id: AttemptId, blocks: usize, layers: u16) -> bool {
+        let fetch = self.tiers.serving.fetches.get_mut(&id);
+        let Some(served) = fetch.filter(|served| served.by_layer && !served.failed && blocks == served.chain.names.len()) else {
+            return false;
+        };
+        served.spans.extend(spans(&self.layout, served.early_layers..layers, served.from..blocks, true));
+        served.early_layers = served.early_layers.max(layers);
+        self.send_more(id);
+        true
     }
 
     /// A stream of a fetch no longer reads its slots. It took `elapsed_us`, or failed.
@@ -139,6 +163,7 @@ impl Node {
         let over = fetches.filter(|(id, served)| served.link == link && only.is_none_or(|only| only == **id));
         for id in over.map(|(id, served)| (served.give_up(), *id).1).collect::<Vec<_>>() {
             self.drop_load(id);
+            self.tiers.serving.fetches.entry(id).and_modify(|served| served.is_loading = false);
             self.effects.push_back(NodeOutput::StopSpans(id));
             self.send_more(id);
         }
@@ -147,7 +172,7 @@ impl Node {
     /// Tells those who wait for a load that this node is alive.
     pub(super) fn turn_serving(&mut self) {
         for (id, served) in &mut self.tiers.serving.fetches {
-            if served.spans.is_none() && self.now.since(served.told) >= SILENCE_US / 4 {
+            if served.is_loading && self.now.since(served.told) >= SILENCE_US / 4 {
                 served.told = self.now;
                 self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(*id, None)));
             }
@@ -157,7 +182,7 @@ impl Node {
     fn send_more(&mut self, id: AttemptId) {
         let streams_max = if self.leaving.values().any(|leaving| leaving.undrained > 0) { 1 } else { STREAMS_MAX };
         let served = self.tiers.serving.fetches.get_mut(&id).expect("it is being served");
-        let spans = served.spans.get_or_insert_default();
+        let spans = &mut served.spans;
         while served.undrained < streams_max * self.paths.scale(served.link)
             && let Some(span) = spans.pop_front()
         {
@@ -167,7 +192,7 @@ impl Node {
             self.effects.push_back(NodeOutput::Span(SpanJob { attempt: id, link, span, generation, priority: i32::MIN, cells }));
             served.undrained += 1;
         }
-        if served.undrained == 0 || spans.is_empty() && planted_tier(TierBug::ServedFreedEarly) {
+        if !served.is_loading && (served.undrained == 0 || spans.is_empty() && planted_tier(TierBug::ServedFreedEarly)) {
             self.tiers.serving.fetches.remove(&id);
             self.batch.release(id);
         }
@@ -175,8 +200,8 @@ impl Node {
 }
 
 /// The streams of a fetch. Whole blocks in chain order leave a usable prefix if it breaks off; by layer, the asker can compute meanwhile.
-fn spans(layout: &KvLayout, blocks: Range<usize>, by_layer: bool) -> VecDeque<Span> {
-    let (all, page_bytes) = (usize::from(layout.layers), layout.cell_bytes());
+fn spans(layout: &KvLayout, pages: Range<u16>, blocks: Range<usize>, by_layer: bool) -> VecDeque<Span> {
+    let (all, page_bytes) = (usize::from(pages.end), layout.cell_bytes());
     let layers = if by_layer { (LAYERS_BYTES / (blocks.len().max(1) * page_bytes)).clamp(1, all) } else { all };
     let width = ((SPAN_BYTES_MAX as usize / page_bytes).min(STREAM_CELLS_MAX) / layers).max(1);
     let span = |layer: usize, block: usize| Span {
@@ -185,7 +210,10 @@ fn spans(layout: &KvLayout, blocks: Range<usize>, by_layer: bool) -> VecDeque<Sp
         block: block as u32,
         blocks: width.min(blocks.end - block) as u32,
     };
-    (0..all).step_by(layers).flat_map(|layer| blocks.clone().step_by(width).map(move |block| span(layer, block))).collect()
+    (usize::from(pages.start)..all)
+        .step_by(layers)
+        .flat_map(|layer| blocks.clone().step_by(width).map(move |block| span(layer, block)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -198,7 +226,7 @@ mod tests {
         let layout =
             KvLayout { layers: 30, parts: KvParts::KeysValues, kv_heads: 3, head_dim: 64, block_tokens: 16, dtype: KvDtype::F32 };
         for (blocks, by_layer) in [2..3, 5..9, 1..400].into_iter().flat_map(|blocks| [(blocks.clone(), true), (blocks, false)]) {
-            let spans = spans(&layout, blocks.clone(), by_layer);
+            let spans = spans(&layout, 0..30, blocks.clone(), by_layer);
             assert!(spans.iter().all(|span| span.cells() * layout.cell_bytes() as u64 <= SPAN_BYTES_MAX));
             assert!(spans.iter().is_sorted_by_key(|span| if by_layer { span.layer.into() } else { span.block }));
             assert!(!by_layer || spans[0].layers < 30);

@@ -52,6 +52,8 @@ pub struct NodeSetup {
     pub pipeline_depth: usize,
     /// [`Engine::schedules_async`](crate::engine::Engine::schedules_async).
     pub async_scheduling: bool,
+    /// [`Engine::takes_options_ahead`](crate::engine::Engine::takes_options_ahead).
+    pub takes_options_ahead: bool,
     /// The shortest [step deadline](crate::watchdog); 0 for none.
     pub step_timeout_us: u64,
     /// How long a stopping node drains.
@@ -86,6 +88,7 @@ impl NodeSetup {
             max_lora_rank: 0,
             pipeline_depth: 1,
             async_scheduling: false,
+            takes_options_ahead: false,
             step_timeout_us: 0,
             shutdown_timeout_us: super::DRAIN_MAX_US,
             checks_engine: false,
@@ -116,6 +119,7 @@ impl Node {
             adapters_max,
             pipeline_depth,
             async_scheduling,
+            takes_options_ahead,
             step_timeout_us,
             shutdown_timeout_us,
             checks_engine,
@@ -131,6 +135,9 @@ impl Node {
         scheduler.enable_pipeline(pipeline_depth);
         if async_scheduling {
             scheduler.enable_async_scheduling();
+        }
+        if takes_options_ahead {
+            scheduler.allow_options_ahead();
         }
         scheduler.enable_speculation(speculation);
         scheduler.enable_adapters(adapters_max);
@@ -161,6 +168,7 @@ impl Node {
             startup: Startup::Ready,
             migrating: Default::default(),
             precopies: Default::default(),
+            preloads: Default::default(),
             upkeep: Upkeep::default(),
             tiers: Tiers::default(),
             rates: Rates::default(),

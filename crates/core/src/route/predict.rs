@@ -15,6 +15,8 @@
 //!
 //! A node that paces its steps to a TPOT SLO lets a prompt stall its sequences for one step at most, so `harm` fades as that limit binds.
 //!
+//! A sequence that is larger than an offloading node's device adds the upload of the rest to each step there.
+//!
 //! `spread` is 0 while as many nodes are computing the hot prefix as hold it, so copies double and do not come in bursts. It never
 //! exceeds what the copy costs. One more cached block at a node therefore never makes a plan with that node cost more.
 
@@ -25,6 +27,7 @@ use super::deadline::Goal;
 use super::speed::{CostModel, Speed, percent, term};
 use super::zones::Zone;
 use super::{Ask, Candidate, LINK_HEADROOM, NodeView, Query};
+use crate::device::KvOffload;
 use crate::ids::NodeId;
 use crate::internal::StepCurve;
 use crate::message::{Load, Role, Work};
@@ -206,6 +209,18 @@ impl Steps {
         }
     }
 
+    /// Adds the time for the blocks of this prompt that the node would stream in each step, and returns it.
+    fn add_uploads(&mut self, node: &Candidate, ask: &Ask) -> u64 {
+        let blocks = ask.blocks(1) as usize;
+        let Some(offload) = node.kv_offload.filter(|offload| blocks > offload.blocks as usize) else { return 0 };
+        let (device, total) = (u64::from(offload.blocks), u64::from(node.view.load.total_blocks.max(1)));
+        let room = device.saturating_sub(self.used_blocks.unwrap_or(0) * device / total);
+        let [upload_us, alone_us] = [room, device].map(|room| term(offload.upload_us(blocks, room as usize)));
+        (self.step_us, self.growth_us, self.lone_step_us) =
+            (self.step_us + upload_us, self.growth_us + upload_us, self.lone_step_us + alone_us);
+        upload_us
+    }
+
     /// From the heartbeat of a node that has no step model yet, or is of a release without one.
     fn of_load(view: &NodeView, speed: &Speed, costs: &CostModel) -> Self {
         let (growth_us, (tokens, pairs)) = (percent(speed.step_us(), costs.step_growth_percent), view.queued());
@@ -267,6 +282,15 @@ fn reach_blocks(load: &Load, cached_blocks: u64) -> u64 {
     u64::from(load.total_blocks).saturating_sub(pinned.saturating_sub(cached_blocks)).max(u64::from(load.total_blocks > 0))
 }
 
+/// What a sequence of so many blocks takes of a node's pool. An offloading node counts its device as its longest sequence.
+fn pool_blocks(node: &Candidate, blocks: u64) -> u64 {
+    let total = u64::from(node.view.load.total_blocks);
+    let scaled = |offload: KvOffload| {
+        (offload.device_blocks(blocks as usize) as u64).saturating_mul(total) / u64::from(offload.blocks.max(1))
+    };
+    node.kv_offload.map_or(blocks, scaled)
+}
+
 /// Computing a prompt at a node, and what that does to the sequences there.
 #[derive(Clone, Copy, Debug)]
 struct Compute {
@@ -294,7 +318,8 @@ impl<'a> Terms<'a> {
         let (Context { ask, costs, goal, .. }, view) = (context, &candidate.view);
         let (tokens, block_tokens) = (u64::from(ask.tokens), u64::from(ask.block_tokens.max(1)));
         let ([cached_blocks, memory_blocks, reused_blocks], copies) = blocks_at(candidate, ask);
-        let (speed, steps) = speed_and_steps(candidate, context);
+        let (speed, mut steps) = speed_and_steps(candidate, context);
+        let upload_us = steps.add_uploads(candidate, ask);
         let queue_us = term((steps.backlog_us as f64 / steps.share) as u64);
         let reach = candidate.reach.filter(|_| !copies).unwrap_or_default();
         let load_us = term(reach.load_us + candidate.zone.distance_us());
@@ -307,7 +332,7 @@ impl<'a> Terms<'a> {
         let stalled = steps.sequences + candidate.other_ranks.sequences + u64::from(is_kept_free);
         let stalled = stalled.min(if candidate.work.is_some() { STALLED_MAX } else { u64::MAX });
         let compute = |blocks: u64| {
-            let full_speed_us = speed.prompt_us(blocks * block_tokens, tokens);
+            let full_speed_us = speed.prompt_us(blocks * block_tokens, tokens).max(upload_us);
             let paced_us = term((full_speed_us as f64 / steps.share) as u64);
             let stalling_us = full_speed_us.min((STALLED_PERIODS * context.period_us) as u64);
             let stall_us = percent(stalling_us.saturating_mul(stalled), costs.stall_percent);
@@ -317,14 +342,15 @@ impl<'a> Terms<'a> {
         let own = compute(reused_blocks);
         let total_blocks = reach_blocks(&view.load, cached_blocks);
         let pool = u64::from(view.load.total_blocks);
-        let has_blocks = pool == 0 || steps.used_blocks.is_none_or(|used| used + ask.blocks(1) <= pool);
+        let has_blocks = pool == 0 || steps.used_blocks.is_none_or(|used| used + pool_blocks(candidate, ask.blocks(1)) <= pool);
         let rows_lacking = candidate.report.map_or(0, |report| (steps.sequences + 1).saturating_sub(report.sequences_max.into()));
         let one_ends_us = match steps.sequences {
             0 if view.role == Role::Prefill => 0,
             sequences => term((steps.step_us - steps.growth_us).saturating_mul(costs.answer_tokens.into()) / sequences.max(1)),
         };
         // An answer ends where the pool does, so it waits for no more than that.
-        let lacks = (tokens + context.steps).div_ceil(block_tokens).min(total_blocks).saturating_sub(memory_blocks);
+        let lacks =
+            pool_blocks(candidate, (tokens + context.steps).div_ceil(block_tokens)).min(total_blocks).saturating_sub(memory_blocks);
         let ending = if has_blocks && steps.used_blocks.is_some() { 0 } else { ended_first(view, lacks) };
         let gap_us = candidate.report.map_or(steps.step_us, |report| report.token_gap_us(steps.step_us, goal.period_us));
         let is_fast = steps.step_us as f64 <= context.period_us || planted_schedule(ScheduleBug::DecodeOverfilled);

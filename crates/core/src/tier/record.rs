@@ -177,7 +177,12 @@ impl Format {
     }
 
     /// The same, passing on each page as soon as it is verified, while the processor's cache still has it.
-    pub fn verify_pages(&self, key: &Key, record: &[u8], mut each: impl FnMut(u16, &[u8])) -> bool {
+    pub fn verify_pages(&self, key: &Key, record: &[u8], each: impl FnMut(u16, &[u8])) -> bool {
+        self.verify_some(key, record, 0..self.layers, each)
+    }
+
+    /// The same for the header and the pages of some layers. The other pages need not have been read.
+    pub fn verify_some(&self, key: &Key, record: &[u8], layers: Range<u16>, mut each: impl FnMut(u16, &[u8])) -> bool {
         let intact = |(layer, page): (u16, Range<usize>)| {
             let page = &record[page];
             (cell_digest(&key.name, layer, page) == self.checksum(record, layer)).then(|| each(layer, page)).is_some()
@@ -185,7 +190,8 @@ impl Format {
         record.len() >= self.page(0).start
             && record[..HEADER_BYTES] == self.header(key)
             && record.len() == self.bytes_with(self.pages(&key.name, record).count() as u16)
-            && (planted_tier(TierBug::RecordUnverified) || self.pages(&key.name, record).all(intact))
+            && (planted_tier(TierBug::RecordUnverified)
+                || self.pages(&key.name, record).filter(|(layer, _)| layers.contains(layer)).all(intact))
     }
 
     fn set_present(&self, name: &BlockHash, record: &mut [u8], layer: u16, is_present: bool) {

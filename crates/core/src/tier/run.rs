@@ -154,4 +154,31 @@ pub struct RunRead {
     pub generation: Generation,
     /// The block's position in its sequence.
     pub block: u32,
+    /// The pages that are needed now. A driver that reads only those reports [`Read::Part`](super::Read::Part).
+    pub slice: Slice,
+}
+
+/// One of some nearly equal ranges of a record's pages. Reading all blocks slice by slice lets the first layers compute early.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slice {
+    pub(crate) index: u8,
+    pub(crate) of: u8,
+}
+
+impl Slice {
+    /// All pages.
+    pub const WHOLE: Self = Self { index: 0, of: 1 };
+
+    /// Its pages in a record of so many.
+    #[must_use]
+    pub fn pages(self, all: u16) -> core::ops::Range<u16> {
+        let start = |index: u8| (u32::from(index) * u32::from(all) / u32::from(self.of)) as u16;
+        start(self.index)..start(self.index + 1)
+    }
+
+    /// Whether it has the record's last page.
+    #[must_use]
+    pub const fn is_last(self) -> bool {
+        self.index + 1 == self.of
+    }
 }

@@ -572,7 +572,8 @@ impl Store {
 
     fn was_read(&mut self, now: Time, key: &Key, read: Read) {
         // The rate counts a bare record as a whole one, as do all who predict a read from it.
-        self.rate.add(if read.is_intact() { self.record_bytes } else { 0 }, self.reads.end(now));
+        let bytes = if matches!(read, Read::Part(_)) { self.bytes_read(&read) } else { self.record_bytes };
+        self.rate.add(if read.is_intact() { bytes } else { 0 }, self.reads.end(now));
         match read {
             Read::Damaged | Read::Failed(_) => self.on_unreadable(now, &key.name),
             Read::Missing => self.lose(now, &key.name),
@@ -583,7 +584,7 @@ impl Store {
             self.lose_window(now, *key);
         }
         match read {
-            Read::Hit | Read::Bare | Read::WindowLost => {
+            Read::Hit | Read::Bare | Read::WindowLost | Read::Part(_) => {
                 self.reads.failures = 0;
                 self.load.read_bytes += self.bytes_read(&read);
             }

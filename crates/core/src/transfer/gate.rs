@@ -1,7 +1,7 @@
 //! The gate of one hand-over that arrives: which cells may be written to which slots, and what stands there, verified.
 //!
 //! Apart from the [`Receiver`](super::recv::Receiver) because many streams ask it at once, a cell at a time, beside the node's loop: the shell
-//! keeps it under a lock of its own, held for one cell's copy and never across a wait. It has no opinion about the hand-over; it says what
+//! keeps it under a lock of its own, never held across a wait. It has no opinion about the hand-over; it says what
 //! stands ([`Standing`]), and a closed gate lets nothing through, so slots are given away only after it was closed.
 
 use alloc::format;
@@ -28,7 +28,7 @@ pub struct Standing {
 /// What to do with a cell that has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Copy it here and report [`Gate::placed`], under the same lock. Its digest is bound to this name.
+    /// Copy it here and report [`Gate::placed`]; nobody else may place this cell meanwhile. Its digest is bound to this name.
     Write(Slot, BlockHash),
     /// It stands already, or is not wanted: pass over its bytes.
     Stands,

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use millrace_core::batch::{Input, Output};
-use millrace_core::device::{DeviceMemory, DeviceReport};
+use millrace_core::batch::{BatchConfig, Input, Output, SchedulerInput};
+use millrace_core::device::{DeviceMemory, DeviceReport, KvOffload};
 use millrace_core::engine::Step;
 use millrace_core::ids::AttemptId;
-use millrace_core::message::FailKind;
+use millrace_core::message::{Assignment, FailKind};
 use millrace_core::speculate::Speculation;
 
 use crate::batch_common::{BLOCK, Dice, Rig, answer, attempt, config, expected, split, steady};
@@ -151,4 +151,77 @@ fn a_device_counts_states_only_for_the_blocks_that_a_step_reads_or_writes() {
         }
     }
     assert!(longest >= 15, "{longest} blocks");
+}
+
+#[test]
+fn with_offloading_every_step_fits_beside_its_staging_area_and_every_answer_is_right() {
+    let mut streamed_steps = 0;
+    for seed in 0..40 {
+        let mut dice = Dice(seed);
+        let offload = KvOffload::new(6 + dice.roll(12) as u32, 3 + dice.roll(30) as u16, 1000);
+        let (device, longest) = (offload.blocks as usize, offload.longest_blocks().min(60));
+        let report = |prefetched| {
+            let mut report = report(offload.blocks, prefetched);
+            report.offload = Some(offload);
+            report
+        };
+        let mut rig = Rig::new(config(longest as u32 + dice.roll(100) as u32));
+        rig.batch.device_reported(report(Vec::new()));
+        let refused = rig.give(Input::Add(steady(99, vec![1; offload.longest_blocks() * BLOCK + 1], 1)));
+        assert!(matches!(refused[..], [Output::Refused { kind: FailKind::TooLarge, .. }]), "{refused:?}");
+        let (mut tickets, mut outputs) = (Vec::new(), Vec::new());
+        while tickets.len() < 12 || !rig.batch.is_idle() {
+            if tickets.len() < 12 && dice.one_in(8) {
+                let (stem, most) = (1 + dice.roll(3) as u32, if dice.one_in(2) { longest * BLOCK - 20 } else { 8 });
+                let tokens = (0..1 + dice.roll(most as u64) as u32).map(|i| stem + i % 3).collect();
+                tickets.push(steady(tickets.len() as u128, tokens, 1 + dice.roll(19) as u32));
+                outputs.extend(rig.give(Input::Add(tickets.last().unwrap().clone())));
+            }
+            let Some((step, more)) = rig.step() else {
+                assert!(rig.batch.is_idle(), "seed {seed}: stuck");
+                continue;
+            };
+            outputs.extend(more);
+            let end = |row: &millrace_core::engine::Row| (row.start as usize + row.tokens.len()).div_ceil(BLOCK);
+            let read: BTreeSet<_> = step.rows.iter().flat_map(|row| &row.table[..end(row)]).collect();
+            let written: usize = step.rows.iter().map(|row| end(row) - row.start as usize / BLOCK).sum();
+            let streamed = offload.streamed_blocks(read.len(), device);
+            assert!(streamed == 0 || streamed + written <= read.len(), "seed {seed}: {streamed} of {} on {offload:?}", read.len());
+            streamed_steps += usize::from(streamed > 0);
+            rig.batch.device_reported(report(rig.batch.prefetches().iter().map(|prefetch| prefetch.attempt).collect()));
+        }
+        for ticket in &tickets {
+            assert_eq!(answer(&outputs, ticket.attempt, 0).0, expected(ticket, 1000), "seed {seed}");
+        }
+    }
+    assert!(streamed_steps > 1000, "only {streamed_steps} steps streamed");
+}
+
+/// Uploads take 10 ms a step, and the rest of a step 1 ms.
+#[test]
+fn a_streamed_sequence_waits_for_the_slack_of_others_and_the_tokens_that_it_makes_late_are_counted() {
+    for (tpot_slo_us, is_late) in [(0, false), (4_000, false), (1_100, true)] {
+        let (mut rig, offload) = (Rig::new(BatchConfig { context_max: 4000, ..config(2000) }), KvOffload::new(400, 64, 50_000));
+        let mut report = report(400, vec![attempt(1), attempt(2)]);
+        report.offload = Some(offload);
+        rig.batch.device_reported(report.clone());
+        let add = |rig: &mut Rig, number, prompt, tokens| {
+            let mut assignment = Assignment::new(steady(number, vec![number as u32; prompt], tokens));
+            assignment.tpot_slo_us = tpot_slo_us;
+            rig.batch.feed(rig.now, SchedulerInput::Add { assignment, keep_windows: false });
+        };
+        add(&mut rig, 2, 594 * BLOCK, 8);
+        while rig.step().unwrap().0.rows[0].tokens.len() > 1 {}
+        add(&mut rig, 1, 3, 900);
+        let mut streamed = Vec::new();
+        while let Some((step, _)) = rig.step() {
+            let blocks = step.rows.iter().map(|row| (row.start as usize).div_ceil(BLOCK)).sum();
+            rig.now = rig.now.after(900 + offload.upload_us(blocks, 400));
+            rig.batch.device_reported(report.clone());
+            streamed.push(attempts(&step).contains(&2));
+        }
+        assert!(streamed.contains(&true));
+        let waits = streamed.windows(2).filter(|pair| pair == &[false, true]).count();
+        assert_eq!((waits > 1, rig.batch.tokens_late_by_offload() > 0), (tpot_slo_us > 0, is_late), "at {tpot_slo_us} us");
+    }
 }

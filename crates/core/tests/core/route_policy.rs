@@ -114,3 +114,12 @@ fn split_names_the_reason_when_it_falls_back() {
     let small = |node: &mut NodeView| node.load.total_blocks = if node.role == Role::Prefill { 8 } else { 1000 };
     assert_eq!(fallback(small, ASK), Some(Fallback::KvCapacity));
 }
+
+#[test]
+fn a_long_prompt_goes_where_it_need_not_be_streamed_and_a_short_one_to_the_idle_node() {
+    let mut nodes = [node(1, Role::Decode, 0, 0, 0), node(2, Role::Decode, 200, 0, 0)].map(Candidate::new);
+    nodes[0].kv_offload = Some(millrace_core::device::KvOffload::new(100, 30, 1_000_000));
+    let chosen = |nodes: &[Candidate], tokens| Query::new(nodes, CostModel::default(), Ask { tokens, ..ASK }).place().unwrap();
+    let decodes = |decision: millrace_core::route::Decision| decision.decode.unwrap_or(decision.prefill).0;
+    assert_eq!([decodes(chosen(&nodes, 1000)), decodes(chosen(&nodes, 8000)), decodes(chosen(&nodes[..1], 8000))], [1, 2, 1]);
+}

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::checks::{Check, Verdict};
 use crate::table::{list, text};
 
-/// A warning for each failed fast path of `nodes`, or one line for all GPU nodes. Nothing for a cluster of CPUs.
+/// A warning for each failed fast path of `nodes` and for each of their own, or one line for all GPU nodes. Nothing for a cluster of CPUs.
 pub(super) fn checks(nodes: &[&Value]) -> Vec<Check> {
     let check = |verdict, detail, cure| Check { name: "gpu".into(), verdict, detail, cure };
     let (mut warnings, mut lines) = (Vec::new(), Vec::new());
@@ -22,6 +22,13 @@ pub(super) fn checks(nodes: &[&Value]) -> Vec<Check> {
                  --disable-fast-paths {path}"
             );
             warnings.push(check(Verdict::Warn, detail, Some(cure)));
+        }
+        for own in list(&node["warnings"]) {
+            warnings.push(check(
+                Verdict::Warn,
+                format!("{name} on {device}: {}", text(&own["warning"])),
+                Some(text(&own["cure"]).to_string()),
+            ));
         }
         lines.push(format!("{name}: {device}, fast paths: {}", if paths.is_empty() { "none".into() } else { paths.join(", ") }));
     }

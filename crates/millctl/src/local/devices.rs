@@ -23,6 +23,8 @@ pub struct DeviceArgs {
     gpu_memory_utilization: Option<f64>,
     #[arg(from_node = "kv-host-size", help_heading = "KV cache")]
     kv_host_size: Option<ByteSize>,
+    #[arg(from_node = "kv-offload", help_heading = "KV cache")]
+    kv_offload: bool,
 }
 
 impl DeviceArgs {
@@ -62,6 +64,7 @@ impl DeviceArgs {
         // Without any GPU the nodes get it too, and say why they refuse it.
         let takes_size = !gpus.is_empty() || nodes.iter().all(Range::is_empty);
         flags.extend(self.kv_host_size.filter(|_| takes_size).map(|size| format!("--kv-host-size={}", size.as_u64())));
+        flags.extend((self.kv_offload && takes_size).then(|| "--kv-offload".into()));
         flags
     }
 

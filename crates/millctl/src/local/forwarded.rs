@@ -47,7 +47,7 @@ const OWNED: &[&str] = &[
 const CLUSTER_WIDE: &[&str] = &["dtype", "kv-dtype", "block-tokens", "max-model-len", "hf-overrides", "checksum-engine"];
 /// Launchers take these with [`millrace_options::FromNode`], and adjust them for each node.
 const ADJUSTED: &[&str] =
-    &["gpu-memory-utilization", "kv-host-size", "kv-disk-size", "draft-model", "speculative-config", "lora-modules"];
+    &["gpu-memory-utilization", "kv-host-size", "kv-offload", "kv-disk-size", "draft-model", "speculative-config", "lora-modules"];
 
 /// What the command line gave, as words for a node's. Nodes inherit the environment, and apply their own defaults.
 #[derive(Clone, Debug)]

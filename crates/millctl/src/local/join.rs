@@ -49,7 +49,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
     next_help_heading = "Cluster",
     after_help = "Example:\n  millctl join 10.0.0.1:7400 --token TOKEN\n  millctl join    # later: the same node, without a token"
 )]
-#[command(mut_arg("device", |arg| arg.default_value("auto")), mut_arg("wait", |arg| arg.default_value("3600")))]
+#[command(mut_arg("device", |arg| arg.default_value("auto")))]
 pub struct JoinArgs {
     /// The first machine's --listen address [default: the one that was joined before]
     #[arg(value_name = "HOST[:PORT]", help_heading = None)]

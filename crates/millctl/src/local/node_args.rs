@@ -68,7 +68,7 @@ pub struct NodeArgs {
     #[arg(long, help_heading = "Processes")]
     pub no_restart: bool,
     /// Startup timeout, after the download
-    #[arg(long, default_value_t = 300, value_name = "SECONDS", help_heading = "Processes")]
+    #[arg(long, default_value_t = 3600, value_name = "SECONDS", help_heading = "Processes")]
     pub wait: u64,
     /// Stop when standard input ends
     #[arg(long, hide = true)]

@@ -26,8 +26,7 @@ const EXAMPLE: &str = "Example:
     mut_arg("prefill", |arg| arg.default_value(None).help("Number of prefill nodes [default: for a third of the GPUs]")),
     mut_arg("decode", |arg| arg.default_value(None).help("Number of decode nodes [default: for the other GPUs, or 1]")),
     mut_arg("device", |arg| arg.default_value("auto")),
-    mut_arg("dir", |arg| arg.help("Directory for certificates, logs and state [default: $XDG_STATE_HOME/millrace/serve-PORT]")),
-mut_arg("wait", |arg| arg.default_value("3600"))
+    mut_arg("dir", |arg| arg.help("Directory for certificates, logs and state [default: $XDG_STATE_HOME/millrace/serve-PORT]"))
 )]
 pub struct ServeArgs {
     #[command(flatten)]

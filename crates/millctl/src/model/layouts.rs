@@ -41,6 +41,8 @@ const PIPELINE_MAX: usize = 16;
 /// The data-parallel sizes that are tried, each with these tensor-parallel sizes.
 const DATA_SIZES: [usize; 6] = [2, 4, 8, 16, 32, 64];
 const DATA_TENSOR_SIZES: [usize; 2] = [1, 2];
+/// What a GPU uploads over PCIe 4.0, for the cost of `--kv-offload`.
+const HOST_BYTES_PER_S: f64 = 25e9;
 /// Layouts are listed up to so many GPUs, or twice the fewest that fit.
 const LISTED_GPUS: usize = 8;
 
@@ -179,8 +181,16 @@ impl Fit<'_> {
         json!({
             "gpus": parallel.world(), "tensor_parallel_size": parallel.tensor, "pipeline_parallel_size": parallel.pipeline,
             "fits": kv_tokens > 0, "weight_bytes": weight_bytes, "kv_tokens": kv_tokens, "expert_parallel_kv_tokens": with_experts,
-            "longest_context_tokens": self.longest_context(kv_tokens),
-        })
+            "longest_context_tokens": self.longest_context(kv_tokens), "kv_offload": self.kv_offload(parallel, kv_tokens), })
+    }
+
+    /// The context with `--kv-offload`, and the time of a step at its end. `None` if that gains nothing, or the model does not allow it.
+    fn kv_offload(&self, parallel: Parallel, kv_tokens: u64) -> Option<Value> {
+        let blocks = self.layout.blocks(kv_tokens as usize);
+        let offload = self.spec.kv_offload(parallel, self.layout, (blocks as u32, HOST_BYTES_PER_S)).ok()?;
+        let longest = offload.longest_blocks().min(self.layout.blocks(self.spec.max_positions));
+        let tokens = (longest * usize::from(self.layout.block_tokens)).min(self.spec.max_positions);
+        (longest > blocks).then(|| json!({"context_tokens": tokens, "step_ms": offload.upload_us(longest, blocks) / 1000}))
     }
 
     /// The tokens whose KV takes as much of a device as the recurrent states of a sequence. `None` without states.
@@ -272,6 +282,13 @@ pub(super) fn add_to(page: Page, device: &Value, context_tokens: u64) -> Page {
         ))
         .line(format_args!("Steps have up to {} tokens and {} sequences", device["step_tokens"], device["max_num_seqs"]))
         .line(advice(layouts, context_tokens));
+    let page = match layouts.iter().find(|layout| layout["fits"] == true).filter(|fewest| fewest["kv_offload"].is_object()) {
+    Some(fewest) => page.line(format_args!(
+        "With --kv-offload, the first layout that fits holds {} tokens of one sequence; a step there uploads for {} ms at {} GB/s",
+        fewest["kv_offload"]["context_tokens"], fewest["kv_offload"]["step_ms"], HOST_BYTES_PER_S / 1e9
+    )),
+    None => page,
+};
     let page = match device["sequence_state_tokens"].as_u64() {
         Some(tokens) => {
             page.line(format_args!("The recurrent states of each further sequence take up to {tokens} of the KV TOKENS"))

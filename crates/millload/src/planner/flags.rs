@@ -37,6 +37,8 @@ pub struct NodeArgs {
     #[arg(from_node = "kv-host-size")]
     #[arg(help = "A node's host memory for KV, including a copy of the GPUs' pool; 0 for no host tier [default: twice that pool]")]
     pub kv_host_size: Option<ByteSize>,
+    #[arg(from_node = "kv-offload")]
+    pub kv_offload: bool,
     #[arg(from_node = "kv-disk-size", help = "Each node's disk tier")]
     pub kv_disk_size: Option<ByteSize>,
     #[arg(from_node = "kv-shared-size", help = "Shared storage for all nodes together")]
@@ -85,7 +87,7 @@ impl NodeArgs {
         ensure!(self.kv_write_delay.is_none() || setup.disk_bytes > 0, "--kv-write-delay needs --kv-disk-size");
         (setup.write_delay_us, setup.index_share) =
             (self.kv_write_delay.map(|seconds| u64::from(seconds) * 1_000_000), self.kv_index_share);
-        (setup.gateways, setup.serves_late) = (self.gateways, self.serve_late);
+        (setup.gateways, setup.serves_late, setup.kv_offload) = (self.gateways, self.serve_late, self.kv_offload);
         Ok(setup)
     }
 }

@@ -14,7 +14,7 @@ use super::layouts::{Family, Mode};
 
 /// What one data connection carries with one core at either end, and how many a node may have (docs/tuning.md).
 const CONNECTION_BYTES_PER_S: f64 = 1e9;
-const CONNECTIONS_MAX: u32 = 8;
+const CONNECTIONS_MAX: u32 = 32;
 /// As in the chart's default for a GPU pool.
 const CPUS_PER_GPU: usize = 2;
 const GPUS_PER_HOST: usize = 8;
@@ -109,6 +109,9 @@ impl<'a> Values<'a> {
         writeln!(out, "  kvHostSize: {}  # the chart derives the memory limit from it", mib(self.host_bytes(pool)))?;
         if self.nodes.kv_blocks.is_some() {
             writeln!(out, "  kvCacheSize: {}", mib(self.device_bytes(pool)))?;
+        }
+        if self.setup.kv_offload {
+            writeln!(out, "  kvOffload: true")?;
         }
         if self.setup.disk_bytes > 0 {
             writeln!(out, "  kvDisk: {{size: {}}}", mib(self.setup.disk_bytes * pod_nodes(pool) as u64))?;

@@ -1,9 +1,9 @@
 //! How tokens reach the routed experts of other data-parallel ranks: every rank gathers all tokens with their routing, computes its own
 //! experts, and gets back the sum over all ranks for its own tokens.
 //!
-//! Ranks with equally many tokens, as in a CUDA graph, use an all-gather and a reduce-scatter, like vLLM's default backend. Otherwise
-//! both are all-reduces of all tokens, as in SGLang's `dp_attention.py`, so that nothing is padded to the longest prompt. No size
-//! depends on the routing, so the host never waits for a device.
+//! Ranks with about equally many tokens use an all-gather and a reduce-scatter, like vLLM's default backend, padded to the most.
+//! Otherwise both are all-reduces of all tokens, as in SGLang's `dp_attention.py`, so that nothing is padded to one long prompt. Both
+//! ways carry the activations' type. No size depends on the routing, so the host never waits for a device.
 
 use std::sync::Arc;
 
@@ -87,8 +87,13 @@ impl ExpertGroup {
 
     /// The rows of all ranks, from this one's. They are integers, so adding zeros keeps their bits.
     fn gather(&self, own: &Tensor, counts: &[i64]) -> Result<Tensor, ModelError> {
-        if is_even(counts) {
-            return Ok(self.group.all_gather(own).map_err(torch)?.f_flatten(0, 1)?);
+        if let Some(most) = padded_tokens(counts) {
+            let all = self.group.all_gather(&padded(own, most)?).map_err(torch)?;
+            if is_even(counts) {
+                return Ok(all.f_flatten(0, 1)?);
+            }
+            let parts = (0..).zip(counts).map(|(rank, count)| all.f_select(0, rank)?.f_narrow(0, 0, *count));
+            return Ok(Tensor::f_cat(&parts.collect::<Result<Vec<_>, _>>()?, 0)?);
         }
         let all = Tensor::f_zeros([counts.iter().sum(), own.size()[1]], (own.kind(), own.device()))?;
         self.own_rows(&all, counts)?.f_copy_(own)?;
@@ -98,8 +103,17 @@ impl ExpertGroup {
 
     /// This rank's rows of the sum of `all` over the ranks.
     fn scatter(&self, all: &Tensor, counts: &[i64]) -> Result<Tensor, ModelError> {
-        if is_even(counts) {
-            return self.group.reduce_scatter(&all.f_view([counts.len() as i64, counts[0], -1])?).map_err(torch);
+        if let Some(most) = padded_tokens(counts) {
+            let mut all = all.shallow_clone();
+            if !is_even(counts) {
+                let (zeros, mut parts) = (Tensor::f_zeros([most, all.size()[1]], (all.kind(), all.device()))?, Vec::new());
+                for (part, count) in all.f_split_with_sizes(counts, 0)?.into_iter().zip(counts) {
+                    parts.extend([part, zeros.f_narrow(0, 0, most - count)?]);
+                }
+                all = Tensor::f_cat(&parts, 0)?;
+            }
+            let own = self.group.reduce_scatter(&all.f_view([counts.len() as i64, most, -1])?).map_err(torch)?;
+            return Ok(own.f_narrow(0, 0, counts[self.group.rank()])?);
         }
         self.group.all_reduce(all).map_err(torch)?;
         self.own_rows(all, counts)
@@ -133,10 +147,10 @@ impl Exchange {
         for counts in round.exchanges() {
             let all = own.unpack(&self.group.gather(&packed.f_narrow(0, first, counts[rank])?, &counts)?)?;
             let _ = self.load.lock().f_index_add_(0, &all.experts.f_view([-1])?, &all.weights.f_view([-1])?.f_ones_like()?)?;
-            sums.push(self.group.scatter(&compute(&all)?.f_contiguous()?, &counts)?);
+            sums.push(self.group.scatter(&compute(&all)?.f_to_kind(own.x.kind())?.f_contiguous()?, &counts)?);
             first += counts[rank];
         }
-        Ok(if sums.len() == 1 { sums.remove(0) } else { Tensor::f_cat(&sums, 0)? })
+        Ok(if sums.len() == 1 { sums.remove(0) } else { Tensor::f_cat(&sums, 0)? }.f_to_kind(Kind::Float)?)
     }
 
     /// The tokens of each expert since the last call, on the device.
@@ -173,6 +187,16 @@ impl Routed {
             weights: part(words - chosen, chosen, Kind::Float)?,
         })
     }
+}
+
+/// The tokens that each rank pads its own to, if that adds at most half. All-reduces would double the bytes.
+fn padded_tokens(counts: &[i64]) -> Option<i64> {
+    counts.iter().copied().max().filter(|most| 2 * most * counts.len() as i64 <= 3 * counts.iter().sum::<i64>())
+}
+
+fn padded(rows: &Tensor, count: i64) -> Result<Tensor, TchError> {
+    let more = count - rows.size()[0];
+    if more == 0 { Ok(rows.shallow_clone()) } else { rows.f_constant_pad_nd([0, 0, 0, more]) }
 }
 
 fn is_even(counts: &[i64]) -> bool {

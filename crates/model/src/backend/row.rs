@@ -8,6 +8,8 @@ use millrace_types::ids::{AttemptId, Slot, TokenId};
 use millrace_types::message::AdapterDigest;
 use millrace_types::sampling::Sampling;
 
+use crate::sampling::edits::Edits;
+
 /// Computes `tokens` at positions `start..`, through the block table `table`.
 #[derive(Clone, Debug)]
 pub(crate) struct Row<'a> {
@@ -36,8 +38,8 @@ pub(crate) struct Row<'a> {
 pub(crate) enum Sample<'a> {
     /// The host needs them.
     Logits,
-    /// Only a token is needed, so a device may sample it.
-    Token { sampling: &'a Sampling, position: u32 },
+    /// Only a token and its scores are needed, so a device may sample it.
+    Token { sampling: &'a Sampling, position: u32, edits: Option<&'a Edits> },
 }
 
 impl<'a> Row<'a> {
@@ -45,7 +47,7 @@ impl<'a> Row<'a> {
     pub(crate) fn new(row: &'a StepRow, needs_logits: bool) -> Self {
         let sample = row.sample.as_ref().map(|sampling| match needs_logits {
             true => Sample::Logits,
-            false => Sample::Token { sampling, position: row.sample_position() },
+            false => Sample::Token { sampling, position: row.sample_position(), edits: None },
         });
         Self {
             attempt: row.attempt,
@@ -60,6 +62,14 @@ impl<'a> Row<'a> {
             defers_state: row.defers_state,
             is_draft: false,
         }
+    }
+
+    /// With what its logits processors do.
+    pub(crate) fn edited(mut self, with: Option<&'a Edits>) -> Self {
+        if let Some(Sample::Token { edits, .. }) = &mut self.sample {
+            *edits = with;
+        }
+        self
     }
 
     /// The position after its last token.

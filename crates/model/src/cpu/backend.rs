@@ -201,7 +201,9 @@ impl Backend for Cpu {
     type Experts = Vec<GatedMlp<Self>>;
     type Pass<'a> = Pass<'a>;
 
-    const READS_BY_LAYER: bool = true;
+    fn reads_by_layer(&self) -> bool {
+        true
+    }
 
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Pass<'a>, ModelError> {
         self.multiplier.lora.select(input.rows)?;

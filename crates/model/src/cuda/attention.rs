@@ -86,7 +86,8 @@ impl Attention {
         pool: &Pool,
     ) -> Result<Option<Tensor>, ModelError> {
         let Some((flash, rows)) = self.paged.zip(plan.of(self.windows[layer]).paged.as_ref()) else { return Ok(None) };
-        let (shape, part) = (pool.shape(layer), |part| pool.layer(layer).f_select(1, part)?.f_transpose(1, 2));
+        let (shape, cells) = (pool.shape(layer), pool.layer_to_read(layer)?);
+        let part = |part| cells.f_select(1, part)?.f_transpose(1, 2);
         let kv = match shape.latent {
             None => [part(0)?, part(1)?],
             Some(rank) => [part(0)?.f_slice(3, rank as i64, None, 1)?, part(0)?.f_narrow(3, 0, rank as i64)?],

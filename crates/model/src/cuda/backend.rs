@@ -21,7 +21,7 @@ use millrace_types::device::{DeviceReport, Prefetch};
 use millrace_types::layout::{KvCacheDtype, KvLayout};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
-pub(crate) use self::check::Reference;
+pub(crate) use self::check::{LargeSteps, Reference};
 use self::states::{Drafts, StatePlan};
 use crate::backend::exchange::{GraphOffer, GraphSize};
 use crate::backend::recurrent;
@@ -39,7 +39,7 @@ use crate::cuda::plan::{self, Ground, Plan, Spans};
 use crate::cuda::pool::Pool;
 use crate::cuda::recurrent::{Sequences, open_kernels};
 use crate::cuda::residual::Residual;
-use crate::cuda::sample::{Launched, SamplePlan};
+use crate::cuda::sample::{EditUploads, Launched, SamplePlan};
 use crate::cuda::spills::{Landing, Spills};
 use crate::cuda::stream::{OnStream, StepStream};
 use crate::cuda::weights::Linear;
@@ -69,6 +69,8 @@ pub(crate) struct Cuda {
     schedule: Schedule,
     /// Of the next pass.
     graph_mode: Option<GraphMode>,
+    is_next_by_layer: bool,
+    edits: EditUploads,
     ropes: Vec<Rope>,
     attention: Attention,
     pool: Pool,
@@ -164,6 +166,8 @@ impl Cuda {
             launches: launch::Launches::default(),
             schedule: Schedule::default(),
             graph_mode: None,
+            is_next_by_layer: false,
+            edits: EditUploads::default(),
             ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,
             attention,
             pool,
@@ -212,12 +216,23 @@ impl Cuda {
         pass.hidden.normed(norm, self.attention.kind, self.ops.as_ref())
     }
 
+    /// Launches the sampler. `ids` are the input tokens of a step that has taken them on the device.
+    fn sample(&mut self, plan: &SamplePlan<'_>, logits: Tensor, ids: Option<&Tensor>) -> Result<Launched, ModelError> {
+        let edits = self.pool.gpu().map(|gpu| self.edits.upload(&plan.edit_words(), gpu, self.device)).transpose()?;
+        plan.launch(logits, edits.flatten().as_ref().map(|words| (words, ids)), self.ops.as_ref())
+    }
+
     /// `part` summed over the ranks of the stage.
     fn summed(&self, part: Tensor) -> Result<Tensor, ModelError> {
         let Some(group) = &self.group else { return Ok(part) };
         let sum = part.f_contiguous()?;
         group.all_reduce(&sum)?;
         Ok(sum)
+    }
+
+    /// A sum of experts in the engine's dtype, if ranks are to add it up: that halves the bytes.
+    fn to_send(&self, part: Tensor) -> Result<Tensor, ModelError> {
+        Ok(if self.group.is_some() { part.f_to_kind(self.attention.kind)? } else { part })
     }
 
     /// `hidden += norm(summed(out))`.
@@ -244,14 +259,19 @@ impl Backend for Cuda {
     type Experts = Experts;
     type Pass<'a> = Pass<'a>;
 
-    /// Whole blocks are uploaded before the first layer.
-    const READS_BY_LAYER: bool = false;
+    fn reads_by_layer(&self) -> bool {
+        self.pool.has_layers()
+    }
+
+    fn read_next_by_layer(&mut self) {
+        self.is_next_by_layer = true;
+    }
 
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Pass<'a>, ModelError> {
-        let _stream = self.stream.enter()?;
+        let (is_beside_load, _stream) = (std::mem::take(&mut self.is_next_by_layer), self.stream.enter()?);
         let tokens = self.begin_launch()?;
         self.lora.begin(input.rows, input.tail.map_or(&[], |tail| &tail.rows))?;
-        let (mut rows, arriving) = self.pool.arrive(input.rows, input.prefetches)?;
+        let (mut rows, arriving) = self.pool.arrive(input.rows, input.prefetches, is_beside_load)?;
         self.pool.defer_states(input.rows, !self.is_alone);
         if let Some(pass) = self.begin_padded(&mut rows)? {
             return self.with_tokens(Pass { arriving, _stream, rows: input.rows, ..pass }, tokens);
@@ -372,7 +392,9 @@ impl Backend for Cuda {
         // Pages that arrive are locked until they are through, and a step may write into one that it reads.
         pass.arriving.drain(..).try_for_each(|landing| landing.wait())?;
         let spans = pass.state_spans.as_ref().filter(|_| layer.is_recurrent()).unwrap_or(&pass.plan.spans);
-        self.pool.spill(layer.index, spans, &mut pass.spills, report)
+        self.pool.spill(layer.index, spans, &mut pass.spills, report)?;
+        // The report returns once the host has the next layer, which attention begins to upload.
+        if self.pool.is_beside_load() { pass.spills.wait(report) } else { Ok(()) }
     }
 
     fn keep_tail(&mut self, pass: &mut Pass<'_>) -> Result<(), ModelError> {
@@ -398,6 +420,7 @@ impl Backend for Cuda {
         if pass.padded.is_some() {
             pass.plan.page_padded(self.ground())?;
         }
+        self.pool.await_layer(layer.index)?;
         pass.mixed = match &layer.mixer {
             Mixer::Mla(mla) => {
                 let deltas = self.lora.absorbed(mla.up_key, mla.heads as i64)?;
@@ -433,7 +456,7 @@ impl Backend for Cuda {
         }
         let normed = pass.hidden.normed_f32(&layer.mlp_norm, self.attention.kind, self.ops.as_ref())?;
         let out = moe.apply([&normed, &pass.plan.ids], self.attention.kind, self.ops.as_ref(), &self.lora)?;
-        self.add(pass, out, layer.mlp_output_norm.as_ref())
+        self.add(pass, self.to_send(out)?, layer.mlp_output_norm.as_ref())
     }
 
     fn serve_experts(&mut self, moe: &Moe<Self>) -> Result<(), ModelError> {
@@ -458,7 +481,7 @@ impl Backend for Cuda {
         let logits = ends.logits(&self.normed(pass, &ends.norm)?, &self.lora)?;
         match &mut pass.padded {
             Some(padded) => padded.logits = Some(logits),
-            None => pass.launched = Some(pass.sampling.launch(logits, self.ops.as_ref())?),
+            None => pass.launched = Some(self.sample(&pass.sampling, logits, None)?),
         }
         Ok(())
     }
@@ -468,11 +491,12 @@ impl Backend for Cuda {
         self.lora.begin(&Tail::sampled(rows), &[])?;
         let sampling = self.plan_head(rows)?;
         let normed = Residual::new(hidden.f_contiguous()?).normed(&ends.norm, self.attention.kind, self.ops.as_ref())?;
-        let launched = sampling.launch(ends.logits(&normed, &self.lora)?, self.ops.as_ref())?;
+        let launched = self.sample(&sampling, ends.logits(&normed, &self.lora)?, None)?;
         sampling.finish(&launched, self.ops.as_ref())
     }
 
     fn finish(&mut self, mut pass: Pass<'_>, report: &mut dyn FnMut(u16)) -> Result<Output, ModelError> {
+        self.pool.end_layers()?;
         self.keep_drafts(&mut pass)?;
         if pass.is_launched {
             return self.finish_launch(pass).map(|()| Output::default());

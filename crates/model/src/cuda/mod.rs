@@ -38,13 +38,13 @@ mod weights;
 use crate::compute::Weights;
 use crate::{ModelError, Settings};
 
-pub(crate) use backend::{Cuda, CudaSetup, Reference};
+pub(crate) use backend::{Cuda, CudaSetup, LargeSteps, Reference};
 #[cfg(test)]
 pub(crate) use experts::{route, scores};
 pub(crate) use padded::padded_rows;
 pub(crate) use pool::device_memory;
 pub(crate) use stream::StepStream;
-pub(crate) use vllm::available;
+pub(crate) use vllm::{available, missing_kernels};
 pub(crate) use weights::{Loader, marlin_padding_bytes};
 
 /// Rows of the largest pass that a graph replays.

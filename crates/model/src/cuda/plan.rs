@@ -142,7 +142,9 @@ impl Plan {
             small(&all.collect::<Vec<_>>(), ground.device)
         };
         let windowed = ground.pool.window_rows(step);
-        let rows_of = |view: &View| windowed.as_deref().filter(|_| ground.pool.slides(view.window)).unwrap_or(step);
+        let paged = ground.pool.page_rows(step);
+        let rows_of =
+            |view: &View| windowed.as_deref().filter(|_| ground.pool.slides(view.window)).or(paged.as_deref()).unwrap_or(step);
         let long = |numbers: Vec<i64>| whole(&numbers, ground.device);
         let written: Vec<Written> = step.iter().flat_map(|row| written(row, block)).collect();
         let batch = |view: &View| Ok((view.window, Batch::new(rows_of(view), ground, *view)?));

@@ -13,6 +13,7 @@ mod check;
 mod entries_tests;
 #[cfg(test)]
 mod fp8_tests;
+mod layered;
 mod mirror;
 mod states;
 mod upload;
@@ -34,6 +35,7 @@ use tch::{Kind, Tensor};
 
 use self::ahead::Prepared;
 use self::caches::LayerCaches;
+use self::layered::Layered;
 use self::states::Deferred;
 pub(super) use self::windows::SPARE_WINDOW;
 pub(crate) use self::windows::device_memory;
@@ -73,6 +75,8 @@ pub(super) struct Pool {
     /// By host slot. `None` where all states are written through.
     deferred: Option<BTreeMap<usize, Deferred>>,
     prepared: Option<Prepared>,
+    /// `None` if the model's layers cannot be uploaded one by one.
+    layered: Option<Layered>,
 }
 
 /// Cells of the slab, by the device's slot and the host's page.
@@ -118,7 +122,7 @@ impl Pool {
             }
             None => Kernels::Reference,
         };
-        Ok(Self {
+        let mut pool = Self {
             mirror: RefCell::default(),
             kernels,
             slab: slab.clone(),
@@ -134,7 +138,12 @@ impl Pool {
             report,
             deferred: None,
             prepared: None,
-        })
+            layered: None,
+        };
+        if spec.kv_offload_obstacle().is_none() {
+            pool.allow_layers(paths.kv_offload)?;
+        }
+        Ok(pool)
     }
 
     /// Of the device's blocks.
@@ -303,7 +312,7 @@ impl Pool {
     /// What a sequence has cached at `tokens` positions, from the first slot of `table` on: `[parts, kv_heads, tokens, head_dim]`.
     pub(super) fn gather(&self, layer: usize, table: &Tensor, tokens: i64) -> Result<Tensor, ModelError> {
         match &self.kernels {
-            Kernels::Reference => Ok(reference::gather(self.layer(layer), table, tokens)?.f_to_kind(self.kind)?),
+            Kernels::Reference => Ok(reference::gather(&self.layer_to_read(layer)?, table, tokens)?.f_to_kind(self.kind)?),
             Kernels::Gpu(gpu) => {
                 let sides = self.layer(layer).size();
                 let sides = [sides[1], sides[2], tokens, sides[4]];
@@ -333,7 +342,7 @@ impl Pool {
     ) -> Result<Tensor, ModelError> {
         let shape = self.shape(layer);
         match &self.kernels {
-            Kernels::Reference => reference::attend(self.layer(layer), queries, singles, shape),
+            Kernels::Reference => reference::attend(&self.layer_to_read(layer)?, queries, singles, shape),
             Kernels::Gpu(gpu) => {
                 let count = queries.size()[0];
                 let sides = [count, shape.heads as i64, shape.value_dim() as i64];

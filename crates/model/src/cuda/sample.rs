@@ -1,12 +1,15 @@
-//! Samples a step's rows where their logits are. Only the tokens and their log probabilities come back, and the logits of the rows that
-//! need them on the host. The kernel is `kernels/cuda/sample.cu`; without a GPU, the CPU sampler stands in for it.
+//! Samples a step's rows where their logits are, after the edits of their logits processors. Only tokens and log probabilities come
+//! back, and the logits of the rows that need them on the host. The kernels are `sample.cu` and `logits.cu` in `kernels/cuda`; without a
+//! GPU, the CPU sampler stands in for them.
 
-use millrace_kernels::cuda::{Ops, SampleRow};
+use millrace_kernels::cuda::{EditRow, EditedRows, Gpu, Ops, SampleRow, Staging};
+use millrace_types::message::{Logprobs, TOP_LOGPROBS_MAX};
 use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
 use crate::backend::{Row, Sample};
 use crate::sampler::{self, Draw, Output, RowSample};
+use crate::sampling::edits::{Edited, Edits};
 use crate::tensors::{self, on_device};
 
 /// Which rows of a step are sampled on the device, and how.
@@ -21,8 +24,67 @@ pub(super) struct SamplePlan<'a> {
 pub(super) struct Launched {
     /// `[rows that sample, vocab]` in f32.
     logits: Tensor,
-    /// What the kernel gives, if it was launched.
-    pub(super) tokens: Option<Tensor>,
+    /// `None` if no kernel was launched.
+    pub(super) results: Option<Results>,
+}
+
+/// What the kernels give, for one download.
+pub(super) struct Results {
+    /// In i32: each sampled row's token and the bits of its log probability, then `stride` words for each row with edits.
+    pub(super) words: Tensor,
+    sampled: usize,
+    stride: usize,
+    /// For each row with edits: its index among the sampled, and [`Edits::top`].
+    edited: Vec<(usize, Option<u8>)>,
+}
+
+/// Page-locked buffers that take turns, so that the host does not wait for an upload. At most two steps are on the device.
+#[derive(Default)]
+pub(super) struct EditUploads([Option<Staging>; 3]);
+
+impl EditUploads {
+    /// Starts the upload of `words`, if there are any.
+    pub(super) fn upload(&mut self, words: &[u32], gpu: &Gpu, device: Device) -> Result<Option<Tensor>, ModelError> {
+        if words.is_empty() {
+            return Ok(None);
+        }
+        self.0.rotate_left(1);
+        let kept = self.0[0].take().and_then(|mut host| (host.numbers().len() >= words.len()).then_some(host));
+        let host = self.0[0].insert(kept.map_or_else(|| gpu.staging((2 * words.len()).next_power_of_two()), Ok)?);
+        host.numbers()[..words.len()].copy_from_slice(bytemuck::cast_slice(words));
+        let to = Tensor::f_empty([words.len() as i64], (Kind::Int, device))?;
+        gpu.upload_staged(host, words.len(), on_device(&to))?;
+        Ok(Some(to))
+    }
+}
+
+impl Results {
+    /// The most words of a row.
+    pub(super) const ROW_WORDS_MAX: usize = 2 + EditRow::RESULT_WORDS + 2 * TOP_LOGPROBS_MAX as usize;
+
+    /// `[sampled rows]`, on the device.
+    pub(super) fn tokens(&self) -> Result<Tensor, ModelError> {
+        Ok(self.words.f_slice(0, 0, 2 * self.sampled as i64, 2)?)
+    }
+
+    /// `words` begin with a copy of [`Self::words`].
+    pub(super) fn read(&self, words: &[u32]) -> (Vec<Option<Draw>>, Vec<Edited>) {
+        let (pairs, rest) = words.split_at(2 * self.sampled);
+        let draws: Vec<_> = pairs.as_chunks().0.iter().copied().map(draw_of).collect();
+        let edited = |(&(sampled, top), own): (&(usize, Option<u8>), &[u32])| {
+            let scores = |top: u8| {
+                let pairs = own[EditRow::RESULT_WORDS..].as_chunks().0[..top.into()].iter().copied();
+                Logprobs::new(
+                    f32::from_bits(own[1]),
+                    own[2],
+                    pairs.filter_map(draw_of).map(|draw| (draw.token, draw.logprob)).collect(),
+                )
+            };
+            Edited { allows_none: own[0] != 0, logprobs: draws[sampled].and(top).map(scores) }
+        };
+        let edited = self.edited.iter().zip(rest.chunks(self.stride)).map(edited).collect();
+        (draws, edited)
+    }
 }
 
 impl<'a> SamplePlan<'a> {
@@ -48,7 +110,7 @@ impl<'a> SamplePlan<'a> {
     /// What the kernel reads of the rows that need only a token.
     pub(super) fn words(rows: &[Row]) -> Vec<[u32; SampleRow::WORDS]> {
         let words = |(index, row): (u32, Sample)| {
-            let Sample::Token { sampling, position } = row else { return None };
+            let Sample::Token { sampling, position, .. } = row else { return None };
             let mut sample = SampleRow::greedy(index, sampling.seed, position);
             (sample.temperature, sample.top_k, sample.top_p) = (sampling.temperature, sampling.top_k, sampling.top_p);
             Some(sample.words())
@@ -56,34 +118,70 @@ impl<'a> SamplePlan<'a> {
         (0..).zip(rows.iter().filter_map(|row| row.sample)).filter_map(words).collect()
     }
 
-    /// Does not wait for the device.
-    pub(super) fn launch(&self, logits: Tensor, ops: Option<&Ops>) -> Result<Launched, ModelError> {
-        let (Some(ops), Some(parameters)) = (ops, &self.parameters) else { return Ok(Launched { logits, tokens: None }) };
-        let (count, vocab) = ((parameters.numel() / SampleRow::WORDS) as i64, logits.size()[1] as usize);
-        let tokens = Tensor::f_empty([count, 2], (Kind::Int, logits.device()))?;
-        ops.sample((on_device(&logits), vocab), (on_device(parameters), count as usize), on_device(&tokens))?;
-        Ok(Launched { logits, tokens: Some(tokens) })
+    /// Each row with edits: its index in the logits, and among the sampled.
+    fn edited(&self) -> impl Iterator<Item = (u32, u32, &'a Edits)> {
+        let sampled = (0..).zip(&self.rows).filter(|(_, row)| !on_host(row)).zip(0..);
+        sampled.filter_map(
+            |((row, sample), sampled)| if let Sample::Token { edits, .. } = *sample { Some((row, sampled, edits?)) } else { None },
+        )
+    }
+
+    /// What the kernels read of those rows.
+    pub(super) fn edit_words(&self) -> Vec<u32> {
+        EditRow::pack(&Vec::from_iter(self.edited().map(|(row, sampled, edits)| edits.for_kernels(row, sampled))))
+    }
+
+    /// Does not wait for the device. `edits` are the [`Self::edit_words`] there, and the step's input tokens if a row awaits its own.
+    pub(super) fn launch(
+        &self,
+        logits: Tensor,
+        edits: Option<(&Tensor, Option<&Tensor>)>,
+        ops: Option<&Ops>,
+    ) -> Result<Launched, ModelError> {
+        let (Some(ops), Some(parameters)) = (ops, &self.parameters) else { return Ok(Launched { logits, results: None }) };
+        let (sampled, vocab) = (parameters.numel() / SampleRow::WORDS, logits.size()[1] as usize);
+        let edited = Vec::from_iter(self.edited().map(|(_, sampled, edits)| (sampled as usize, edits.top)));
+        let top = edited.iter().filter_map(|(_, top)| *top).max();
+        let stride = EditRow::RESULT_WORDS + 2 * usize::from(top.unwrap_or(0));
+        let words = Tensor::f_empty([(2 * sampled + edited.len() * stride) as i64], (Kind::Int, logits.device()))?;
+        let mut scored = None;
+        if let Some((edits, ids)) = edits {
+            assert!(ids.is_some() || self.edited().all(|(.., edits)| !edits.awaits_token), "only a launched step awaits tokens");
+            let results = on_device(&words.f_slice(0, 2 * sampled as i64, None, 1)?);
+            let rows = EditedRows::new(on_device(edits), results, [edited.len(), vocab, stride]);
+            scored = top.map(|_| crate::cuda::graphs::copied(&logits)).transpose()?.map(|raw| (raw, rows));
+            ops.edit_logits(on_device(&logits), &rows, ids.map(on_device).unwrap_or_default())?;
+        }
+        ops.sample((on_device(&logits), vocab), (on_device(parameters), sampled), on_device(&words))?;
+        scored.iter().try_for_each(|(raw, rows)| ops.top_logprobs(on_device(raw), rows, on_device(&words)))?;
+        Ok(Launched { logits, results: Some(Results { words, sampled, stride, edited }) })
     }
 
     /// Waits for the device.
     pub(super) fn finish(&self, launched: &Launched, ops: Option<&Ops>) -> Result<Output, ModelError> {
-        let draws = match (ops, &launched.tokens) {
-            (Some(ops), Some(tokens)) => download_draws(tokens, ops)?,
-            _ => self.sample_on_cpu(&launched.logits)?,
+        let (draws, edited) = match ops.zip(launched.results.as_ref()) {
+            Some((ops, results)) => {
+                let mut words = vec![0u32; results.words.numel()];
+                ops.download(on_device(&results.words), &mut words)?;
+                results.read(&words)
+            }
+            None => self.sample_on_cpu(&launched.logits)?,
         };
         let mut draws = draws.into_iter();
         let output = |row: &Sample| if on_host(row) { RowSample::Logits } else { RowSample::Sampled(draws.next().flatten()) };
-        Ok(Output { rows: self.rows.iter().map(output).collect(), logits: self.download_logits(&launched.logits, ops)? })
+        Ok(Output { rows: self.rows.iter().map(output).collect(), logits: self.download_logits(&launched.logits, ops)?, edited })
     }
 
-    fn sample_on_cpu(&self, logits: &Tensor) -> Result<Vec<Option<Draw>>, ModelError> {
-        let mut draws = Vec::new();
+    fn sample_on_cpu(&self, logits: &Tensor) -> Result<(Vec<Option<Draw>>, Vec<Edited>), ModelError> {
+        let (mut draws, mut edited) = (Vec::new(), Vec::new());
         for (index, row) in (0..).zip(&self.rows) {
-            if let Sample::Token { sampling, position } = *row {
-                draws.push(sampler::draw(&tensors::to_f32(&logits.f_select(0, index)?)?, sampling, position));
-            }
+            let Sample::Token { sampling, position, edits } = *row else { continue };
+            let mut logits = tensors::to_f32(&logits.f_select(0, index)?)?;
+            let (draw, own) = edits.map(|edits| edits.sample(&mut logits, sampling, position)).unzip();
+            draws.push(draw.unwrap_or_else(|| sampler::draw(&logits, sampling, position)));
+            edited.extend(own);
         }
-        Ok(draws)
+        Ok((draws, edited))
     }
 
     /// Copies each run of rows that the host needs straight to its place.
@@ -111,14 +209,8 @@ fn on_host(row: &Sample) -> bool {
     matches!(row, Sample::Logits)
 }
 
-fn download_draws(tokens: &Tensor, ops: &Ops) -> Result<Vec<Option<Draw>>, ModelError> {
-    let mut pairs = vec![[0u32; 2]; tokens.size()[0] as usize];
-    ops.download(on_device(tokens), &mut pairs)?;
-    Ok(pairs.into_iter().map(draw_of).collect())
-}
-
 /// What the kernel gives for a row.
-pub(super) fn draw_of([token, logprob]: [u32; 2]) -> Option<Draw> {
+fn draw_of([token, logprob]: [u32; 2]) -> Option<Draw> {
     (token != u32::MAX).then(|| Draw { token, logprob: f32::from_bits(logprob) })
 }
 
@@ -160,7 +252,7 @@ mod tests {
         let step = StepInput::from(step.clone());
         let rows: Vec<Row> = step.rows.iter().map(|row| Row::new(row, needs_logits(row))).collect();
         let plan = SamplePlan::new(&rows, Device::Cpu).unwrap();
-        plan.finish(&plan.launch(logits.to_kind(Kind::Float).contiguous(), ops).unwrap(), ops).unwrap()
+        plan.finish(&plan.launch(logits.to_kind(Kind::Float).contiguous(), None, ops).unwrap(), ops).unwrap()
     }
 
     /// The kernel's draws, after comparing them with the CPU sampler's.

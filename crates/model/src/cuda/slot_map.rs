@@ -172,6 +172,11 @@ impl SlotMap {
         self.link_after(self.capacity(), slot);
     }
 
+    /// The device's copy of a block will be that of this write count.
+    pub(super) fn renew(&mut self, host: usize, version: u64) {
+        self.blocks[host].version = self.slot_of(host).map(|_| version);
+    }
+
     /// The slot that holds a host block.
     pub(super) fn slot_of(&self, host: usize) -> Option<usize> {
         self.blocks[host].slot.map(|slot| slot as usize)

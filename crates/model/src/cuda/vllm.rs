@@ -23,6 +23,7 @@ use crate::fast_paths::{FastPath, FastPaths};
 const VARIABLE: &str = "MILLRACE_VLLM_KERNELS";
 /// What `deploy/fetch.py` calls that folder.
 const FETCHED: &str = "vllm-kernels-0.32.0";
+const TOO_OLD: &str = "they need compute capability 8.0";
 const DENSE_LIBRARY: &str = "_C_stable_libtorch.abi3.so";
 const MOE_LIBRARY: &str = "_moe_C_stable_libtorch.abi3.so";
 
@@ -52,6 +53,23 @@ pub(crate) fn available(paths: FastPaths, device: Device) -> FastPaths {
     checks.iter().fold(paths, |paths, check| check(paths, device))
 }
 
+/// A warning with its cure, if a GPU lacks some of these `paths` that it could use.
+pub(crate) fn missing_kernels(paths: FastPaths, device: Device) -> Option<(String, String)> {
+    fn fault<K: Kernels>(paths: FastPaths, device: Device) -> Option<(String, &'static String)> {
+        let is_missing = device.is_cuda() && paths.has(K::PATH) && load::<K>(device, paths).is_none();
+        K::opened()
+            .get()?
+            .as_ref()
+            .err()
+            .filter(|reason| is_missing && *reason != TOO_OLD)
+            .map(|reason| (K::PATH.to_string(), reason))
+    }
+    let faults = [fault::<FusedMoe>, fault::<MarlinMoe>, fault::<MarlinGemm>, fault::<PagedFlash>];
+    let (names, reasons): (Vec<_>, Vec<_>) = faults.iter().filter_map(|fault| fault(paths, device)).unzip();
+    let what = format!("vLLM's kernels cannot be used, so these fast paths are off: {}", names.join(", "));
+    Some((what, format!("{}; --disable-fast-paths {} accepts that", reasons.first()?, names.join(","))))
+}
+
 fn load<K: Kernels>(device: Device, paths: FastPaths) -> Option<&'static K> {
     let ordinal = paths.driver_of(device).filter(|_| paths.has(K::PATH))?;
     let named = named_folder();
@@ -60,7 +78,7 @@ fn load<K: Kernels>(device: Device, paths: FastPaths) -> Option<&'static K> {
     }
     let open = || match device_capability(ordinal).map_err(|error| error.to_string())? {
         (major @ 8.., _) => K::open(&folder(named, device)?, major),
-        _ => Err("they need compute capability 8.0".to_owned()),
+        _ => Err(TOO_OLD.to_owned()),
     };
     let warn = |reason: &String| tracing::warn!(path = %K::PATH, %reason, "vLLM's kernels cannot be used, so a fast path is off");
     K::opened().get_or_init(|| open().inspect_err(warn)).as_ref().ok()

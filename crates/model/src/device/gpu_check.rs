@@ -5,6 +5,7 @@
 
 mod fallbacks;
 mod golden;
+mod sampling;
 mod speed;
 
 use std::error::Error;

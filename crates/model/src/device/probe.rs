@@ -15,13 +15,14 @@ use millrace_c10d::memory::release_cached;
 use millrace_checkpoint::spec::KvShard;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_kernels::{KvSlab, cuda};
+use millrace_options::defaults;
 use millrace_types::engine::StepRow;
 use millrace_types::layout::KvLayout;
 use millrace_types::message::GpuDetails;
 use rkyv::{Archive, Deserialize, Serialize};
 use tch::Device;
 
-pub(crate) use self::all_reduce::check_all_reduce;
+pub(crate) use self::all_reduce::{check_all_reduce, check_exchange, slow_link};
 use self::compare::Verdict;
 pub(crate) use self::steps::relative_error;
 use crate::backend::Row;
@@ -60,6 +61,14 @@ pub(crate) struct Gpu {
     pub(crate) context_token_bytes: u64,
 }
 
+/// A node's largest step, as its flags give it.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq)]
+pub(crate) struct ProbeStep {
+    pub(crate) flags: (u32, u32),
+    /// Whether the pool is sized by what that takes.
+    pub(crate) is_measured: bool,
+}
+
 /// A model, or one rank's part of it, and the device that it is meant for.
 #[derive(Clone, Copy)]
 pub(crate) struct Probe<'a> {
@@ -75,19 +84,22 @@ pub(crate) struct Loaded {
 }
 
 impl Probe<'_> {
-    /// Compares the fast paths if `check` is set, and measures `steps` if there are any. `None` for a device without a driver.
-    pub(crate) fn run(self, asked: FastPaths, check: bool, steps: Option<StepLimits>) -> Result<Option<Probed>, PoolError> {
+    /// Compares the fast paths if `check` is set, up to `step` or else the device's default. `None` for a device without a driver.
+    pub(crate) fn run(self, asked: FastPaths, check: bool, step: Option<ProbeStep>) -> Result<Option<Probed>, PoolError> {
         let device = self.settings.device;
         let Some(ordinal) = asked.driver_of(device) else { return Ok(None) };
         crate::cuda::refuse(&self.settings)?;
         let asked = crate::cuda::available(asked, device);
         let (name, mut gpu) = describe(ordinal)?;
+        let default = if device.is_cuda() { defaults::gpu_step(&name, gpu.total_bytes) } else { defaults::CPU_STEP };
+        let (tokens, rows) = step.map_or((default.tokens, default.sequences), |step| step.flags);
+        let steps = StepLimits::new(tokens, rows);
         let Verdict { paths, used, failed } =
-            if check { self.compare(asked).map_err(PoolError::FastPathCheck)? } else { Verdict::unchecked(asked) };
+            if check { self.compare(asked, steps).map_err(PoolError::FastPathCheck)? } else { Verdict::unchecked(asked) };
         for (path, reason) in &failed {
             tracing::error!(%path, %reason, "a fast path failed its check and is off; please report this with `millctl gpu-check`");
         }
-        if let Some(steps) = steps.filter(|_| device.is_cuda()) {
+        if device.is_cuda() && step.is_some_and(|step| step.is_measured) {
             self.measure(ordinal, paths, steps, &mut gpu).map_err(|error| PoolError::WarmUp(error.into()))?;
         }
         release_cached(device).map_err(ModelError::from)?;

@@ -73,8 +73,10 @@ impl Passes {
         }
     }
 
-    /// Other ranks do not wait in `on_layer`.
     pub(super) fn reads_by_layer(&self) -> bool {
-        matches!(self, Self::Alone(decoder) if decoder.reads_by_layer())
+        match self {
+            Self::Alone(decoder) => decoder.reads_by_layer(),
+            Self::Ranks(leader) => leader.reads_by_layer,
+        }
     }
 }

@@ -38,7 +38,7 @@ impl FinalNorm {
 
 impl ModelEngine {
     /// Answers the rows that pool, and refuses those that would sample without an LM head. Both are left without tokens.
-    pub(super) fn pool(&mut self, OpenStep { rows, output, state }: &mut OpenStep) -> Result<(), EngineError> {
+    pub(super) fn pool(&mut self, OpenStep { rows, output, state, .. }: &mut OpenStep) -> Result<(), EngineError> {
         let (pass, parts): (Vec<Row>, Vec<Part>) = rows.iter().enumerate().flat_map(|(index, row)| parts(index, row)).unzip();
         for (pass, parts) in pass.chunks(PASS_ROWS_MAX).zip(parts.chunks(PASS_ROWS_MAX)) {
             let mut states = self.side_pass(pass, state)?;

@@ -294,6 +294,9 @@ impl<B: TensorOps> Forward for Decoder<B> {
         let input = PassInput { rows, tail: tail.as_ref(), prefetches: &step.prefetches };
         let report = &mut |layer| cancelled.set(cancelled.get() || pages_after(layer).try_for_each(&mut *on_layer).is_break());
         self.taps.iter_mut().try_for_each(|taps| taps.begin(rows))?;
+        if step.backup.is_some() {
+            self.backend.read_next_by_layer();
+        }
         let pass = self.backend.begin(input)?;
         let mut run = Running { pass, input, backup: step.backup.as_mut(), report, cancelled: &cancelled };
         let mut hidden = None;
@@ -352,9 +355,9 @@ impl<B: TensorOps> Forward for Decoder<B> {
         self.backend.draft_rows_max() / if self.long_rope.is_some() { 2 } else { 1 }
     }
 
-    /// With LongRoPE a layer has two pages, which are far apart in the order of reports. Other ranks do not wait for this one's reports.
+    /// With LongRoPE a layer has two pages, which are far apart in the order of reports.
     fn reads_by_layer(&self) -> bool {
-        B::READS_BY_LAYER && self.long_rope.is_none() && self.placement.rank.parallel.world() == 1
+        self.backend.reads_by_layer() && self.long_rope.is_none()
     }
 
     fn team(&self) -> &Team {

@@ -48,6 +48,9 @@ pub(crate) trait Stage: Forward + SharedExperts {
     /// See [`Backend::set_graph_mode`].
     fn set_graph_mode(&mut self, mode: GraphMode);
 
+    /// See [`Backend::read_next_by_layer`].
+    fn read_next_by_layer(&mut self);
+
     /// See [`Backend::write_back_states`].
     fn write_back_states(&mut self, blocks: &[Slot]) -> Result<(), ModelError>;
 
@@ -175,6 +178,10 @@ impl<B: TensorOps> Stage for Decoder<B> {
 
     fn set_graph_mode(&mut self, mode: GraphMode) {
         self.backend.set_graph_mode(mode);
+    }
+
+    fn read_next_by_layer(&mut self) {
+        self.backend.read_next_by_layer();
     }
 
     fn write_back_states(&mut self, blocks: &[Slot]) -> Result<(), ModelError> {

@@ -14,6 +14,10 @@ use crate::backend::Row;
 pub(crate) struct StateBackup(BTreeMap<(usize, usize), Vec<u8>>);
 
 impl StateBackup {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Call before a recurrent layer computes `rows`. A device writes through, so the host's page is current on both backends.
     pub(super) fn save(&mut self, rows: &[Row], index: usize, slab: &KvSlab, block_tokens: usize) {
         for row in rows.iter().filter(|row| !(row.start as usize).is_multiple_of(block_tokens)) {

@@ -81,7 +81,8 @@ pub enum PoolError {
     /// The node's share of the GPU leaves no room for a pool.
     #[error(
         "not enough GPU memory: weights ({weights}) and activations and runtime ({runtime}) leave no KV pool in {share} \
-         (--gpu-memory-utilization {utilization}); use a GPU for each node, a higher share, lower --step-tokens or a smaller model"
+         (--gpu-memory-utilization {utilization}); use a GPU for each node, a higher share, lower --step-tokens, \
+         --speculative-tokens 0 if it has a draft model or head, or a smaller model"
     )]
     DeviceShare {
         /// The weights on the device.
@@ -118,6 +119,9 @@ pub enum PoolError {
         /// The largest.
         most: ByteSize,
     },
+    /// The model's KV cannot be streamed from host memory.
+    #[error("--kv-offload does not support this model or these flags: {0}")]
+    KvOffload(String),
     /// A flag for GPUs on a CPU node.
     #[error("{0} needs --device cuda:N; on a CPU, --kv-cache-size sizes the one KV pool")]
     NeedsDevice(&'static str),
@@ -152,7 +156,11 @@ fn advice(blocks_fit: u64) -> String {
 pub(crate) fn slab_shape(spec: &ModelSpec, layout: KvLayout, blocks: usize, extra_pages: Option<usize>) -> SlabShape {
     let (shape, layers) = (|slots| SlabShape::new(layout.cell_bytes(), layout.layers.into(), slots), usize::from(layout.layers));
     match spec.kv_windows_or_states(layout).zip(extra_pages) {
-        Some((windows, extra)) => shape(windows.slots(blocks + extra.div_ceil(layers))).paged(blocks * layers + extra),
+        Some((windows, extra)) => {
+            // A slab with no more slots than whole blocks counts as one that keeps every state, and could not receive from a paged one.
+            let least = if windows.are_states() { blocks + extra / layers + 1 } else { 0 };
+            shape(windows.slots(blocks + extra.div_ceil(layers)).max(least)).paged(blocks * layers + extra)
+        }
         None => shape(blocks),
     }
 }

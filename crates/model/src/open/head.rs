@@ -6,9 +6,11 @@ use millrace_checkpoint::hub::{self, Files};
 use millrace_checkpoint::spec::{HeadLayout, HeadSpec, KvShard, Parallel, Weight};
 use millrace_checkpoint::{Checkpoint, CheckpointError, DraftHead};
 use millrace_options::{SpeculativeConfig, SpeculativeMethod};
+use tracing::subscriber::NoSubscriber;
 
 use super::{EngineKind, Request};
 use crate::compute::Weights;
+use crate::pool_size::{PoolError, Pools};
 use crate::{ModelError, tensors};
 
 /// Copies of a token's hidden state that the head has at a time, beside the taps.
@@ -34,6 +36,37 @@ pub(crate) struct Part {
 }
 
 impl Request<'_> {
+    /// Whether a head would be one that no flag has asked for.
+    pub(super) fn has_automatic_head(&self) -> bool {
+        matches!(&self.engine, EngineKind::Model { speculative, .. } if speculative.method == SpeculativeMethod::Auto)
+    }
+
+    /// An automatic head is left out if it would take over half of the KV pool. `pools` sizes that with and without a head.
+    pub(super) fn affordable(
+        &self,
+        head: Chosen,
+        pools: impl Fn(Option<&Chosen>) -> Result<Pools, PoolError>,
+    ) -> Result<Option<Chosen>, PoolError> {
+        if self.placement.paths.kv_offload {
+            tracing::info!("--kv-offload leaves the draft head out; drafting by prompt lookup");
+            let refused = PoolError::KvOffload("a draft head needs its whole context on the GPU; use the method ngram".into());
+            return if self.has_automatic_head() { Ok(None) } else { Err(refused) };
+        }
+        if !self.has_automatic_head() {
+            return Ok(Some(head));
+        }
+        let blocks = |head| tracing::subscriber::with_default(NoSubscriber::new(), || pools(head).map_or(0, |pools| pools.device));
+        let (with, without) = (blocks(Some(&head)), blocks(None));
+        if 2 * with < without {
+            tracing::warn!(
+                with,
+                without,
+                "the MTP head would leave too few KV blocks; drafting by prompt lookup, unless --speculative-config names mtp"
+            );
+        }
+        Ok((2 * with >= without).then_some(head))
+    }
+
     /// A model whose MTP head cannot be used is served without it, as earlier releases did.
     pub(crate) fn head(&self, model: &Checkpoint) -> Result<Option<Chosen>, ModelError> {
         let EngineKind::Model { speculative: SpeculativeConfig { method, model: source, tokens_max: 1.., .. }, .. } = &self.engine

@@ -70,7 +70,7 @@ pub(super) fn pools(
     beside: Beside<'_>,
 ) -> Result<Pools, PoolError> {
     let flag_blocks = request.model.slots;
-    let Some((size, device_size, _)) = request.placement.sizing else {
+    let Some((size, mut device_size, _)) = request.placement.sizing else {
         return Ok(Pools { host: flag_blocks, device: flag_blocks, extra_pages: None });
     };
     let specs = rank_specs(request, checkpoint)?;
@@ -82,16 +82,33 @@ pub(super) fn pools(
         true => checkpoint.spec().kv_windows_or_states(layout).is_some(),
         false => !request.has_device_pool() && checkpoint.spec().kv_windows(layout).is_some(),
     };
+    if paths.kv_offload {
+        let layers = specs.iter().map(|spec| spec.layers.len() as u16).min().unwrap_or(0);
+        device_size = device_size.offloading(layers, layout.blocks(checkpoint.spec().max_positions));
+    }
     let paged = |pools| if is_paged { device_size.paged(pools, layout, size) } else { pools };
     if !request.has_device_pool() {
         return device_size.one_pool(&host, size, flag_blocks as u64).map(paged);
     }
+
     let mut devices: Vec<_> =
         specs.iter().zip(gpus).map(|(spec, gpu)| device_budget(request, checkpoint, spec, (*gpu, paths))).collect();
     beside.add_to(&mut devices);
     // A device has a stacked copy too.
     devices.iter_mut().zip(adapter_bytes).for_each(|(device, bytes)| device.needs = device.needs.beside(2 * bytes));
     device_size.pools(&host, &devices, size, flag_blocks as u64).map(paged)
+}
+
+/// Refuses `--kv-offload` where it cannot work.
+pub(super) fn check_kv_offload(request: &Request<'_>, checkpoint: &Checkpoint) -> Result<(), PoolError> {
+    if !request.placement.paths.kv_offload {
+        return Ok(());
+    }
+    if !request.has_device_pool() {
+        return Err(PoolError::NeedsDevice("--kv-offload"));
+    }
+    let obstacle = rank_specs(request, checkpoint)?.iter().find_map(ModelSpec::kv_offload_obstacle);
+    obstacle.map_or(Ok(()), |obstacle| Err(PoolError::KvOffload(format!("it has {obstacle}"))))
 }
 
 /// A size for each rank as that of the node's pool. The rank with the largest share of a block decides.
@@ -156,6 +173,7 @@ fn device_budget(request: &Request<'_>, checkpoint: &Checkpoint, spec: &ModelSpe
     let layout = KvShard::new(spec, whole).layout();
     let ranks = request.topology.as_ref().map_or(1, |topology| topology.ranks_per_host() * topology.nodes_per_host()) as u64;
     let needs = GpuNeeds::new(spec, weight_bytes(checkpoint, spec, request.model.dtype, paths), [step_bytes, context_token_bytes]);
+    let needs = if paths.kv_offload { needs.with_kv_offload(spec.layers.len()) } else { needs };
     let devices = tch::Cuda::device_count().unsigned_abs() / ranks;
     let shard = KvShard::on_device(spec, whole);
     let state_bytes = if recurrent::is_recurrent(spec) { shard.window_bytes() } else { 0 };

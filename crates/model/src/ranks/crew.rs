@@ -24,7 +24,7 @@ use super::link::{Frame, Link, Lost};
 use super::message::{Message, Setup};
 use super::worker::{Place, Worker};
 use super::{RANK_VARIABLE, handshake};
-use crate::device::probe::Probed;
+use crate::device::probe::{ProbeStep, Probed};
 
 /// A child's exit status is known soon after its link closes. It is polled this often, this many times.
 const EXIT_POLLS: (Duration, usize) = (Duration::from_millis(10), 25);
@@ -76,7 +76,7 @@ impl Crew {
     }
 
     /// Has this rank and those below try their devices at once. Returns what they found, in order.
-    pub(super) fn probe(&self, place: &Place<'_>, step: Option<(u32, u32)>) -> Result<Vec<Probed>, String> {
+    pub(super) fn probe(&self, place: &Place<'_>, step: Option<ProbeStep>) -> Result<Vec<Probed>, String> {
         self.send(&Message::Probe { model: place.checkpoint.path().as_os_str().as_bytes().to_vec(), step });
         let mut all = place.probe(step)?;
         for member in &self.members {

@@ -87,6 +87,15 @@ impl DataGroup {
         }))
     }
 
+    /// Before the first round. An error has failed the group.
+    pub(super) fn holds_for_all(&self, own: bool) -> Result<bool, String> {
+        let exchange = || -> Result<Vec<i64>, Box<dyn std::error::Error>> {
+            Ok(self.votes.all_gather(&Tensor::f_from_slice(&[i64::from(own)])?)?.f_view([-1])?.try_into()?)
+        };
+        let failed = |error| self.fate.fail_in_collective(format!("data-parallel rank {}: {error}", self.votes.rank()));
+        Ok(exchange().map_err(failed)?.iter().all(|vote| *vote == 1))
+    }
+
     /// Wakes the other ranks if this one has tokens, and waits for their votes. An error has failed the group.
     pub(super) fn agree(&self, vote: Vote) -> Result<Turn, String> {
         let rank = self.votes.rank();

@@ -28,7 +28,7 @@ use super::worker::{Place, Worker};
 use super::{Topology, head};
 use crate::ModelError;
 use crate::backend::{Row, recurrent};
-use crate::device::probe::Probed;
+use crate::device::probe::{ProbeStep, Probed};
 use crate::fast_paths::FastPaths;
 use crate::forward::{Forward, HeadForward, HeadSetup, StateBackup, StepState};
 use crate::open::{Chosen, Request};
@@ -68,8 +68,13 @@ impl<'a> Gathered<'a> {
     }
 
     /// See [`Request::probe`]. One entry for each rank, or none on CPUs.
-    pub(crate) fn probe(&self, step: Option<(u32, u32)>) -> Result<Vec<Probed>, String> {
+    pub(crate) fn probe(&self, step: Option<ProbeStep>) -> Result<Vec<Probed>, String> {
         self.crew.probe(&self.place, step).inspect_err(|cause| _ = self.guard.0.end(cause))
+    }
+
+    /// Whether `own` holds on every rank of its data-parallel group, all of which must ask.
+    pub(crate) fn holds_for_group(&self, own: bool) -> Result<bool, String> {
+        self.group.as_ref().map_or(Ok(own), |group| group.holds_for_all(own))
     }
 
     pub(crate) fn load(self, pools: Pools, paths: FastPaths, head: Option<&Chosen>) -> Result<Leader, String> {
@@ -98,12 +103,19 @@ impl<'a> Gathered<'a> {
             details.weight_bytes = crate::open::sizing::resident_bytes(place.request, place.checkpoint, &spec, paths);
             details.expert_bytes = worker.stage.expert_bytes() as u64;
         }
+        let summary = place.topology.summary();
+        let spec = place.checkpoint.spec();
+        let stage_layers = place.topology.ranks().filter_map(|rank| Some(spec.for_rank(rank).ok()?.layers.len() as u16)).min();
+        // Each layer's all-reduce makes the other ranks wait for this one. Other hosts get whole blocks before a pass.
+        let is_in_step = summary.pipeline == 1 && summary.hosts == 1 && group.is_none();
         Ok(Leader {
+            reads_by_layer: is_in_step && place.request.has_device_pool() && worker.stage.reads_by_layer(),
+            stage_layers: stage_layers.unwrap_or(0),
             membership: group.map(Membership::new),
             deferred: defers.then(|| DeferredStates::new(slab.slots(), &memories, place.layout().block_tokens.into())),
             memories,
             layout: place.layout(),
-            ranks: place.topology.summary(),
+            ranks: summary,
             seen_writes: vec![0; slab.slots()],
             seen_remaps: vec![0; slab.slots()],
             slab,
@@ -127,6 +139,10 @@ pub(crate) struct Leader {
     pub(crate) slab: Arc<KvSlab>,
     pub(crate) layout: KvLayout,
     pub(crate) ranks: Ranks,
+    /// See [`millrace_types::engine::Engine::reads_by_layer`].
+    pub(crate) reads_by_layer: bool,
+    /// The fewest of a stage.
+    stage_layers: u16,
     /// Each block's write count when the ranks last used it.
     seen_writes: Vec<u64>,
     /// The same for [`KvSlab::remaps`].
@@ -173,7 +189,16 @@ impl Leader {
     pub(crate) fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {
         let mut report = self.worker.stage.device_report(prefetches)?;
         report.memories.clone_from(&self.memories);
+        if let Some(offload) = &mut report.offload {
+            (offload.layers, offload.block_upload_ns) =
+                (self.stage_layers, offload.block_upload_ns * u64::from(self.ranks.pipeline));
+        }
         Some(report)
+    }
+
+    /// What rank 0 found when it checked its groups.
+    pub(crate) fn warnings(&self) -> &[(String, String)] {
+        &self.worker.warnings
     }
 
     pub(crate) fn adapter_loader(&self) -> Arc<dyn millrace_types::engine::AdapterLoader> {
@@ -207,18 +232,32 @@ impl Leader {
         let number = self.next_number();
         let mut pass = Pass::new(number, rows, &state.prefetches, &self.layout);
         pass.round = self.membership.as_mut().map(|own| own.round.take().expect("the group has voted for this pass"));
-        pass.graph = self.worker.stage.decide_graph(rows);
+        pass.is_beside_load = self.reads_by_layer && state.backup.is_some();
+        if !pass.is_beside_load {
+            pass.graph = self.worker.stage.decide_graph(rows);
+        }
         self.send(&mut pass, rows, state.backup.as_mut())?;
         let (ledger, layers, mut reports) = (&self.crew.ledger, self.layout.layers, Reports::default());
         let hidden = self.worker.run(&pass, rows, &mut |pages| {
             // An error means that the node has failed, which `finish` returns.
             let _ = ledger.advance(0, number, pages, &[]);
+            // Beside a load, `on_layer` has to hear of each layer before the next.
+            while pass.is_beside_load
+                && pages != DONE
+                && let complete = ledger.complete(number)
+                && complete < pages
+                && ledger.wait(number, complete).is_ok()
+            {}
             if self.ranks.pipeline == 1 {
                 reports.raise(ledger.complete(number).min(layers), on_layer);
             }
         });
         let hidden = hidden.map_err(|error| self.fail(&error))?;
         let awaited = Some(self.worker.stage.hidden_shapes(rows)[1]).filter(|shape| self.ranks.pipeline > 1 && shape[0] > 0);
+        for slot in rows.iter().filter(|_| pass.is_beside_load).flat_map(|row| row.table.iter()).map(|slot| slot.0 as usize) {
+            // The ranks have uploaded all that the load wrote. If the pass was cancelled, they have run on without waiting for it.
+            self.seen_writes[slot] = if reports.is_cancelled { u64::MAX } else { self.slab.writes(slot) };
+        }
         self.started.push_back(Started { number, awaited, hidden, reports });
         self.is_busy = false;
         Ok(number)
@@ -261,6 +300,9 @@ impl Leader {
 
     /// See [`Forward::restore`].
     pub(crate) fn restore(&mut self, backup: StateBackup) {
+        if backup.is_empty() {
+            return;
+        }
         self.worker.stage.restore(backup);
         // That went through rank 0's own view, which the real counts do not see. It left the states that the devices keep alone.
         let is_kept = |slot: &usize| self.deferred.as_ref().is_some_and(|deferred| deferred.has(*slot));

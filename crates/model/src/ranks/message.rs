@@ -14,7 +14,7 @@ use super::pages::{self, Span};
 use super::signals::Signal;
 use crate::backend::exchange::Round;
 use crate::backend::{GraphMode, Row, Sample};
-use crate::device::probe::Probed;
+use crate::device::probe::{ProbeStep, Probed};
 use crate::fast_paths::FastPaths;
 
 /// In the order of a node's life. "Up" is towards rank 0.
@@ -24,8 +24,8 @@ pub(super) enum Message {
     Hello { host: u32, terms: Vec<(String, String)> },
     /// Down: the host is admitted.
     Welcome,
-    /// Down: try the device with the model in these files, and measure a step of so many tokens and rows.
-    Probe { model: Vec<u8>, step: Option<(u32, u32)> },
+    /// Down: try the device with the model in these files, and its largest step.
+    Probe { model: Vec<u8>, step: Option<ProbeStep> },
     /// Up: what the sender's ranks have found. Empty on CPUs.
     Offer(Vec<Probed>),
     /// Down: load the model.
@@ -131,6 +131,8 @@ pub(super) struct Pass {
     pub(super) write_backs: Vec<Slot>,
     /// Its rows are accepted draft tokens, which only advance the recurrent states.
     pub(super) confirms: bool,
+    /// The host gets the later layers of its blocks while it runs.
+    pub(super) is_beside_load: bool,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -172,6 +174,7 @@ impl Pass {
             remapped: Vec::new(),
             write_backs: Vec::new(),
             confirms: false,
+            is_beside_load: false,
         }
     }
 
@@ -186,6 +189,7 @@ impl Pass {
             remapped: Vec::new(),
             write_backs: blocks,
             confirms: false,
+            is_beside_load: false,
         }
     }
 
@@ -223,8 +227,8 @@ impl Pass {
         self.rows.iter().map(|row| &row.table).chain(self.prefetches.iter().map(|(_, table)| table)).flatten().copied()
     }
 
-    /// Whether layers are reported one by one. Only the KV transfer of a prompt gains from that.
+    /// Whether layers are reported one by one. Only a load, or the KV transfer of a prompt, needs that.
     pub(super) fn reports_layers(&self) -> bool {
-        self.rows.iter().any(|row| row.tokens.len() > 1)
+        self.is_beside_load || self.rows.iter().any(|row| row.tokens.len() > 1)
     }
 }

@@ -26,7 +26,7 @@ use super::pages::Share;
 use super::tensor_group::{TensorGroup, torch};
 use crate::backend::{Collective, Row};
 use crate::cuda::{StepStream, device_memory};
-use crate::device::probe::{Probed, check_all_reduce};
+use crate::device::probe::{ProbeStep, Probed, check_all_reduce, check_exchange, slow_link};
 use crate::fast_paths::FastPaths;
 use crate::forward::{RankSetup, Stage, load_stage};
 use crate::lora::RankLoader;
@@ -54,6 +54,8 @@ pub(super) struct Worker {
     /// The ranks that have its place in each data-parallel rank.
     pub(super) expert_group: Option<&'static Group>,
     pub(super) paths: FastPaths,
+    /// See [`millrace_types::engine::Engine::warnings`].
+    pub(super) warnings: Vec<(String, String)>,
     rank: Rank,
     device: Device,
     /// The host's KV memory, with this rank's own locks and write counts.
@@ -91,8 +93,8 @@ impl Place<'_> {
         Ok(Share::new(ranks.map(shard).collect::<Result<_, _>>().map_err(|error| error.to_string())?, &layout))
     }
 
-    /// Tries the rank's device, and measures a step of so many tokens and rows. Empty on a CPU.
-    pub(super) fn probe(&self, step: Option<(u32, u32)>) -> Result<Vec<Probed>, String> {
+    /// Tries the rank's device and its largest step. Empty on a CPU.
+    pub(super) fn probe(&self, step: Option<ProbeStep>) -> Result<Vec<Probed>, String> {
         let spec = self.checkpoint.spec().for_rank(self.topology.rank(self.index)).map_err(|error| error.to_string())?;
         let probed = self.request.probe(self.checkpoint, &spec, self.device, step).map_err(|error| {
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
@@ -106,6 +108,7 @@ impl Place<'_> {
         let (rank, named) =
             (self.topology.rank(self.index), |error: &dyn std::fmt::Display| format!("rank {}: {error}", self.index));
         let [tensor, previous, next, expert_group] = self.join(setup).map_err(|error| fate.fail_in_collective(named(&error)))?;
+        let groups = [("tensor-parallel", tensor), ("data-parallel", expert_group)];
         let tensor = tensor.map(|group| self.tensor_group(group, fate)).transpose();
         let tensor = tensor.map_err(|error| fate.fail_in_collective(named(&error)))?;
         let spec = self.checkpoint.spec().for_rank(rank).map_err(|error| named(&error))?;
@@ -116,6 +119,17 @@ impl Place<'_> {
         if let Some(group) = group.as_deref().filter(|_| setup.paths.is_checked) {
             let checked = check_all_reduce(group, &spec, (settings, setup.paths));
             checked.map_err(|error| fate.fail_in_collective(named(&error)))?;
+        }
+        let mut warnings = Vec::new();
+        if setup.paths.is_checked {
+            let mut check = || {
+                expert_group.map_or(Ok(()), |group| check_exchange(group, spec.hidden_size, (settings, setup.paths)))?;
+                for (name, group) in groups.into_iter().filter_map(|(name, group)| Some((name, group?))) {
+                    warnings.extend(slow_link((name, group), self.device, setup.paths)?);
+                }
+                Ok::<_, ModelError>(())
+            };
+            check().map_err(|error| fate.fail_in_collective(named(&error)))?;
         }
         let (checkpoint, layout) = (self.checkpoint, self.layout());
         heap::keep_freed();
@@ -137,6 +151,7 @@ impl Place<'_> {
             group: tensor,
             expert_group,
             paths,
+            warnings,
             rank,
             device: self.device,
             view,
@@ -224,6 +239,9 @@ impl Worker {
             }
         };
         self.stage.set_graph_mode(pass.graph);
+        if pass.is_beside_load {
+            self.stage.read_next_by_layer();
+        }
         let mut hidden = self.stage.run(rows, hidden, &pass.prefetches(), on_page)?;
         report(DONE);
         if let Some((next, hidden)) = self.next.and_then(|next| Some((next, hidden.take()?))) {

@@ -39,7 +39,7 @@ fn masks(job: &mut MaskJob, vocab: &Vocabulary) -> Result<Vec<TokenMask>, String
             break;
         }
         // On a copy, because not every grammar can be rolled back. If the sequence gets there, its next job meets the error again.
-        let ahead = ahead.get_or_insert_with(|| Grammar(grammar.0.as_ref().map(Matcher::fork)));
+        let ahead = ahead.get_or_insert_with(|| grammar.clone());
         let Ok(mask) = ahead.advance(&[token], vocab).and_then(|()| ahead.mask()) else { break };
         masks.push(mask);
     }
@@ -71,14 +71,13 @@ impl Grammar {
     }
 }
 
-/// Sets the logits of forbidden tokens to minus infinity.
-pub(crate) fn apply(mask: &TokenMask, logits: &mut [f32]) {
-    if let TokenMask::Only(words) = mask {
-        Matcher::apply(words, logits);
+impl Clone for Grammar {
+    fn clone(&self) -> Self {
+        Self(self.0.as_ref().map(Matcher::fork))
     }
 }
 
-fn allows(mask: &TokenMask, token: TokenId) -> bool {
+pub(super) fn allows(mask: &TokenMask, token: TokenId) -> bool {
     let TokenMask::Only(words) = mask else { return true };
     words.get(token as usize / 32).is_some_and(|word| word >> (token % 32) & 1 == 1)
 }

@@ -1,6 +1,7 @@
 //! From logits to tokens: the sampler, logits processors, log probabilities and the draft model.
 
 pub(crate) mod draft;
+pub(crate) mod edits;
 pub(crate) mod grammar;
 pub(crate) mod options;
 pub(crate) mod processors;

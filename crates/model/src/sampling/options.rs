@@ -1,12 +1,13 @@
 //! Samples a step's rows: runs logits processors before the sampler, and reports log probabilities.
 
-use millrace_kernels::{Isa, Team, logits};
+use millrace_kernels::Team;
 use millrace_types::engine::{EngineError, RowOptions, RowOutput, SampledToken, StepRow};
-use millrace_types::ids::TokenId;
-use millrace_types::message::{Logprobs, TOP_LOGPROBS_MAX};
+use millrace_types::ids::{AttemptId, TokenId};
+use millrace_types::message::Logprobs;
 
 use crate::backend::Row;
 use crate::sampler::{self, Draw, Output, RowSample};
+use crate::sampling::edits::{Edited, Edits, logprobs};
 use crate::sampling::processors::{Position, Processor, Processors, Vocabulary};
 
 /// Prompt positions whose logits are held at a time.
@@ -17,8 +18,8 @@ pub(crate) fn with_options(rows: &[StepRow]) -> impl Iterator<Item = (&StepRow, 
     rows.chunk_by(|a, b| a.attempt == b.attempt).flat_map(|rows| rows.iter().map(|row| (row, rows[0].options.as_ref())))
 }
 
-/// Whether logits processors or log probabilities need a row's logits on the host.
-pub(crate) fn needs_logits(options: &RowOptions) -> bool {
+/// Whether a sequence has logits processors or asks for log probabilities.
+fn has_edits(options: &RowOptions) -> bool {
     !options.options.logits.is_plain()
 }
 
@@ -58,10 +59,34 @@ pub(crate) struct Sampler {
     pub processors: Processors,
 }
 
+/// What the logits processors do in one step.
+#[derive(Default)]
+pub(crate) struct StepEdits {
+    /// For each row. The error is for the client, if the sequence gets that far.
+    rows: Vec<Option<Result<Edits, String>>>,
+    /// The processors as they were before a step that may be computed again.
+    before: Vec<(AttemptId, Processor)>,
+}
+
+impl StepEdits {
+    pub(crate) fn of(&self, row: usize) -> Option<&Edits> {
+        self.rows.get(row)?.as_ref()?.as_ref().ok()
+    }
+}
+
+/// A sequence with options, before its step.
+struct Job<'a> {
+    rows: &'a [StepRow],
+    options: &'a RowOptions,
+    processor: Processor,
+    edits: &'a mut [Option<Result<Edits, String>>],
+}
+
 /// A row that samples.
 struct Pending<'a> {
     row: &'a StepRow,
     options: Option<&'a RowOptions>,
+    edits: Option<&'a Result<Edits, String>>,
     source: Source<'a>,
     output: &'a mut RowOutput,
 }
@@ -69,100 +94,130 @@ struct Pending<'a> {
 enum Source<'a> {
     Logits(&'a mut [f32]),
     /// The device has sampled.
-    Device(Option<Draw>),
-}
-
-/// Rows that one thread samples in order: all of a sequence that has options, otherwise one.
-struct Job<'a, 'r> {
-    rows: &'a mut [Pending<'r>],
-    processor: Option<Processor>,
+    Device(Option<Draw>, Edited),
 }
 
 impl Sampler {
-    /// Fills in the token or the error of each row that samples. `outputs` is parallel to `rows`.
-    pub(crate) fn sample(&mut self, rows: &[StepRow], mut computed: Output, outputs: &mut [RowOutput], team: &Team) {
-        let mut pending = pending(rows, &mut computed, outputs);
-        let job = |rows| self.job(rows);
-        let mut jobs: Vec<Job> =
-            pending.chunk_by_mut(|a, b| a.options.is_some() && a.row.attempt == b.row.attempt).map(job).collect();
-        team.chunks(&mut jobs, 1, 1, |_, job| job[0].run(&self.vocabulary));
-        for Job { rows, processor } in jobs {
-            processor.into_iter().for_each(|processor| self.processors.put_back(rows[0].row.attempt, processor));
+    /// Gives the processors the new tokens of a step, and asks them about each of its rows.
+    pub(crate) fn prepare(&mut self, rows: &[StepRow], is_repeatable: bool, team: &Team) -> StepEdits {
+        let (mut step, mut jobs) = (StepEdits { rows: vec![None; rows.len()], before: Vec::new() }, Vec::new());
+        let mut rest = &mut step.rows[..];
+        for rows in rows.chunk_by(|a, b| a.attempt == b.attempt) {
+            let edits = rest.split_off_mut(..rows.len()).expect("one for each row");
+            let Some(options) = rows[0].options.as_ref().filter(|options| has_edits(options) && rows[0].sample.is_some()) else {
+                continue;
+            };
+            let processor = self.processors.take(options);
+            step.before.extend(is_repeatable.then(|| (options.attempt, processor.clone())));
+            jobs.push(Job { rows, options, processor, edits });
         }
-        // The tokens of a sequence have no gap.
-        for sequence in pending.chunk_by_mut(|a, b| a.row.attempt == b.row.attempt) {
-            sequence.iter_mut().skip_while(|row| row.output.token.is_some()).for_each(|row| row.output.token = None);
+        if !jobs.is_empty() {
+            team.chunks(&mut jobs, 1, 1, |_, job| job[0].run(&self.vocabulary));
         }
+        jobs.into_iter().for_each(|job| self.processors.put_back(job.options.attempt, job.processor));
+        step
     }
 
-    fn job<'a, 'r>(&mut self, rows: &'a mut [Pending<'r>]) -> Job<'a, 'r> {
-        let processor = rows[0].options.filter(|options| needs_logits(options)).map(|options| self.processors.take(options));
-        Job { rows, processor }
+    /// After a step that has failed.
+    pub(crate) fn undo(&mut self, step: StepEdits) {
+        step.before.into_iter().for_each(|(attempt, processor)| self.processors.put_back(attempt, processor));
+    }
+
+    /// Fills in the token or the error of each row that samples. `outputs` is parallel to `rows`.
+    pub(crate) fn sample(
+        &mut self,
+        (rows, edits): (&[StepRow], &StepEdits),
+        mut computed: Output,
+        outputs: &mut [RowOutput],
+        team: &Team,
+    ) {
+        let mut pending = pending((rows, edits), &mut computed, outputs);
+        // One thread samples all rows of a sequence that has options.
+        let mut jobs: Vec<_> = pending.chunk_by_mut(|a, b| a.options.is_some() && a.row.attempt == b.row.attempt).collect();
+        team.chunks(&mut jobs, 1, 1, |_, job| sample_until_rejected(job[0]));
+        for sequence in pending.chunk_by_mut(|a, b| a.row.attempt == b.row.attempt) {
+            // The tokens of a sequence have no gap.
+            sequence.iter_mut().skip_while(|row| row.output.token.is_some()).for_each(|row| row.output.token = None);
+            let accepted = sequence[1..].iter().filter(|row| row.edits.is_some() && row.output.token.is_some());
+            let accepted: Vec<TokenId> = accepted.flat_map(|row| row.row.tokens.iter().copied()).collect();
+            if let Some(options) = sequence[0].options.filter(|_| !accepted.is_empty()) {
+                let mut processor = self.processors.take(options);
+                processor.advance(options, &accepted, &self.vocabulary);
+                self.processors.put_back(options.attempt, processor);
+            }
+        }
+    }
+}
+
+impl Job<'_> {
+    /// A copy of the processor sees the tokens that it is not to keep: draft tokens, and that of a row ahead.
+    fn run(&mut self, vocabulary: &Vocabulary) {
+        let Self { rows, options, processor, edits } = self;
+        processor.advance(options, &options.new_tokens, vocabulary);
+        let mut copy = None;
+        for (index, (row, edits)) in rows.iter().zip(edits.iter_mut()).enumerate() {
+            let (awaits_token, Some(sampling)) = (row.follows.is_some(), &row.sample) else { return };
+            if index > 0 || options.is_ahead && !awaits_token {
+                copy.get_or_insert_with(|| processor.clone()).advance(options, &row.tokens, vocabulary);
+            }
+            let position = Position { row: options, mask: options.masks.get(index), sampling, awaits_token };
+            if edits.insert(copy.as_mut().unwrap_or(processor).edits(position, vocabulary)).is_err() {
+                return;
+            }
+        }
     }
 }
 
 /// The rows that sample, each with its share of `computed`.
-fn pending<'a>(rows: &'a [StepRow], computed: &'a mut Output, outputs: &'a mut [RowOutput]) -> Vec<Pending<'a>> {
+fn pending<'a>(
+    (rows, edits): (&'a [StepRow], &'a StepEdits),
+    computed: &'a mut Output,
+    outputs: &'a mut [RowOutput],
+) -> Vec<Pending<'a>> {
     let on_host = computed.rows.iter().filter(|row| **row == RowSample::Logits).count();
     let vocab = computed.logits.len().checked_div(on_host).unwrap_or(1);
-    let mut logits = computed.logits.chunks_exact_mut(vocab);
-    let sources = computed.rows.iter().map(|row| match row {
-        RowSample::Logits => Source::Logits(logits.next().expect("logits for each row that the host samples")),
-        RowSample::Sampled(draw) => Source::Device(*draw),
+    let (mut logits, mut edited) = (computed.logits.chunks_exact_mut(vocab), computed.edited.drain(..));
+    let sampling = with_options(rows).zip(outputs).enumerate().filter(|(_, ((row, _), _))| row.sample.is_some());
+    let pending = sampling.zip(&computed.rows).map(|((index, ((row, options), output)), sample)| {
+        let source = match sample {
+            RowSample::Logits => Source::Logits(logits.next().expect("logits for each row that the host samples")),
+            RowSample::Sampled(draw) => Source::Device(*draw, edits.of(index).and_then(|_| edited.next()).unwrap_or_default()),
+        };
+        Pending { row, options, edits: edits.rows.get(index).and_then(Option::as_ref), source, output }
     });
-    let sampling = with_options(rows).zip(outputs).filter(|((row, _), _)| row.sample.is_some());
-    sampling.zip(sources).map(|(((row, options), output), source)| Pending { row, options, source, output }).collect()
+    pending.collect()
 }
 
-impl Job<'_, '_> {
-    /// Samples up to the first draft token that is rejected, so that the processor never has to be rolled back.
-    fn run(&mut self, vocabulary: &Vocabulary) {
-        let mut before = None;
-        for (index, pending) in self.rows.iter_mut().enumerate() {
-            if before.is_some_and(|token| pending.row.tokens != [token]) {
-                return;
-            }
-            let Some(token) = pending.sample(self.processor.as_mut(), index, vocabulary) else { return };
-            before = Some(token.id);
-            pending.output.token = Some(token);
+/// Stops at the first draft token that is rejected.
+fn sample_until_rejected(rows: &mut [Pending]) {
+    let mut before = None;
+    for pending in rows {
+        if before.is_some_and(|token| pending.row.tokens != [token]) {
+            return;
         }
+        let Some(token) = pending.sample() else { return };
+        before = Some(token.id);
+        pending.output.token = Some(token);
     }
 }
 
 impl Pending<'_> {
-    /// `index` counts the rows of its sequence.
-    fn sample(&mut self, processor: Option<&mut Processor>, index: usize, vocabulary: &Vocabulary) -> Option<SampledToken> {
-        let (row, sampling) = (self.row, self.row.sample.as_ref()?);
-        let token = |draw: Draw| SampledToken::new(draw.token, draw.logprob);
-        let logits = match &mut self.source {
-            Source::Device(draw) => return draw.map(token),
-            Source::Logits(logits) => logits,
+    fn sample(&mut self) -> Option<SampledToken> {
+        let (sampling, position) = (self.row.sample.as_ref()?, self.row.sample_position());
+        let (draw, edited) = match (&mut self.source, self.edits) {
+            (_, Some(Err(error))) => {
+                self.output.error = Some(error.clone());
+                return None;
+            }
+            (Source::Device(draw, edited), _) => (*draw, std::mem::take(edited)),
+            (Source::Logits(logits), Some(Ok(edits))) => edits.sample(logits, sampling, position),
+            (Source::Logits(logits), None) => (sampler::draw(logits, sampling, position), Edited::default()),
         };
-        let (Some(options), Some(processor)) = (self.options, processor) else {
-            return sampler::draw(logits, sampling, row.sample_position()).map(token);
-        };
-        // Logits that are not finite are not the fault of the options, so they get no error here.
-        logits::summary(Isa::best(), logits)?;
-        let raw = options.options.logits.logprobs.map(|top| (logits.to_vec(), top));
-        let new_tokens = if index == 0 { &options.new_tokens } else { &row.tokens };
-        if let Err(error) =
-            processor.apply(Position { row: options, new_tokens, mask: options.masks.get(index), sampling }, vocabulary, logits)
-        {
-            self.output.error = Some(error);
-            return None;
+        if edited.allows_none {
+            self.output.error = Some("the request's token masks and grammar together allow no next token".into());
         }
-        let mut token = sampler::draw(logits, sampling, row.sample_position()).map(token)?;
-        token.logprobs = raw.and_then(|(raw, top)| logprobs(&raw, token.id, top));
+        let mut token = draw.map(|draw| SampledToken::new(draw.token, draw.logprob))?;
+        token.logprobs = edited.logprobs;
         Some(token)
     }
-}
-
-/// The log probability and rank of `token`, and the `top` likeliest tokens. `None` if the logits are not numbers.
-fn logprobs(logits: &[f32], token: TokenId, top: u8) -> Option<Logprobs> {
-    let summary = logits::summary(Isa::best(), logits)?;
-    let logprob = |logit: f32| (f64::from(logit - summary.largest) - summary.total.ln()) as f32;
-    let own = *logits.get(token as usize)?;
-    let rank = 1 + logits.iter().filter(|logit| **logit > own).count();
-    let top = sampler::top_tokens(logits, top.min(TOP_LOGPROBS_MAX).into()).map(|(token, logit)| (token, logprob(logit)));
-    Some(Logprobs::new(logprob(own), rank as u32, top.collect()))
 }

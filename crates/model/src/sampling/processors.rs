@@ -1,4 +1,4 @@
-//! Logits processors: penalties, biases, token masks and grammars, in vLLM's order and with its meaning.
+//! Logits processors: penalties, biases, token masks and grammars. They say what is done to a row ([`Edits`]) before it is computed.
 //!
 //! The state of a sequence is a function of its tokens, so a node that takes it over builds the same state from the ticket.
 
@@ -8,13 +8,15 @@ use std::sync::{Arc, Weak};
 use millrace_checkpoint::{Grammars, TextCodec};
 use millrace_types::engine::{RowOptions, TokenMask};
 use millrace_types::ids::{AttemptId, TokenId};
-use millrace_types::message::{LogitsOptions, Options};
+use millrace_types::message::{LogitsOptions, Options, TOP_LOGPROBS_MAX};
 use millrace_types::sampling::Sampling;
 
+use super::edits::Edits;
 use super::grammar::{self, Grammar};
 use super::thinking::Thinking;
 
-const MASKED: f32 = f32::NEG_INFINITY;
+/// Token ids beyond every vocabulary get no bit in a mask, which would be as long as they are large.
+const MASK_TOKENS_MAX: TokenId = 1 << 22;
 
 /// What processors need to know of the model.
 #[derive(Clone)]
@@ -49,7 +51,7 @@ impl Processors {
 }
 
 /// The state of one sequence.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Processor {
     options: Weak<Options>,
     started: bool,
@@ -58,64 +60,70 @@ pub(crate) struct Processor {
     counts: BTreeMap<TokenId, u32>,
     /// Tokens of the prompt and the output, for the repetition penalty. One bit each, because the first step of a sequence takes in
     /// its whole prompt, and the prefix cache lets many long ones start in one step.
-    seen: Vec<u64>,
+    seen: Vec<u32>,
     /// Only if the rows come without masks.
     grammar: Option<Grammar>,
+    /// Output tokens that it has followed.
+    in_grammar: usize,
     thinking: Thinking,
 }
 
 /// Where a sequence samples.
 pub(crate) struct Position<'a> {
     pub row: &'a RowOptions,
-    /// The sequence's tokens since it last sampled.
-    pub new_tokens: &'a [TokenId],
     /// What its grammar allows here, if that was computed outside the step.
     pub mask: Option<&'a TokenMask>,
     pub sampling: &'a Sampling,
+    /// One more output token comes before it, which only the device knows.
+    pub awaits_token: bool,
 }
 
 impl Processor {
-    /// Catches up with the new tokens and changes `logits` for the next one. The error is for the client.
-    pub(crate) fn apply(&mut self, at: Position, vocab: &Vocabulary, logits: &mut [f32]) -> Result<(), String> {
+    /// For the token after those that it has seen. The error is for the client.
+    pub(crate) fn edits(&mut self, at: Position, vocab: &Vocabulary) -> Result<Edits, String> {
         let (options, sampling) = (&at.row.options.logits, at.sampling);
-        let output = self.advance(at.row, at.new_tokens, vocab);
-        match (at.mask, &options.grammar) {
-            (Some(mask), _) => grammar::apply(mask, logits),
-            (None, Some(_)) => {
-                let mask = self.grammar_mask(options, output, vocab).map_err(|error| format!("structured output: {error}"))?;
-                grammar::apply(&mask, logits);
-            }
-            (None, None) => {}
-        }
+        let mask = match (at.mask, &options.grammar) {
+            (Some(mask), _) => mask.clone(),
+            (None, Some(_)) => self.grammar_mask(options, vocab).map_err(|error| format!("structured output: {error}"))?,
+            (None, None) => TokenMask::Any,
+        };
+        let mut edits = Edits { top: options.logprobs.map(|top| top.min(TOP_LOGPROBS_MAX)), ..Edits::default() };
         // A grammar can forbid the closing marker for a few tokens, as in the middle of a character. Nothing else can.
         let forced = options.thinking.as_ref().and_then(|budget| self.thinking.forced(budget));
-        if let Some((token, logit)) = forced.and_then(|token| Some((token, *logits.get(token as usize).filter(|l| **l > MASKED)?)))
-        {
-            logits.fill(MASKED);
-            logits[token as usize] = logit;
-            return Ok(());
+        if let Some(token) = forced.filter(|token| grammar::allows(&mask, *token)) {
+            return Ok(Edits { allowed: Some(mask_of([token])), ..edits });
         }
-        self.mask(options, logits);
-        options.logit_bias.iter().for_each(|&(token, bias)| change(logits, token, |logit| logit + bias));
-        self.penalize(options, logits);
-        if self.output.len() < options.min_tokens as usize {
-            mask_unless_last(logits, sampling.eos.iter().chain(&vocab.eos));
+        edits.allowed = match (&options.allowed_tokens[..], &mask) {
+            ([], TokenMask::Only(words)) => Some(words.clone()),
+            ([], _) => None,
+            (tokens, _) => Some(mask_of(tokens.iter().copied().filter(|token| grammar::allows(&mask, *token)))),
+        };
+        let words = options.bad_words.iter().filter_map(|word| word.split_last());
+        edits.banned = words.filter(|(_, before)| self.output.ends_with(before)).map(|(last, _)| *last).collect();
+        let mut biases = BTreeMap::<TokenId, f32>::new();
+        options.logit_bias.iter().for_each(|(token, bias)| *biases.entry(*token).or_default() += bias);
+        edits.biases = biases.into_iter().map(|(token, bias)| [token, bias.to_bits()]).collect();
+        edits.repetition = options.repetition_penalty.map(|penalty| (penalty, self.seen.clone()));
+        if options.frequency_penalty != 0.0 || options.presence_penalty != 0.0 {
+            edits.counts = self.counts.iter().map(|(token, count)| [*token, *count]).collect();
+            (edits.frequency, edits.presence) = (options.frequency_penalty, options.presence_penalty);
         }
-        if !logits.iter().any(|logit| *logit > MASKED) {
-            return Err("the request's token masks and grammar together allow no next token".into());
+        if self.output.len() + usize::from(at.awaits_token) < options.min_tokens as usize {
+            edits.ends = sampling.eos.iter().chain(&vocab.eos).copied().collect();
         }
-        if options.min_p > 0.0 && sampling.temperature > 0.0 {
-            let floor = logits.iter().copied().fold(MASKED, f32::max) + sampling.temperature * options.min_p.ln();
-            logits.iter_mut().filter(|logit| **logit < floor).for_each(|logit| *logit = MASKED);
-        }
-        Ok(())
+        let has_min_p = options.min_p > 0.0 && sampling.temperature > 0.0;
+        Ok(Edits {
+            min_p_offset: has_min_p.then(|| sampling.temperature * options.min_p.ln()),
+            awaits_token: at.awaits_token,
+            ..edits
+        })
     }
 
-    /// Returns those of `new_tokens` that are output.
-    fn advance<'a>(&mut self, row: &RowOptions, new_tokens: &'a [TokenId], vocab: &Vocabulary) -> &'a [TokenId] {
+    /// Catches up with the sequence's next tokens.
+    pub(crate) fn advance(&mut self, row: &RowOptions, new_tokens: &[TokenId], vocab: &Vocabulary) {
         let (options, mut output) = (&row.options.logits, new_tokens);
         if options.repetition_penalty.is_some() {
-            output.iter().for_each(|&token| self.see(token));
+            output.iter().for_each(|&token| set_bit(&mut self.seen, token));
         }
         if !std::mem::replace(&mut self.started, true) {
             output = output.get(row.prompt_tokens..).unwrap_or_default();
@@ -128,70 +136,27 @@ impl Processor {
                 self.thinking.push(budget, token, &text.token_bytes(token));
             }
         }
-        output
     }
 
-    fn see(&mut self, token: TokenId) {
-        let word = token as usize / 64;
-        if word >= self.seen.len() {
-            self.seen.resize(word + 1, 0);
-        }
-        self.seen[word] |= 1 << (token % 64);
-    }
-
-    fn grammar_mask(&mut self, options: &LogitsOptions, output: &[TokenId], vocab: &Vocabulary) -> Result<TokenMask, String> {
+    fn grammar_mask(&mut self, options: &LogitsOptions, vocab: &Vocabulary) -> Result<TokenMask, String> {
         let grammar = match &mut self.grammar {
             Some(grammar) => grammar,
             none => none.insert(Grammar::compile(options, vocab)?),
         };
-        grammar.advance(output, vocab)?;
+        grammar.advance(&self.output[std::mem::replace(&mut self.in_grammar, self.output.len())..], vocab)?;
         grammar.mask()
     }
-
-    fn mask(&self, options: &LogitsOptions, logits: &mut [f32]) {
-        if !options.allowed_tokens.is_empty() {
-            let kept: Vec<_> =
-                options.allowed_tokens.iter().filter_map(|&token| Some((token, *logits.get(token as usize)?))).collect();
-            logits.fill(MASKED);
-            kept.into_iter().for_each(|(token, logit)| logits[token as usize] = logit);
-        }
-        for (last, before) in options.bad_words.iter().filter_map(|word| word.split_last()) {
-            if self.output.ends_with(before) {
-                change(logits, *last, |_| MASKED);
-            }
-        }
-    }
-
-    fn penalize(&self, options: &LogitsOptions, logits: &mut [f32]) {
-        if let Some(penalty) = options.repetition_penalty {
-            let penalized = |logit: f32| if logit > 0.0 { logit / penalty } else { logit * penalty };
-            for (first, mut word) in (0..).step_by(64).zip(self.seen.iter().copied()) {
-                while word != 0 {
-                    change(logits, first + word.trailing_zeros(), penalized);
-                    word &= word - 1;
-                }
-            }
-        }
-        if options.frequency_penalty != 0.0 || options.presence_penalty != 0.0 {
-            for (&token, &count) in &self.counts {
-                change(logits, token, |logit| logit - options.frequency_penalty * count as f32 - options.presence_penalty);
-            }
-        }
-    }
 }
 
-/// Changes one logit unless it is masked. An extreme penalty must not overflow it.
-fn change(logits: &mut [f32], token: TokenId, new: impl Fn(f32) -> f32) {
-    if let Some(logit) = logits.get_mut(token as usize).filter(|logit| **logit > MASKED) {
-        *logit = new(*logit).min(f32::MAX);
-    }
+fn mask_of(tokens: impl IntoIterator<Item = TokenId>) -> Arc<[u32]> {
+    let mut words = Vec::new();
+    tokens.into_iter().for_each(|token| set_bit(&mut words, token));
+    words.into()
 }
 
-/// Masks `tokens`, unless nothing else is allowed: a complete grammar ends the output even before `min_tokens`.
-fn mask_unless_last<'a>(logits: &mut [f32], tokens: impl Iterator<Item = &'a TokenId>) {
-    let before: Vec<_> = tokens.filter_map(|&token| Some((token as usize, *logits.get(token as usize)?))).collect();
-    before.iter().for_each(|&(token, _)| logits[token] = MASKED);
-    if !logits.iter().any(|logit| *logit > MASKED) {
-        before.into_iter().for_each(|(token, logit)| logits[token] = logit);
+fn set_bit(words: &mut Vec<u32>, token: TokenId) {
+    if token < MASK_TOKENS_MAX {
+        words.resize(words.len().max(token as usize / 32 + 1), 0);
+        words[token as usize / 32] |= 1 << (token % 32);
     }
 }

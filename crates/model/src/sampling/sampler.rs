@@ -24,12 +24,14 @@ pub(crate) struct Output {
     pub(crate) rows: Vec<RowSample>,
     /// `[rows that are RowSample::Logits, vocab]`.
     pub(crate) logits: Vec<f32>,
+    /// For each row with edits that is [`RowSample::Sampled`], in order.
+    pub(crate) edited: Vec<super::edits::Edited>,
 }
 
 impl Output {
     /// Of a decoder that leaves all sampling to the host.
     pub(crate) fn of_logits(rows: usize, logits: Vec<f32>) -> Self {
-        Self { rows: vec![RowSample::Logits; rows], logits }
+        Self { rows: vec![RowSample::Logits; rows], logits, edited: Vec::new() }
     }
 }
 

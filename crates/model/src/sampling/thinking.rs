@@ -6,7 +6,7 @@ use millrace_types::ids::TokenId;
 use millrace_types::message::ThinkingBudget;
 
 /// Where an output stands in its reasoning: a function of its tokens.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Thinking {
     stage: Stage,
     /// The end of the text, as far as it can be the start of a marker.

@@ -63,6 +63,7 @@ pub(super) struct Status {
     pub(super) tiers: TierLoad,
     /// On a GPU: its pool, and the blocks that admitted sequences need there.
     pub(super) device: Option<(DeviceReport, u32)>,
+    pub(super) tokens_late_by_offload: u64,
     /// The host pool. On a GPU, `load` describes the device's.
     pub(super) pool: PoolStats,
     pub(super) speculation: SpeculationStats,
@@ -111,8 +112,10 @@ impl NodeProbe {
         let labels = HashMap::from([("node".to_owned(), self.name.clone())]);
         let registry = Registry::new_custom(Some("millrace_node".into()), Some(labels))?;
         self.status.borrow().metrics.iter().try_for_each(|metrics| metrics.register(&registry))?;
-        let Status { device, pool, .. } = self.status.borrow().clone();
-        device.iter().try_for_each(|(report, active_blocks)| register_device(&registry, report, *active_blocks, &pool))?;
+        let Status { device, pool, tokens_late_by_offload: late_tokens, .. } = self.status.borrow().clone();
+        device
+            .iter()
+            .try_for_each(|(report, active_blocks)| register_device(&registry, report, (*active_blocks, late_tokens), &pool))?;
         for (name, help, value) in gauges(&load, self.ready().is_ok()) {
             let gauge = Gauge::new(name, help)?;
             gauge.set(value);
@@ -160,7 +163,12 @@ fn counters(load: &Load, speculation: SpeculationStats) -> [(&'static str, &'sta
     ]
 }
 
-fn register_device(registry: &Registry, report: &DeviceReport, active_blocks: u32, host: &PoolStats) -> prometheus::Result<()> {
+fn register_device(
+    registry: &Registry,
+    report: &DeviceReport,
+    (active_blocks, late_tokens): (u32, u64),
+    host: &PoolStats,
+) -> prometheus::Result<()> {
     let blocks = IntGaugeVec::new(Opts::new("host_blocks", "Blocks of a GPU node's KV pool in host memory, by state"), &["state"])?;
     for (state, count) in [("free", host.free), ("evictable", host.evictable), ("pinned", host.pinned), ("in_use", host.in_use)] {
         blocks.with_label_values(&[state]).set(count.into());
@@ -177,6 +185,8 @@ fn register_device(registry: &Registry, report: &DeviceReport, active_blocks: u3
     for (name, help, value) in [
         ("host_hit_tokens_total", "Tokens that the GPU had evicted and took back from host memory", report.host_hit_tokens),
         ("device_uploaded_bytes_total", "KV copied from host memory to the GPU", report.uploaded_bytes),
+        ("kv_offload_streamed_bytes_total", "KV that --kv-offload copied to the GPU for one step only", report.streamed_bytes),
+        ("kv_offload_late_tokens_total", "Tokens of other sequences that such a step delayed beyond the TPOT SLO", late_tokens),
     ] {
         let counter = IntCounter::new(name, help)?;
         counter.inc_by(value);

@@ -39,7 +39,7 @@ use anyhow::{Context, Result};
 use millrace_core::batch::BatchConfig;
 use millrace_core::engine::Engine;
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
-use millrace_core::message::{Hello, Join, ModelIdentity};
+use millrace_core::message::{Capabilities, Hello, Join, ModelIdentity, NodeDetails};
 use millrace_core::node::{Node, NodeSetup, RoleSetup};
 use millrace_kernels::slab::KvSlab;
 use millrace_net::address::HostPort;
@@ -115,7 +115,7 @@ impl Config {
         setup.zone = self.zone;
         setup.shutdown_timeout_us = self.shutdown_timeout_us;
         setup.speculation = engine.speculation();
-        setup.async_scheduling = engine.schedules_async();
+        (setup.async_scheduling, setup.takes_options_ahead) = (engine.schedules_async(), engine.takes_options_ahead());
         setup.device = engine.device_report();
         (setup.reads_by_layer, setup.layer_pages_max) = (engine.reads_by_layer(), engine.layer_pages_max());
         (setup.pipeline_depth, setup.step_timeout_us) = (engine.pipeline_depth(), self.step_timeout_us);
@@ -133,7 +133,8 @@ impl Config {
         let mut details = node.details();
         details.offers_model = offer.as_ref().map(|offer| offer.origin());
         details.ranks = engine.ranks();
-        details.gpu = engine.gpu();
+        (details.gpu, details.warnings) = (engine.gpu(), engine.warnings());
+        warn_of_short_context(&node, &details);
         details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
         details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
         let adapters = cache.map(|cache| adapters::AdapterWorkers::new(cache.loader, events_tx.clone()));
@@ -178,4 +179,18 @@ impl Config {
         let hello = Hello { cluster, name: name.clone(), instance, node, epoch, model: Some(model.clone()) };
         Ok((hello, Join { name, role, address, instance, pid: std::process::id(), model, slots }))
     }
+}
+
+/// Says so if a GPU's pool holds less than the context that the node is to serve.
+fn warn_of_short_context(node: &Node, details: &NodeDetails) {
+    let is_cut = |own: &Capabilities| own.context_tokens < own.max_model_len && node.batch().device_stats().is_some();
+    let Some(Capabilities { context_tokens, max_model_len, .. }) = details.capabilities.filter(is_cut) else { return };
+    let cure = match details.kv_offload {
+        None => "--kv-offload serves longer sequences from host memory if all layers have full attention",
+        Some(offload) if offload.longest_blocks() > node.batch().pool_stats().total as usize => "raise --kv-host-size",
+        Some(_) => "give the GPU's pool more memory",
+    };
+    tracing::warn!(
+        "the KV pool limits the context to {context_tokens} of {max_model_len} tokens; {cure}, or lower --max-model-len"
+    );
 }

@@ -1,10 +1,11 @@
 //! The receiving side of hand-overs: the gates of all attempts that may be written to, and the tasks that copy arriving cells into their slots.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use millrace_core::identity::cell_digest;
-use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
+use millrace_core::ids::{AttemptId, BlockHash, Generation};
 use millrace_core::layout::Windows;
 use millrace_core::node::{LinkNo, NodeInput};
 use millrace_core::pool::PageOp;
@@ -12,15 +13,23 @@ use millrace_core::tier::Key;
 use millrace_core::tier::record::Format;
 use millrace_core::transfer::gate::{Gate, Place, Standing};
 use millrace_core::transfer::{Cells, Span};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
 use super::event::Event;
 use super::pages::Pages;
-use crate::cells::{Cell, CellsReader};
+use crate::cells::CellsReader;
 
-/// The gate of an attempt, and the link whose streams may write. The lock is held for one cell's copy at a time and never across a wait.
-type Entry = Arc<Mutex<(LinkNo, Gate)>>;
+/// The gate of an attempt. Its lock is held neither during a copy nor across a wait.
+type Entry = Arc<Mutex<OpenGate>>;
+
+struct OpenGate {
+    /// Whose streams may write.
+    link: LinkNo,
+    gate: Gate,
+    /// The layer and the block of each page that is being copied.
+    claimed: Vec<(u16, u32)>,
+}
 
 /// All gates, shared between the drive loop and the stream tasks.
 #[derive(Clone, Default)]
@@ -29,30 +38,30 @@ pub(super) struct Gates(Arc<Mutex<HashMap<AttemptId, Entry>>>);
 impl Gates {
     /// Lets the streams of a link write.
     pub(super) fn open(&self, attempt: AttemptId, link: LinkNo, gate: Gate) {
-        self.0.lock().insert(attempt, Arc::new(Mutex::new((link, gate))));
+        self.0.lock().insert(attempt, Arc::new(Mutex::new(OpenGate { link, gate, claimed: Vec::new() })));
     }
 
     /// Closes the gate of an attempt: streams that still hold it write no more.
     pub(super) fn close(&self, attempt: AttemptId) {
         if let Some(entry) = self.0.lock().remove(&attempt) {
-            entry.lock().1.close();
+            entry.lock().gate.close();
         }
     }
 
     /// What stands behind the gate of an attempt, if it is open.
     pub(super) fn standing(&self, attempt: AttemptId) -> Option<Standing> {
-        self.get(attempt).map(|entry| entry.lock().1.standing().clone())
+        self.get(attempt).map(|entry| entry.lock().gate.standing().clone())
     }
 
     /// Which cells stand behind the gate of an attempt, if it is open.
     pub(super) fn stands(&self, attempt: AttemptId) -> Option<Cells> {
-        self.get(attempt).map(|entry| entry.lock().1.stands().clone())
+        self.get(attempt).map(|entry| entry.lock().gate.stands().clone())
     }
 
     /// Lets the streams of another link write. One of the old link that was let in goes on: what it writes is verified like any other.
     pub(super) fn relink(&self, attempt: AttemptId, link: LinkNo) {
         if let Some(entry) = self.get(attempt) {
-            entry.lock().0 = link;
+            entry.lock().link = link;
         }
     }
 
@@ -86,29 +95,50 @@ impl StreamContext {
         }
     }
 
-    /// Verifies a record, and copies it through a gate as the pages from `first` on of block `block`. Of a damaged one, the pages
-    /// before the damage are copied.
+    /// Verifies some `pages` of a record, and copies them through a gate as the pages from `first` on of block `block`. Of a damaged
+    /// record, the pages before the damage are copied.
     pub(super) fn place_record(
         &self,
         (gate, generation, block): (AttemptId, Generation, u32),
         (format, first): (&Format, u16),
-        (key, record): (&Key, &[u8]),
+        (key, record, pages): (&Key, &[u8], Range<u16>),
     ) -> bool {
         let entry = self.gates.get(gate);
-        format.verify_pages(key, record, |layer, bytes| {
-            let Some(entry) = &entry else { return };
-            let gate = entry.lock();
-            let Place::Write(slot, name) = gate.1.place(generation, first + layer, block) else { return };
-            // The page's lock keeps the slot's next user waiting if the gate closes now. No other reader has this block.
-            let (slab, index) = self.pages.find(first + layer);
-            let mut page = slab.write(slot.0 as usize, index);
-            drop(gate);
-            page.copy_from_slice(bytes);
-            drop(page);
-            let stated = format.checksum(record, layer);
-            let digest = if name == key.name { stated } else { cell_digest(&name, layer, bytes) };
-            entry.lock().1.placed(first + layer, block, digest, stated);
+        format.verify_some(key, record, pages, |layer, bytes| {
+            let (Some(entry), stated) = (&entry, format.checksum(record, layer)) else { return };
+            self.place(entry, (generation, first + layer, block), stated, |page, name| {
+                page.copy_from_slice(bytes);
+                if *name == key.name { stated } else { cell_digest(name, layer, bytes) }
+            });
         })
+    }
+
+    /// Has `copy` fill a page, if the gate wants it. That returns the digest of what is there now. False if the gate is closed.
+    fn place(
+        &self,
+        entry: &Entry,
+        (generation, layer, block): (Generation, u16, u32),
+        expected: u64,
+        copy: impl FnOnce(&mut [u8], &BlockHash) -> u64,
+    ) -> bool {
+        let mut open = entry.lock();
+        // After a lost link, two streams may bring one page.
+        while open.claimed.contains(&(layer, block)) {
+            MutexGuard::unlocked(&mut open, std::thread::yield_now);
+        }
+        let (slot, name) = match open.gate.place(generation, layer, block) {
+            Place::Write(slot, name) => (slot, name),
+            other => return other == Place::Stands,
+        };
+        // The page's lock keeps the slot's next user waiting if the gate closes now. Taking it does not wait in practice: a slot is given
+        // out only when no stream reads it any more.
+        let (slab, index) = self.pages.find(layer);
+        let mut page = slab.write(slot.0 as usize, index);
+        open.claimed.push((layer, block));
+        let digest = MutexGuard::unlocked(&mut open, move || copy(&mut page, &name));
+        open.claimed.retain(|claimed| *claimed != (layer, block));
+        open.gate.placed(layer, block, digest, expected);
+        true
     }
 }
 
@@ -127,7 +157,7 @@ async fn copy_cells(context: &StreamContext, link: LinkNo, stream: quinn::RecvSt
     let span = Span { layer: header.layer, layers: header.layers, block: header.block, blocks: header.blocks };
     let entry = context.gates.get(attempt);
     let admits = |entry: &Entry| {
-        let (asks, gate) = &mut *entry.lock();
+        let OpenGate { link: asks, gate, .. } = &mut *entry.lock();
         *asks == link && gate.admit(generation, &span)
     };
     let result = match entry.as_ref().filter(|entry| admits(entry)) {
@@ -151,24 +181,14 @@ async fn copy_admitted(
     generation: Generation,
 ) -> Result<(), String> {
     while let Some(cell) = reader.next_cell().await.map_err(|e| e.to_string())? {
-        let (_, gate) = &mut *entry.lock();
-        match gate.place(generation, cell.layer, cell.block) {
-            Place::Write(slot, name) => {
-                let digest = write(&context.pages, slot, &cell, &name);
-                gate.placed(cell.layer, cell.block, digest, cell.digest);
-            }
-            Place::Stands => {}
-            Place::Closed => return Err("the KV transfer has ended".into()),
+        // The digest is of what is in the slot, not of what was on the wire.
+        let copy = |page: &mut [u8], name: &BlockHash| {
+            cell.copy_to(page);
+            cell_digest(name, cell.layer, page)
+        };
+        if !context.place(entry, (generation, cell.layer, cell.block), cell.digest, copy) {
+            return Err("the KV transfer has ended".into());
         }
     }
     Ok(())
-}
-
-/// Copies a cell into its slot and digests what now stands there, not what was on the wire.
-/// The wait for the cell's lock is not one in practice: a slot is given out only when no stream reads it any more.
-fn write(pages: &Pages, slot: Slot, cell: &Cell<'_>, name: &BlockHash) -> u64 {
-    let (slab, index) = pages.find(cell.layer);
-    let mut bytes = slab.write(slot.0 as usize, index);
-    cell.copy_to(&mut bytes);
-    cell_digest(name, cell.layer, &bytes)
 }

@@ -369,13 +369,13 @@ impl Tier {
 
     /// Copies a record that is a file of its own through a gate, with the head's.
     fn read_plain(&self, key: &Key, to: (AttemptId, Generation, u32), Records { model, head, .. }: &mut Records) -> Read {
-        let place = |format: &Format, record: &[u8]| self.context.place_record(to, (format, 0), (key, record));
+        let place = |format: &Format, record: &[u8]| self.context.place_record(to, (format, 0), (key, record, 0..format.layers()));
         self.read(key, model, place).map_or_else(identity, |format| {
             if let Some((own, record)) = self.directory().head().zip(head.as_mut())
                 && self.directory().read_head(key, record)
             {
                 self.throttle.iter().for_each(|throttle| throttle.wait(record.len()));
-                self.context.place_record(to, (own, format.layers()), (key, record));
+                self.context.place_record(to, (own, format.layers()), (key, record, 0..own.layers()));
             }
             if self.is_bare(model.len() as u64) { Read::Bare } else { Read::Hit }
         })

@@ -37,6 +37,10 @@ pub struct NodeDetails {
     pub paths: Vec<super::PathSample>,
     /// How long its engine has made no progress, in whole seconds; 0 unless that is far longer than its step should take.
     pub engine_stalled_s: u32,
+    /// `Some` if it computes sequences that are larger than its GPU's pool.
+    pub kv_offload: Option<crate::device::KvOffload>,
+    /// What makes it slower than its hardware allows, each with its cure, for `millctl doctor`.
+    pub warnings: Vec<(String, String)>,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

@@ -110,6 +110,12 @@ impl LogitsOptions {
     pub fn is_plain(&self) -> bool {
         *self == Self::default()
     }
+
+    /// Whether only the host can tell what a token does to the choice of the next one.
+    #[must_use]
+    pub const fn needs_each_token(&self) -> bool {
+        self.grammar.is_some() || self.thinking.is_some() || !self.bad_words.is_empty()
+    }
 }
 
 /// Keep the KV of a prompt's first `tokens` for `seconds` after its last use.

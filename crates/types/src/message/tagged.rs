@@ -117,6 +117,8 @@ tables! {
         121 optional: rtt_us,
         122 optional: paths,
         140 optional: engine_stalled_s,
+        150 optional: kv_offload,
+        151 optional: warnings,
     }
 }
 

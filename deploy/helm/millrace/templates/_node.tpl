@@ -76,6 +76,11 @@ spec:
         {{- end }}
         - name: CPU_REQUEST
           valueFrom: {resourceFieldRef: {resource: requests.cpu, divisor: "1"}}
+        - {name: XDG_CACHE_HOME, value: /node-cache}
+        {{- if .values.gpu }}
+        - {name: CUDA_CACHE_PATH, value: /node-cache/cuda}
+        - {name: CUDA_CACHE_MAXSIZE, value: "4294967296"}
+        {{- end }}
         {{- if $fetches }}
         - {name: HF_HUB_CACHE, value: /hub-cache}
         # Coordinators may start at the same time.
@@ -100,6 +105,7 @@ spec:
       {{- include "millrace.probes" .root | nindent 6 }}
       volumeMounts:
         - {name: certs, mountPath: /certs, readOnly: true}
+        - {name: node-cache, mountPath: /node-cache}
         {{- range $models }}
         - {name: model-{{ .key }}, mountPath: /models/{{ .key }}, readOnly: true}
         {{- end }}
@@ -136,6 +142,8 @@ spec:
     - name: adapter-cache
       emptyDir: {}
     {{- end }}
+    - name: node-cache
+      {{- .values.cacheVolume | default (dict "emptyDir" dict) | toYaml | nindent 6 }}
     - name: certs
       secret: {secretName: {{ $cluster }}-{{ .component }}-tls}
     {{- range $models }}
@@ -213,6 +221,9 @@ spec:
 {{- end }}
 {{- with $values.kvHostSize }}
 - --kv-host-size={{ . }}
+{{- end }}
+{{- if $values.kvOffload }}
+- --kv-offload
 {{- end }}
 {{- with .disk }}
 - --kv-disk={{ .path }}

@@ -62,7 +62,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+  capabilities: {drop: [ALL]{{ if .values.ipcLock }}, add: [IPC_LOCK]{{ end }}}
 resources:
   {{- toYaml .values.resources | nindent 2 }}
 {{- end -}}

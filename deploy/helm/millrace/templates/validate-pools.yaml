@@ -42,6 +42,8 @@
     {{- end -}}
   {{- else if eq .model.kvDtype "fp8" -}}
     {{- fail (printf "models.%s.kvDtype fp8 needs gpu: true; on a CPU, use int8" .model.key) -}}
+  {{- else if $values.kvOffload -}}
+    {{- fail (printf "%s.kvOffload needs gpu: true; a CPU node has all its KV in host memory" $at) -}}
   {{- else if $values.kvHostSize -}}
     {{- fail (printf "%s.kvHostSize needs gpu: true; on a CPU, kvCacheSize sizes the one KV pool" $at) -}}
   {{- end -}}

@@ -42,10 +42,10 @@ unsafe impl DeviceRepr for Slots {}
 /// Bytes of a device's slot, and their place in the host's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CellRun {
-    device: usize,
-    cell: usize,
-    host: usize,
-    bytes: usize,
+    pub(super) device: usize,
+    pub(super) cell: usize,
+    pub(super) host: usize,
+    pub(super) bytes: usize,
     entry_bytes: usize,
     first_entry: usize,
     tokens_per_entry: usize,
@@ -56,7 +56,7 @@ pub struct CellRun {
 pub struct ShardLayer {
     attends: Option<(CellShape, usize)>,
     is_windowed: bool,
-    runs: Vec<CellRun>,
+    pub(super) runs: Vec<CellRun>,
 }
 
 /// What each slot of a pool holds.

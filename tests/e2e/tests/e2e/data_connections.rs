@@ -27,9 +27,9 @@ mod quick {
         let names = threads.filter_map(|thread| std::fs::read_to_string(thread.unwrap().path().join("comm")).ok());
         assert_eq!(names.filter(|name| name.starts_with("lane-")).count(), 3);
 
-        for count in ["0", "9", "many"] {
+        for count in ["0", "33", "many"] {
             let refused = cluster.millctl(&["local", "up", "--model", "unused", "--data-connections", count]).await;
-            assert!(refused.stderr.contains("expected 1 to 8 data connections"), "{refused:?}");
+            assert!(refused.stderr.contains("expected 1 to 32 data connections"), "{refused:?}");
         }
     }
 }

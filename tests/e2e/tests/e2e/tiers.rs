@@ -398,3 +398,17 @@ mod quick {
         sessions.equal_uncached_answers(&cluster).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_history_on_the_decode_nodes_disk_is_not_transferred() {
+    let cluster = Cluster::start_with(plan(48, "split"), &DISK).await;
+    let history = prompt(1, FIRST_TOKENS);
+    let first = ask(&cluster, &history).await;
+    stored(&cluster.dir().join("kv/decode-1"), FIRST_TOKENS / 16).await;
+    flood(&cluster).await;
+    assert_eq!(ask(&cluster, &history).await.ids, first.ids);
+    let list = cluster.until("requests list", |list| list["requests"].as_array().unwrap().len() == 10).await;
+    let mut sent = Vec::from_iter(list["requests"].as_array().unwrap().iter().map(|request| request["kv_bytes"].as_u64().unwrap()));
+    sent.sort_unstable();
+    assert!(sent[0] == 0 && sent[1] > 0, "{sent:?}");
+}

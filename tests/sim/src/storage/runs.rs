@@ -135,9 +135,7 @@ impl Storage {
         let disk = &self.run_disks[access.host];
         let record = |files: &Files, file, index| Some(files.get(file)?.0.get(index as usize)?.1.clone());
         let (main, window) = (record(&disk.runs, &read.location.run, read.location.index), record(&disk.windows, &read.key, 0));
-        let mut load = |record: Option<Vec<u8>>| {
-            record.map_or(Read::Missing, |record| self.load(access, &read.key, (read.gate, read.generation, read.block), &record))
-        };
+        let mut load = |record: Option<Vec<u8>>| record.map_or(Read::Missing, |record| self.load_slice(access, read, &record));
         match load(main) {
             Read::Bare | Read::Hit if read.window => {
                 if load(window).is_intact() {

@@ -115,7 +115,9 @@ impl Storage {
         let mut load = |file: Key, index: Option<u32>| {
             let Some((bytes, _)) = self.shared.get(&file) else { return Read::Missing };
             let record = index.map_or(&bytes[..], |index| bytes.chunks(each).nth(index as usize).unwrap_or_default()).to_vec();
-            let result = self.load(access, &read.key, (read.gate, read.generation, read.block), &record);
+            let to = (read.gate, read.generation, read.block);
+            let result =
+                if index.is_some() { self.load_slice(access, read, &record) } else { self.load(access, &read.key, to, &record) };
             if result == Read::Damaged {
                 self.shared.remove(&file);
             }

@@ -9,7 +9,7 @@ use crate::identity::Owner;
 use crate::ids::{BlockHash, Slot, Time};
 use crate::planted::{TierBug, planted_tier};
 use crate::pool::Pool;
-use crate::tier::run::{Location, RunPages, RunRead, RunWrite};
+use crate::tier::run::{Location, RunPages, RunRead, RunWrite, Slice};
 use crate::tier::shared::Group;
 use crate::tier::{Job, Key};
 
@@ -71,18 +71,18 @@ impl Store {
         self.backlog.len() + self.queue.len()
     }
 
-    /// Starts a [`Job::Read`]. With runs it reads a window record only if the load `needs_window`.
-    pub fn read_record(&mut self, now: Time, job: Job, chain: &[BlockHash], needs_window: bool) {
+    /// Starts a [`Job::Read`]. With runs it reads a window record only if the load `needs_window`, and only a `slice` of the other.
+    pub fn read_record(&mut self, now: Time, job: Job, chain: &[BlockHash], needs_window: bool, slice: Slice) {
         let job = match job {
             Job::Read { key, gate, generation, block } if self.groups.blocks > 0 => {
                 let group = Group::of(key.owner, chain, block as usize, self.groups.blocks);
                 let location =
                     Location { run: group.first, index: block % self.groups.blocks as u32, record_bytes: self.bare_record_bytes() };
                 let window = needs_window && self.bare_bytes.is_some();
-                Job::ReadShared(RunRead { key, location, window, gate, generation, block }, group)
+                Job::ReadShared(RunRead { key, location, window, gate, generation, block, slice }.into(), group)
             }
             Job::Read { key, gate, generation, block } => self.locate_in_run(&key.name).map_or(job, |(location, has_window)| {
-                Job::ReadRun(RunRead { key, location, window: has_window && needs_window, gate, generation, block })
+                Job::ReadRun(RunRead { key, location, window: has_window && needs_window, gate, generation, block, slice })
             }),
             job => job,
         };

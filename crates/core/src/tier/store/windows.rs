@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use super::{QUEUE_MAX, Store};
 use crate::ids::{BlockHash, Time};
 use crate::pool::Pool;
+use crate::tier::run::Slice;
 use crate::tier::{Key, Read};
 
 impl Store {
@@ -52,6 +53,10 @@ impl Store {
     }
 
     pub(super) fn bytes_read(&self, read: &Read) -> u64 {
+        if let Read::Part(Slice { index, of }) = *read {
+            let start = |index: u8| self.record_bytes * u64::from(index) / u64::from(of);
+            return start(index + 1) - start(index);
+        }
         self.bare_bytes.filter(|_| *read != Read::Hit).unwrap_or(self.record_bytes)
     }
 }

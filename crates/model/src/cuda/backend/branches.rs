@@ -22,7 +22,7 @@ impl Cuda {
         let for_experts = self.normed(pass, &norms.routed_input)?;
         let mut both = vec![dense, moe.routed([&for_router, &pass.plan.ids], &for_experts, ops, &self.lora)?];
         if self.group.is_some() {
-            both = self.summed(Tensor::f_stack(&both, 0)?)?.f_unbind(0)?;
+            both = self.summed(self.to_send(Tensor::f_stack(&both, 0)?)?)?.f_to_kind(Kind::Float)?.f_unbind(0)?;
         }
         Ok(norms.shared_output.apply(&both[0])?.f_add(&norms.routed_output.apply(&both[1])?)?)
     }

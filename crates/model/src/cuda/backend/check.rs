@@ -3,9 +3,12 @@
 //! Both sides get the same random inputs for each operation, so no error is diluted by the residual stream or inherited from an
 //! earlier operation, and the worst row counts. Nothing here knows a fast path: it calls what a forward pass calls.
 //!
+//! Kernels change with the size of a step, so `large` repeats the operations at the node's largest.
+//!
 //! `inputs` makes the numbers and the steps, `passes` runs what needs the pool, `matmuls` the rest, and `limits` judges.
 
 mod inputs;
+mod large;
 mod limits;
 mod matmuls;
 mod passes;
@@ -20,6 +23,7 @@ use millrace_types::layout::KvLayout;
 use tch::{Device, Kind, Tensor};
 
 use self::inputs::{Noise, Step};
+pub(crate) use self::large::LargeSteps;
 use self::limits::{Expected, Operation, Rounding};
 use super::Cuda;
 use crate::ModelError;
@@ -42,6 +46,8 @@ struct Scope {
     vocab: usize,
     /// What each layer's random queries are multiplied by. The first side derives it from its weights.
     query_gains: BTreeMap<usize, f64>,
+    /// Set for the check of these steps, in place of the small ones.
+    large: Option<LargeSteps>,
 }
 
 /// One side's way through the operations.
@@ -67,6 +73,16 @@ impl Reference {
     /// Runs all operations of `spec` on the backend that is trusted.
     pub(crate) fn new((backend, model): (&mut Cuda, &Model<Cuda>), spec: &ModelSpec) -> Result<Self, ModelError> {
         let scope = Scope::new(spec.layers.len(), spec.max_positions, spec.vocab_size);
+        Self::record(backend, model, scope, |run| run.all())
+    }
+
+    /// The same in the largest steps.
+    pub(crate) fn of_large(
+        (backend, model): (&mut Cuda, &Model<Cuda>),
+        spec: &ModelSpec,
+        large: LargeSteps,
+    ) -> Result<Self, ModelError> {
+        let scope = Scope { large: Some(large), ..Scope::new(spec.layers.len(), spec.max_positions, spec.vocab_size) };
         Self::record(backend, model, scope, |run| run.all())
     }
 
@@ -125,12 +141,15 @@ impl Cuda {
 
 impl Scope {
     fn new(layers: usize, positions: usize, vocab: usize) -> Self {
-        Self { layers, positions, vocab, query_gains: BTreeMap::new() }
+        Self { layers, positions, vocab, query_gains: BTreeMap::new(), large: None }
     }
 }
 
 impl<'a> Run<'a> {
     fn all(&mut self) -> Result<(), ModelError> {
+        if let Some(large) = self.scope.large {
+            return self.large(large);
+        }
         self.matmuls()?;
         self.backend.pool.restart(true);
         Step::short(self.scope.positions).iter().try_for_each(|step| self.whole_pass(step))?;
@@ -157,7 +176,7 @@ impl<'a> Run<'a> {
     /// Records or compares what an operation gave. Each index before its last side is a row.
     fn take(&mut self, name: &str, operation: Operation, result: Result<Tensor, ModelError>) -> Result<(), ModelError> {
         // The download also waits for the device, so an error of a kernel is laid to its own operation.
-        let rows = result.and_then(|result| downloaded(&result)).map_err(|error| match error {
+        let rows = result.and_then(|result| downloaded(&self.kept(result)?)).map_err(|error| match error {
             ModelError::Gpu(GpuError::Library(_)) => error,
             _ => ModelError::other(format!("{name} failed: {}", error.summary())),
         })?;

@@ -29,7 +29,9 @@ impl Cuda {
     /// A padded pass for `rows`, which have the device's slots, if they allow one.
     pub(super) fn begin_padded<'a>(&mut self, rows: &mut [Row<'a>]) -> Result<Option<Pass<'a>>, ModelError> {
         let (results, ordered) = (rows.iter().filter(|row| row.sample.is_some()).count(), self.graph_mode.take());
-        let Some(size) = self.padded_size(rows).filter(|_| self.graphs.is_some()) else { return Ok(None) };
+        let Some(size) = self.padded_size(rows).filter(|_| self.graphs.is_some() && !self.pool.is_beside_load()) else {
+            return Ok(None);
+        };
         rows.sort_by_key(|row| row.sample.is_none());
         let uploaded = self.with_buffer(|this, buffer| buffer.upload(rows, this.ground(), &this.pool))?;
         let Some(PaddedPlan { plan, rope, sequences, sampling }) = uploaded else {
@@ -72,7 +74,8 @@ impl Cuda {
         // LongRoPE has rows that do not sample. They go last, unless states or other ranks depend on the order.
         let may_reorder = self.is_alone && !self.is_recurrent && results > 0 && rows.iter().any(|row| row.long_rope);
         let fits = self.graphs.as_ref().is_none_or(|graphs| graphs.buffer.takes(rows));
-        let is_decode = fits && rows.iter().all(is_replayable) && (results == rows.len() || may_reorder);
+        let is_decode =
+            fits && rows.iter().all(is_replayable) && (results == rows.len() || may_reorder) && self.pool.overflow(rows) == 0;
         let size = padded_rows(rows.len()).filter(|_| is_decode)?;
         let context = self.sparse_positions.map_or(Some(0), |positions| Sequences::graph_context(rows, size, positions))?;
         Some(Size { rows: size, context })
@@ -108,7 +111,7 @@ impl Cuda {
             return self.pool.wait();
         }
         if let (Some(padded), true) = (&pass.padded, self.has_head) {
-            pass.launched = Some(pass.sampling.launch(padded.output()?, self.ops.as_ref())?);
+            pass.launched = Some(self.sample(&pass.sampling, padded.output()?, None)?);
         }
         self.prepare_next(pass)?;
         self.pool.spill_step(&pass.plan.spans)?;

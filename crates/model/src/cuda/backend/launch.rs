@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 
 use millrace_kernels::cuda::{Landing, Staging};
-use tch::Tensor;
 
 use super::{Cuda, Pass};
 use crate::ModelError;
@@ -15,7 +14,7 @@ use crate::backend::{Launcher, Row, Sample, Tokens};
 use crate::cuda::graphs::is_replayable;
 use crate::cuda::padded::ROWS_MAX;
 use crate::cuda::plan::Spans;
-use crate::cuda::sample::draw_of;
+use crate::cuda::sample::Results;
 use crate::sampler::{Output, RowSample};
 use crate::tensors::on_device;
 
@@ -35,8 +34,7 @@ struct InFlight {
     /// First, so that the download has ended when its buffers are dropped.
     downloaded: Landing,
     host: Staging,
-    /// `[rows, 2]` in i32: each row's token and the bits of its log probability.
-    sampled: Tensor,
+    results: Results,
 }
 
 impl Cuda {
@@ -62,17 +60,18 @@ impl Cuda {
             let before = self.launches.passes.back().expect("a pass ahead follows a launched one");
             let mut ids = pass.plan.ids.f_narrow(0, 0, pass.rows.len() as i64)?;
             // A row whose logits are not finite samples -1, which must not index the embedding.
-            ids.f_copy_(&before.sampled.f_select(1, 0)?.f_index_select(0, &ids)?.f_clamp_min(0)?)?;
+            ids.f_copy_(&before.results.tokens()?.f_index_select(0, &ids)?.f_clamp_min(0)?)?;
         }
         Ok(Pass { is_launched: tokens.is_some(), ..pass })
     }
 
     pub(super) fn finish_launch(&mut self, mut pass: Pass<'_>) -> Result<(), ModelError> {
         let logits = pass.padded.as_ref().expect("a launched pass is padded").output()?;
-        let sampled = pass.sampling.launch(logits, self.ops.as_ref())?.tokens.expect("a launched pass samples on the device");
+        let results =
+            self.sample(&pass.sampling, logits, Some(&pass.plan.ids))?.results.expect("a launched pass samples on the device");
         let gpu = self.pool.gpu().expect("only a GPU's pool has graphs");
-        let mut host = self.launches.spare.pop().map_or_else(|| gpu.staging(2 * ROWS_MAX), Ok)?;
-        let downloaded = gpu.download_staged(on_device(&sampled), sampled.numel(), &mut host)?;
+        let mut host = self.launches.spare.pop().map_or_else(|| gpu.staging(Results::ROW_WORDS_MAX * ROWS_MAX), Ok)?;
+        let downloaded = gpu.download_staged(on_device(&results.words), results.words.numel(), &mut host)?;
         self.prepare_next(&mut pass)?;
         let spans =
             Spans { written: std::mem::take(&mut pass.plan.spans.written), numbers: pass.plan.spans.numbers.shallow_clone() };
@@ -80,7 +79,7 @@ impl Cuda {
             true => self.launches.unmirrored = Some(spans),
             false => self.pool.start_mirror(&spans)?,
         }
-        self.launches.passes.push_back(InFlight { downloaded, host, sampled });
+        self.launches.passes.push_back(InFlight { downloaded, host, results });
         Ok(())
     }
 }
@@ -91,16 +90,15 @@ impl Launcher for Cuda {
     }
 
     fn output(&mut self) -> Result<Output, ModelError> {
-        let InFlight { downloaded, mut host, sampled } = self.launches.passes.pop_front().expect("a pass has been launched");
+        let InFlight { downloaded, mut host, results } = self.launches.passes.pop_front().expect("a pass has been launched");
         // Nobody may hear of its tokens before its pages are locked.
         if self.launches.passes.is_empty() && self.launches.unmirrored.is_some() {
             self.settle()?;
         }
         downloaded.wait()?;
-        let pairs: &[[u32; 2]] = bytemuck::cast_slice(&host.numbers()[..sampled.numel()]);
-        let rows = pairs.iter().map(|pair| RowSample::Sampled(draw_of(*pair))).collect();
+        let (draws, edited) = results.read(bytemuck::cast_slice(host.numbers()));
         self.launches.spare.push(host);
-        Ok(Output { rows, logits: Vec::new() })
+        Ok(Output { rows: draws.into_iter().map(RowSample::Sampled).collect(), logits: Vec::new(), edited })
     }
 
     fn settle(&mut self) -> Result<(), ModelError> {

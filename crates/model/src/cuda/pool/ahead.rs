@@ -31,7 +31,7 @@ impl Pool {
     pub(in crate::cuda) fn expected<'a>(&'a self, rows: &[Row<'a>]) -> Vec<Row<'a>> {
         let Some(Prepared::Tables(tables)) = &self.prepared else { return Vec::new() };
         let later = |sample| match sample {
-            Sample::Token { sampling, position } => Sample::Token { sampling, position: position + 1 },
+            Sample::Token { sampling, position, edits } => Sample::Token { sampling, position: position + 1, edits },
             Sample::Logits => Sample::Logits,
         };
         let next = |(row, [_, table]): (&Row<'a>, &'a [Vec<Slot>; 2])| Row {

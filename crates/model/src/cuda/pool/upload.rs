@@ -19,7 +19,9 @@ impl Pool {
         &mut self,
         rows: &[Row<'a>],
         prefetches: &[Prefetch],
+        is_beside_load: bool,
     ) -> Result<(Vec<Row<'a>>, Vec<Landing>), ModelError> {
+        self.choose_streamed(rows, is_beside_load)?;
         let mut known = self.take_prepared(rows);
         let mut claimed = [self.claim_blocks(rows, &known), self.claim_windows(rows)];
         if self.rebalance(&claimed, prefetches)? {
@@ -36,9 +38,9 @@ impl Pool {
             ),
         })?;
         placed.extend(self.fill_windows(&claimed[1]).expect("the boundary leaves room for the step's windows"));
-        let rows: Vec<Row> = rows.iter().zip(known).map(|(row, known)| self.row_on_device(row, known)).collect();
-        let landings = self.upload((&rows, &claimed[1]), &placed, prefetches).inspect_err(|_| self.forget_all())?;
-        Ok((rows, landings))
+        let on_device: Vec<Row> = rows.iter().zip(known).map(|(row, known)| self.row_on_device(row, known)).collect();
+        let landings = self.upload((rows, &on_device), &claimed[1], &placed, prefetches).inspect_err(|_| self.forget_all())?;
+        Ok((on_device, landings))
     }
 
     /// Gives slots to the recurrent states of `rows` alone, and waits for their uploads.
@@ -48,17 +50,19 @@ impl Pool {
         let claimed = [Vec::new(), self.claim_windows(rows)];
         self.rebalance(&claimed, &[])?;
         let placed = self.fill_windows(&claimed[1]).expect("the boundary leaves room for the step's windows");
-        let landings = self.upload((&[], &claimed[1]), &placed, &[]).inspect_err(|_| self.forget_all())?;
+        let landings = self.upload((&[], &[]), &claimed[1], &placed, &[]).inspect_err(|_| self.forget_all())?;
         landings.iter().try_for_each(Landing::wait)
     }
 
     /// Claims the blocks of `rows` but for the first of each, whose slots are `known`.
     fn claim_blocks(&mut self, rows: &[Row], known: &[Vec<Slot>]) -> Vec<Need> {
         let layout = self.layout;
-        self.map.claim(rows.iter().zip(known).flat_map(|(row, known)| {
+        let needs = rows.iter().zip(known).flat_map(|(row, known)| {
             let (read, end) = (layout.blocks(row.start as usize), layout.blocks(row.end() as usize));
             (known.len()..end).map(move |block| Need { host: row.table[block].0 as usize, read: block < read })
-        }))
+        });
+        let needs: Vec<Need> = needs.filter(|need| self.streamed_slot(need.host).is_none()).collect();
+        self.map.claim(needs.into_iter())
     }
 
     /// See [`crate::backend::Backend::device_report`].
@@ -83,25 +87,29 @@ impl Pool {
 
     /// `table` has the device's slots of its first blocks.
     pub(super) fn row_on_device<'a>(&self, row: &Row<'a>, mut table: Vec<Slot>) -> Row<'a> {
-        let slot = |host: &Slot| Slot(self.map.slot_of(host.0 as usize).expect("the step's blocks are placed") as u32);
+        let find = |host: usize| self.streamed_slot(host).or_else(|| self.map.slot_of(host));
+        let slot = |host: &Slot| Slot(find(host.0 as usize).expect("the step's blocks are placed") as u32);
         table.extend(row.table[table.len()..self.layout.blocks(row.end() as usize)].iter().map(slot));
         Row { table: table.into(), ..*row }
     }
 
-    /// The step's own uploads use the compute stream, where they do not queue behind prefetches.
+    /// The rows come with the host's slots and with the device's. Their own uploads do not queue behind prefetches.
     fn upload(
         &mut self,
-        (rows, windows): (&[Row], &[Need]),
+        (on_host, rows): (&[Row], &[Row]),
+        windows: &[Need],
         placed: &[Placed],
         prefetches: &[Prefetch],
     ) -> Result<Vec<Landing>, ModelError> {
-        let uploads = self.assign(placed)?;
+        let mut uploads = self.assign(placed)?;
         self.assign_written(rows)?;
         self.write_back_read_states(rows)?;
         let windows: Vec<usize> = self.uploaded_windows(windows.iter().map(|need| need.host)).collect();
         if let Kernels::Gpu(gpu) = &mut self.kernels {
-            gpu.order_after_prefetch(rows.iter().flat_map(|row| row.table.iter()).map(|slot| slot.0 as usize).chain(windows))?;
+            let slots = rows.iter().flat_map(|row| row.table.iter()).map(|slot| slot.0 as usize);
+            gpu.order_after_prefetch(slots.filter(|slot| *slot < self.map.capacity()).chain(windows))?;
         }
+        self.take_layered(on_host, &mut uploads)?;
         let landings = uploads.iter().map(|upload| self.load(upload)).collect::<Result<_, _>>()?;
         self.start_prefetches(prefetches)?;
         Ok(landings)

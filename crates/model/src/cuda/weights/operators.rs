@@ -43,7 +43,8 @@ impl ScaledMm {
     pub(super) fn of(matrix: &QuantizedMatrix, capability: (i32, i32), target: &Target) -> Result<Option<Self>, ModelError> {
         let (rows, columns) = (matrix.rows, matrix.groups.len());
         let has_kernel = match equal_groups(&matrix.groups) {
-            Some(group) if group == columns => capability >= (8, 9),
+            // On other cards, LibTorch 2.11 clears this operator's workspace on the default stream (PyTorch issue 177651).
+            Some(group) if group == columns => matches!(capability.0, 9 | 10),
             Some(PackedOps::FP8_GROUP) => capability.0 == 9 && columns.is_multiple_of(PackedOps::FP8_GROUP),
             _ => false,
         };

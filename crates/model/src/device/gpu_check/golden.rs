@@ -4,14 +4,14 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_types::device::Prefetch;
-use millrace_types::engine::{Engine, StepInput, StepRow};
+use millrace_types::device::{KvOffload, Prefetch};
+use millrace_types::engine::{Engine, RowOutput, StepInput, StepRow};
 use millrace_types::ids::TokenId;
 use millrace_types::layout::KvLayout;
 use serde_json::{Value, from_value};
 use tch::Device;
 
-use super::{Outcome, Report, Target};
+use super::{Outcome, Report, Target, sampling};
 use crate::backend::Row;
 use crate::bench::greedy_row;
 use crate::device::probe::relative_error;
@@ -53,6 +53,17 @@ pub(super) fn check(folder: &Path, asked: Target, report: &mut Report) -> Outcom
     report.check(name, "KV transfer between CPU and device", || in_turns(&mut [load(slots)?, cpu(Dtype::F32)?], goldens, 7));
     let longest = goldens.iter().map(|golden| golden.blocks(layout)).max().unwrap_or(1);
     report.check(name, "eviction to host memory and prefetch", || evicting(&mut load(longest)?, goldens));
+    report.check(name, "sampling options", || {
+        let rows = Vec::from_iter(sequences(goldens, layout).iter().map(|sequence| sequence.row(usize::MAX)));
+        sampling::check(&mut load(slots)?, &mut cpu(Dtype::F32)?, &rows, TOLERANCE)
+    });
+    if checkpoint.spec().kv_offload_obstacle().is_none() {
+        report.check(name, "a step beside a load", || beside_a_load(&mut load(slots)?, &mut cpu(Dtype::F32)?, goldens));
+        let holds = |blocks: &usize| KvOffload::new(*blocks as u32, layout.layers, 0).longest_blocks() >= longest;
+        let offloading = Target { paths: target.paths.offloading_kv(true), ..target };
+        let blocks = [slots, (1..longest).find(holds).unwrap_or(longest)];
+        report.check(name, "KV offload", || streaming(&mut offloading.load(checkpoint, Dtype::F32, blocks)?, goldens));
+    }
     let target = asked.checked(checkpoint, Dtype::Bf16, report);
     report.check(name, "golden logits in bf16", || {
         let engine = &mut target.load(checkpoint, Dtype::Bf16, [slots; 2])?;
@@ -113,6 +124,46 @@ fn evicting(engine: &mut ModelEngine, goldens: &[Golden]) -> Outcome {
     if was_evicted || goldens.len() == 1 { Ok(()) } else { Err("no block came back from host memory".into()) }
 }
 
+/// One sequence at a time, on a device that is as small as it can be for the longest.
+fn streaming(engine: &mut ModelEngine, goldens: &[Golden]) -> Outcome {
+    let mut longest = 0;
+    for sequence in &mut sequences(goldens, engine.layout()) {
+        while !sequence.is_finished() {
+            step(engine, std::slice::from_mut(sequence), 16, Vec::new())?;
+        }
+        longest = longest.max(engine.layout().blocks(sequence.done));
+    }
+    let report = engine.device_report().unwrap_or_default();
+    if report.streamed_bytes > 0 || longest <= report.blocks as usize { Ok(()) } else { Err("no block was streamed".into()) }
+}
+
+/// Each layer of a prompt's history reaches the host as late as a node allows. Until then its pages hold NaNs.
+fn beside_a_load(engine: &mut ModelEngine, source: &mut ModelEngine, goldens: &[Golden]) -> Outcome {
+    let (layout, slab, stored) = (engine.layout(), engine.slab().clone(), source.slab().clone());
+    for mut sequence in sequences(goldens, layout) {
+        let blocks = (sequence.golden.prompt.len() - 1) / usize::from(layout.block_tokens);
+        if blocks == 0 {
+            continue;
+        }
+        step(source, std::slice::from_mut(&mut sequence), blocks * usize::from(layout.block_tokens), Vec::new())?;
+        let history = &sequence.slots[..blocks];
+        let arrive = |page: u16| {
+            let slots = history.iter().filter(|_| page < layout.layers);
+            slots.for_each(|slot| slab.write(*slot, page.into()).copy_from_slice(&stored.read(*slot, page.into())));
+        };
+        history.iter().for_each(|slot| (0..layout.layers.into()).for_each(|page| slab.write(*slot, page).fill(0xff)));
+        (0..2).for_each(arrive);
+        let mut input = StepInput::new(vec![sequence.row(usize::MAX)]);
+        input.repeatable = true;
+        let output = engine.execute(input, &mut |layer| {
+            arrive(layer + 2);
+            ControlFlow::Continue(())
+        })?;
+        sequence.golden.check(0, &output.rows[0])?;
+    }
+    Ok(())
+}
+
 /// The prompts whose first logits are beyond the tolerance. Rounding may send a token to another expert, which gives other logits and
 /// is no fault, so a model with experts may have a few. Even those must be nearer than logits of 0.
 fn far_in_bf16<'a>(engine: &mut ModelEngine, goldens: &'a [Golden], has_experts: bool) -> Outcome<Vec<&'a Golden>> {
@@ -167,20 +218,26 @@ fn step(engine: &mut ModelEngine, sequences: &mut [Sequence], chunk: usize, pref
     let output = engine.execute(input, &mut |_| ControlFlow::Continue(()))?;
     for ((Sequence { golden, done, .. }, row), output) in sequences.iter_mut().zip(rows).zip(output.rows) {
         *done = row.end() as usize;
-        let Some(top) = done.checked_sub(golden.prompt.len()).map(|position| &golden.top[position]) else { continue };
-        let got = output.token.map(|token| (token.id, token.logprob));
-        let is_near = |a: f32, b: f32| (a - b).abs() <= TOLERANCE;
-        let is_right = |&(id, logprob): &(TokenId, f32)| {
-            is_near(logprob, top[0].1) && got.is_some_and(|got| got.0 == id && is_near(got.1, logprob))
-        };
-        if !top.iter().any(is_right) {
-            return Err(format!("after {done} tokens: token and log probability {got:?}, expected {:?}", top.first()).into());
-        }
+        done.checked_sub(golden.prompt.len()).map_or(Ok(()), |position| golden.check(position, &output))?;
     }
     Ok(())
 }
 
 impl Golden {
+    /// Whether the token at a position of the output is right.
+    fn check(&self, position: usize, output: &RowOutput) -> Outcome {
+        let (top, got) = (&self.top[position], output.token.as_ref().map(|token| (token.id, token.logprob)));
+        let is_near = |a: f32, b: f32| (a - b).abs() <= TOLERANCE;
+        let is_right = |&(id, logprob): &(TokenId, f32)| {
+            is_near(logprob, top[0].1) && got.is_some_and(|got| got.0 == id && is_near(got.1, logprob))
+        };
+        let done = self.prompt.len() + position;
+        match top.iter().any(is_right) {
+            true => Ok(()),
+            false => Err(format!("after {done} tokens: token and log probability {got:?}, expected {:?}", top.first()).into()),
+        }
+    }
+
     fn blocks(&self, layout: KvLayout) -> usize {
         layout.blocks(self.prompt.len() + self.output.len())
     }

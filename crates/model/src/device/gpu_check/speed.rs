@@ -12,14 +12,14 @@ use millrace_checkpoint::{
 };
 use millrace_types::device::Prefetch;
 use millrace_types::engine::{Engine, StepInput, StepRow};
-use millrace_types::ids::TokenId;
+use millrace_types::ids::{RequestId, TokenId};
 use millrace_types::layout::{KvDtype, KvLayout};
 use millrace_types::sampling::mix;
 use serde_json::json;
 use tch::{Cuda, Device, Kind, Tensor};
 
 use super::{Outcome, Report, Target};
-use crate::bench::greedy_row;
+use crate::bench::{add_agent_options, greedy_row};
 use crate::engine::{BackendChoice, Source};
 use crate::{Dtype, ModelEngine, pool_size};
 
@@ -33,6 +33,12 @@ const MIXED: [Shape; 2] =
 /// The step that is timed again while [`ARRIVAL_TOKENS`] are uploaded.
 const BESIDE_ARRIVAL: Shape = Shape { prefill: (0, 0), decodes: 8, context: 256 };
 const ARRIVAL_TOKENS: usize = 8192;
+/// The step that is timed again with sampling options.
+const WITH_OPTIONS: Shape = Shape { prefill: (0, 0), decodes: 64, context: 256 };
+/// The step whose history is uploaded first, and then layer by layer.
+const ON_HISTORY: Shape = Shape { prefill: (512, 15_360), decodes: 0, context: 0 };
+/// The step on a device that holds a quarter of its context.
+const STREAMED: Shape = Shape { prefill: (0, 0), decodes: 1, context: POSITIONS - 1 };
 const POSITIONS: usize = 16_384;
 const LAYERS: usize = 32;
 const BLOCK_TOKENS: usize = 16;
@@ -64,7 +70,8 @@ pub(super) fn measure(
     let (flops, bytes) = (matmul_flops(target.device), copied_bytes(target.device));
     println!("bf16 matmul {:.0} TFLOP/s, copy {:.2} TB/s", flops / 1e12, bytes / 1e12);
     millrace_c10d::memory::release_cached(target.device)?;
-    let (name, spec, mut engine) = load(target, own, layers.map(usize::from), millrace_kernels::cuda::device_memory(ordinal)?.0)?;
+    let free_bytes = millrace_kernels::cuda::device_memory(ordinal)?.0;
+    let (name, spec, mut engine) = load(target, own, layers.map(usize::from), free_bytes)?;
     let (layout, weight_bytes) = (engine.layout(), engine.weight_bytes());
     println!("{name}: {:.1} GB of weights, and a KV pool of {} blocks", weight_bytes as f64 / 1e9, engine.slab().slots());
     report.facts["speed"] = json!({
@@ -94,6 +101,60 @@ pub(super) fn measure(
         );
         report.facts["speed"]["decode_beside_upload_ms"] = json!(ms);
     }
+    with_options(&mut engine, spec.max_positions, report)?;
+    if spec.kv_offload_obstacle().is_some() {
+        return Ok(());
+    }
+    on_history(&mut engine, spec.max_positions, report)?;
+    drop(engine);
+    millrace_c10d::memory::release_cached(target.device)?;
+    let offloading = Target { paths: target.paths.offloading_kv(true), ..target };
+    streamed(&mut load(offloading, own, layers.map(usize::from), free_bytes)?.2, spec.max_positions, report)
+}
+
+fn with_options(engine: &mut ModelEngine, positions: usize, report: &mut Report) -> Outcome {
+    let Some(mut rows) = WITH_OPTIONS.rows(engine, positions) else { return Ok(()) };
+    let plain_ms = median(|| Ok(timed(engine, &rows, Vec::new())?.0))?;
+    for (request, row) in (0..).zip(&mut rows) {
+        row.attempt.request = RequestId(request);
+        add_agent_options(row, engine.vocab(), 0.05);
+    }
+    let ms = median(|| Ok(timed(engine, &rows, Vec::new())?.0))?;
+    println!("decode {} with sampling options: {ms:.2} ms, and {plain_ms:.2} without", rows.len());
+    report.facts["speed"]["sampling_options"] = json!({"ms": ms, "plain_ms": plain_ms});
+    Ok(())
+}
+
+/// The history is only in host memory.
+fn on_history(engine: &mut ModelEngine, positions: usize, report: &mut Report) -> Outcome {
+    let Some(rows) = ON_HISTORY.rows(engine, positions) else { return Ok(()) };
+    let mut run = |is_by_layer: bool| {
+        median(|| {
+            rows[0].table.iter().for_each(|slot| drop(engine.slab().write(slot.0 as usize, 0)));
+            let (mut step, begin) = (StepInput::new(rows.clone()), Instant::now());
+            step.repeatable = is_by_layer;
+            engine.execute(step, &mut |_| ControlFlow::Continue(()))?;
+            Ok(begin.elapsed().as_secs_f64() * 1e3)
+        })
+    };
+    let (ms, serial_ms, (new, cached)) = (run(true)?, run(false)?, ON_HISTORY.prefill);
+    println!("prefill {new} on {cached} in host memory: {ms:.2} ms with uploads by layer, and {serial_ms:.2} after one upload");
+    report.facts["speed"]["history_by_layer"] = json!({"ms": ms, "serial_ms": serial_ms});
+    Ok(())
+}
+
+fn streamed(engine: &mut ModelEngine, positions: usize, report: &mut Report) -> Outcome {
+    let offload = engine.device_report().and_then(|report| report.offload);
+    let Some((rows, offload)) = STREAMED.rows(engine, positions).zip(offload) else { return Ok(()) };
+    if rows[0].table.len() > offload.longest_blocks() {
+        return Ok(());
+    }
+    let ms = median(|| Ok(timed(engine, &rows, Vec::new())?.0))?;
+    let upload_ms = offload.upload_us(rows[0].table.len(), offload.blocks as usize) as f64 / 1e3;
+    println!(
+        "decode 1 at {POSITIONS} with --kv-offload on a quarter of that: {ms:.2} ms, and {upload_ms:.2} for its uploads alone"
+    );
+    report.facts["speed"]["kv_offload"] = json!({"ms": ms, "upload_ms": upload_ms});
     Ok(())
 }
 
@@ -110,18 +171,23 @@ fn load(
         let slots = (rest as usize / layout.block_bytes()).min(layout.blocks(POOL_TOKENS_MAX));
         (slots >= layout.blocks(POSITIONS)).then_some(slots)
     };
+    let device_blocks = |slots| if target.paths.kv_offload { POSITIONS / BLOCK_TOKENS / 4 } else { slots };
     let too_small = || format!("{:.1} GB of device memory are free: too little for the timed model", free_bytes as f64 / 1e9);
     if let Some(checkpoint) = own {
         let spec = checkpoint.spec();
         let slots = slots(&spec, checkpoint.kv_layout(KvDtype::Bf16, BLOCK_TOKENS as u16)).ok_or_else(too_small)?;
-        return Ok((checkpoint.path().display().to_string(), spec, target.load(checkpoint, Dtype::Bf16, [slots; 2])?));
+        return Ok((
+            checkpoint.path().display().to_string(),
+            spec,
+            target.load(checkpoint, Dtype::Bf16, [slots, device_blocks(slots)])?,
+        ));
     }
     let fitting = layers.map_or(2..=LAYERS, |layers| layers..=layers).rev().map(llama_8b).find_map(|(config, layout)| {
         let spec = ModelSpec::new(&config, &Extras::default());
         Some((slots(&spec, layout)?, config, layout, spec))
     });
     let (slots, config, layout, spec) = fitting.ok_or_else(too_small)?;
-    let backend = BackendChoice::Cuda { device_blocks: slots, paths: target.paths };
+    let backend = BackendChoice::Cuda { device_blocks: device_blocks(slots), paths: target.paths };
     let engine = ModelEngine::new(Source::Random(&config, layout), &spec, target.settings(Dtype::Bf16, slots), backend)?;
     let name = if config.layers == LAYERS { "llama-8b".into() } else { format!("llama-8b-{}-layers", config.layers) };
     Ok((name, spec, engine))

@@ -1,7 +1,10 @@
-//! Checks the all-reduce of a stage's ranks, which the probe of a single rank cannot.
+//! Checks and times the collectives between ranks, which the probe of a single rank cannot.
 
+use std::time::Instant;
+
+use millrace_c10d::Group;
 use millrace_checkpoint::ModelSpec;
-use tch::{Kind, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use crate::backend::Collective;
 use crate::cuda::StepStream;
@@ -12,6 +15,10 @@ use crate::{ModelError, Settings, tensors};
 const TOKENS: [i64; 3] = [1, 32, 1024];
 /// Each rank adds whole numbers below this, so that the sums of 32 ranks are exact in bf16, in any order.
 const VALUES: i64 = 7;
+/// Bytes of the all-reduce that is timed.
+const TIMED_BYTES: i64 = 64 << 20;
+/// NVLink, PCIe and InfiniBand are faster than this many bytes a second, and TCP seldom is.
+const SLOW_BYTES_PER_S: f64 = 5e9;
 
 /// All ranks of the stage must call it.
 pub(crate) fn check_all_reduce(
@@ -37,6 +44,71 @@ pub(crate) fn check_all_reduce(
         }
     }
     Ok(())
+}
+
+/// The collectives by which data-parallel ranks reach each other's experts. All members of `group` must call it.
+pub(crate) fn check_exchange(
+    group: &Group,
+    hidden_size: usize,
+    (Settings { device, dtype, .. }, paths): (Settings, FastPaths),
+) -> Result<(), ModelError> {
+    let (rank, ranks, _stream) = (group.rank() as i64, group.size() as i64, StepStream::of(device, paths).enter()?);
+    let kind = if ranks <= 32 { tensors::kind(dtype) } else { Kind::Float };
+    let failed = |error: millrace_c10d::Error| ModelError::other(error.to_string());
+    for tokens in TOKENS.map(|tokens| (tokens as u64).div_ceil(ranks as u64) as i64) {
+        let places = Tensor::f_arange(ranks * tokens * hidden_size as i64, (Kind::Int64, device))?.f_view([ranks, tokens, -1])?;
+        let part = |rank: i64| places.f_divide_scalar_mode(rank + 1, "floor")?.f_add_scalar(1)?.f_remainder(VALUES);
+        let (sum, reduced) = ((1..ranks).try_fold(part(0)?, |sum, rank| sum.f_add(&part(rank)?))?, part(rank)?.f_to_kind(kind)?);
+        let gathered = group.all_gather(&places.f_select(0, rank)?.f_to_kind(Kind::Int)?).map_err(failed)?;
+        let scattered = group.reduce_scatter(&part(rank)?.f_to_kind(kind)?).map_err(failed)?;
+        group.all_reduce(&reduced).map_err(failed)?;
+        let results = [
+            ("an all-gather", gathered, places),
+            ("a reduce-scatter", scattered, sum.f_select(0, rank)?),
+            ("an all-reduce", reduced, sum),
+        ];
+        for (name, got, want) in results {
+            if !got.f_equal(&want.f_to_kind(got.kind())?)? {
+                return Err(ModelError::other(format!(
+                    "{name} of {} numbers between data-parallel ranks was wrong; check the links between the GPUs with nccl-tests",
+                    got.numel()
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Times an all-reduce between GPUs. Returns a warning with its cure if that is slow. All members of `group` must call it.
+pub(crate) fn slow_link(
+    (name, group): (&str, &Group),
+    device: Device,
+    paths: FastPaths,
+) -> Result<Option<(String, String)>, ModelError> {
+    if !device.is_cuda() {
+        return Ok(None);
+    }
+    let _stream = StepStream::of(device, paths).enter()?;
+    let numbers = Tensor::f_zeros([TIMED_BYTES / 4], (Kind::Float, device))?;
+    let mut seconds = f64::MAX;
+    // The first also waits for the other ranks.
+    for _ in 0..3 {
+        let began = Instant::now();
+        group.all_reduce(&numbers).map_err(|error| ModelError::other(error.to_string()))?;
+        numbers.f_double_value(&[0])?;
+        seconds = seconds.min(began.elapsed().as_secs_f64());
+    }
+    Ok(link_warning(name, group.size(), seconds))
+}
+
+/// A ring moves each byte twice, except a rank's own part. That rate is NCCL's "bus bandwidth".
+fn link_warning(name: &str, ranks: usize, seconds: f64) -> Option<(String, String)> {
+    let bytes_per_s = 2.0 * TIMED_BYTES as f64 * (ranks - 1) as f64 / ranks as f64 / seconds;
+    tracing::info!(group = name, ranks, bytes_per_s, "all-reduce timed");
+    let cure = "between hosts NCCL may be using TCP: give the node the InfiniBand or RoCE devices, libibverbs and unlimited locked \
+                memory, and read its log with NCCL_DEBUG=INFO";
+    (bytes_per_s < SLOW_BYTES_PER_S)
+        .then(|| (format!("its {name} ranks exchange only {:.1} GB/s", bytes_per_s / 1e9), cure.to_owned()))
 }
 
 #[cfg(test)]
@@ -73,5 +145,11 @@ mod tests {
                 assert!(check(numbers).unwrap_err().to_string().contains("of them wrong"));
             }
         }
+    }
+
+    #[test]
+    fn a_link_at_the_speed_of_tcp_is_reported_and_infiniband_is_not() {
+        assert_eq!(link_warning("data-parallel", 16, 0.05).unwrap().0, "its data-parallel ranks exchange only 2.5 GB/s");
+        assert_eq!(link_warning("data-parallel", 16, 0.003), None);
     }
 }

@@ -222,7 +222,7 @@ mod tests {
     fn what_is_missing_or_not_a_number_is_infinitely_wrong() {
         let plain = [1.0, 9.0, 2.0];
         let best = sampler::draw(&plain, &sampler::greedy(), 0).unwrap();
-        let sampled = |draw| row_errors(&Output { rows: vec![RowSample::Sampled(draw)], logits: Vec::new() }, &plain, 3)[0];
+        let sampled = |draw| row_errors(&Output { rows: vec![RowSample::Sampled(draw)], ..Output::default() }, &plain, 3)[0];
         assert_eq!(sampled(Some(best)), 0.0);
         assert!(sampled(Some(Draw { token: 2, ..best })) > TOLERANCE_QUANTIZED);
         for wrong in [None, Some(Draw { token: 3, ..best }), Some(Draw { logprob: f32::NAN, ..best })] {

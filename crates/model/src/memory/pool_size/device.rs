@@ -7,6 +7,7 @@ use millrace_checkpoint::spec::GpuNeeds;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_options::GpuMemoryFlags;
 use millrace_options::defaults::{GPU_MEMORY_UTILIZATION, HOST_POOL_RATIO};
+use millrace_types::device::KvOffload;
 use millrace_types::layout::KvLayout;
 
 use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
@@ -20,11 +21,13 @@ pub(crate) const CUDA_BYTES: u64 = GpuNeeds::CUDA_BYTES;
 pub(crate) struct DeviceSize {
     gpu_memory_utilization: Option<f64>,
     kv_host_size: Option<ByteSize>,
+    /// With `--kv-offload`: the fewest layers on a GPU, and the blocks of the model's context.
+    offload: Option<(u16, usize)>,
 }
 
 impl From<GpuMemoryFlags> for DeviceSize {
     fn from(GpuMemoryFlags { gpu_memory_utilization, kv_host_size, .. }: GpuMemoryFlags) -> Self {
-        Self { gpu_memory_utilization, kv_host_size }
+        Self { gpu_memory_utilization, kv_host_size, offload: None }
     }
 }
 
@@ -63,6 +66,11 @@ pub(crate) fn weight_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, dtype: Dty
 }
 
 impl DeviceSize {
+    /// The default host pool then has room for the longest context, beside a copy of the device's pool.
+    pub(crate) const fn offloading(self, layers: u16, context_blocks: usize) -> Self {
+        Self { offload: Some((layers, context_blocks)), ..self }
+    }
+
     /// The pool of a CPU node, which refuses these flags.
     pub(crate) fn one_pool(&self, host: &Budget, size: PoolSize, flag_blocks: u64) -> Result<Pools, PoolError> {
         match self {
@@ -102,7 +110,13 @@ impl DeviceSize {
                 // The host has every block of the device, each with its states.
                 let factors = devices.iter().filter(|_| stated.is_none()).map(|device| device.stateless_factor);
                 let stateless = (factors.reduce(f64::min).unwrap_or(1.0) * wanted as f64) as u64;
-                (HOST_POOL_RATIO * wanted).max(stateless).min(host.pinned_blocks_max(share)).max(least)
+                let longest =
+                    |(layers, context): (u16, usize)| KvOffload::new(wanted as u32, layers, 0).longest_blocks().min(context) as u64;
+                (HOST_POOL_RATIO * wanted)
+                    .max(stateless)
+                    .max(wanted + self.offload.map_or(0, longest))
+                    .min(host.pinned_blocks_max(share))
+                    .max(least)
             }
         };
         let blocks_fit = host.blocks_fit().min(host.blocks_max());
@@ -199,7 +213,7 @@ mod tests {
     }
 
     fn flags(gpu_memory_utilization: Option<f64>, host_gib: Option<u64>) -> DeviceSize {
-        DeviceSize { gpu_memory_utilization, kv_host_size: host_gib.map(ByteSize::gib) }
+        DeviceSize { gpu_memory_utilization, kv_host_size: host_gib.map(ByteSize::gib), offload: None }
     }
 
     /// Device and host blocks on a large machine.

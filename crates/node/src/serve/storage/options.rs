@@ -29,6 +29,8 @@ pub(super) fn config(options: &TierOptions, record_bytes: u64, bare_bytes: Optio
     config.read_bytes_per_s = options.kv_read_rate.map(|rate| rate.as_u64());
     config.use_runs(bare_bytes.unwrap_or(record_bytes), pool_bytes);
     config.bare_record_bytes = bare_bytes;
+    // Each slice also reads the 4 KiB or more in which the record begins.
+    config.slice_bytes_min = 32 << 10;
     config.write_delay_us = options.kv_write_delay.map_or(config.write_delay_us, |seconds| u64::from(seconds) * 1_000_000);
     config.index_share = options.kv_index_share.or(config.index_share);
     Ok(config)

@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, Sender};
 
 use millrace_core::ids::BlockHash;
 use millrace_core::tier::record::{ALIGN, Format};
-use millrace_core::tier::run::{self, RunPages, RunRead, RunWrite};
+use millrace_core::tier::run::{self, RunPages, RunRead, RunWrite, Slice};
 use millrace_core::tier::{Done, Job, Key, Medium, Opened, Read};
 use parking_lot::Mutex;
 
@@ -22,6 +22,7 @@ const COPIED_AT_ONCE_BYTES_MAX: usize = 1 << 20;
 const WRITE_BYTES_MIN: usize = 4 << 20;
 
 /// For the thread that keeps the order.
+#[expect(clippy::large_enum_variant, reason = "most updates are jobs")]
 pub(super) enum Update {
     /// With the copy of a plain record.
     Job(Job, Option<Records>),
@@ -147,16 +148,16 @@ impl Tier {
         let bytes = main.record_bytes as usize - first.head().map_or(0, Format::bytes);
         let formats = first.run_formats().filter(|format| format.allows(bytes as u64));
         let mut tries = formats.map(|format| self.load(read, (format, 0), (&main.run, main.index, bytes), buffer));
-        match tries.find(|result| *result != Read::Missing).unwrap_or(Read::Missing) {
-            Read::Hit => {}
-            failed => return failed,
+        let result = tries.find(|result| *result != Read::Missing).unwrap_or(Read::Missing);
+        if !is_last_read(&result) {
+            return result;
         }
         // A block without its head's pages only drafts worse.
         if let Some(head) = first.head() {
             self.load(read, (head, first.format().layers()), (&main.run, main.index, head.bytes()), buffer);
         }
         let Some(windows) = first.window_format().filter(|_| read.window) else {
-            return if self.is_bare(bytes as u64) { Read::Bare } else { Read::Hit };
+            return if self.is_bare(bytes as u64) { Read::Bare } else { result };
         };
         self.await_writes(&read.key.name);
         match self.load(read, (windows, 0), (&read.key, 0, self.window_record_bytes as usize), buffer) {
@@ -173,20 +174,28 @@ impl Tier {
         (file, index, bytes): (&Key, u32, usize),
         buffer: &mut Buffer,
     ) -> Read {
+        let slice = if first_page == 0 && bytes == format.bytes() && !read.window { read.slice } else { Slice::WHOLE };
+        let (pages, header) = (slice.pages(format.layers()), 0..format.page(0).start);
+        let end = if slice.is_last() { bytes } else { format.page(pages.end).start };
+        let parts = if pages.start == 0 { [0..0, 0..end] } else { [header, format.page(pages.start).start..end] };
         for drive in self.drives_for(&file.name) {
-            let record = match drive.read_at((format, file), (index, bytes), buffer) {
+            let record = match drive.read_at((format, file), (index, bytes), &parts, buffer) {
                 Err(error) if files::is_gone(&error) => continue,
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Read::Missing,
                 Err(error) => return Read::Failed(drive.explain(&error)),
                 Ok(record) => record,
             };
-            self.throttle.iter().for_each(|throttle| throttle.wait(record.len()));
-            if !self.context.place_record((read.gate, read.generation, read.block), (format, first_page), (&read.key, record)) {
+            self.throttle.iter().for_each(|throttle| throttle.wait(parts[0].len() + parts[1].len()));
+            if !self.context.place_record(
+                (read.gate, read.generation, read.block),
+                (format, first_page),
+                (&read.key, record, pages),
+            ) {
                 tracing::warn!(tier = self.medium.as_str(), block = %read.key.name, "a KV record is damaged");
                 return Read::Damaged;
             }
 
-            return Read::Hit;
+            return if slice == Slice::WHOLE { Read::Hit } else { Read::Part(slice) };
         }
         Read::Missing
     }
@@ -286,6 +295,11 @@ impl Tier {
         // The model's record decides.
         Ok(files.iter().map(patch).collect::<io::Result<Vec<bool>>>()?.first().map_or(0, |found| usize::from(*found)))
     }
+}
+
+/// Whether a read has brought the last of a record's pages.
+pub(super) const fn is_last_read(result: &Read) -> bool {
+    matches!(result, Read::Hit) || matches!(result, Read::Part(slice) if slice.is_last())
 }
 
 /// The record that names the file which a write makes or changes.

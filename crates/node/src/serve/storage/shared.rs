@@ -128,8 +128,8 @@ impl Tier {
     fn read_in_run(&self, read: &RunRead, (file, index): (Key, u32), buffer: &mut Buffer) -> Read {
         let (directory, (format, head)) = (self.directory(), self.directory().written_run_formats());
         let bytes = self.windows.as_ref().map_or(format.bytes(), |windows| super::bare_bytes(&format, windows) as usize);
-        match self.load(read, (&format, 0), (&file, index, bytes), buffer) {
-            Read::Hit => {}
+        let result = match self.load(read, (&format, 0), (&file, index, bytes), buffer) {
+            result if super::runs::is_last_read(&result) => result,
             Read::Missing if !directory.has(&file) => return Read::Missing,
             // The records before the damage are still being read, so a run stays until it is written again.
             Read::Missing | Read::Damaged if file != read.key && self.damaged.lock().len() < DAMAGED_MAX => {
@@ -139,13 +139,13 @@ impl Tier {
             Read::Missing | Read::Damaged => {
                 return directory.remove_run(&file).map_or_else(|error| Read::Failed(directory.explain(&error)), |_| Read::Damaged);
             }
-            failed => return failed,
-        }
+            other => return other,
+        };
         // A block without its head's pages only drafts worse.
         if let Some(head) = &head {
             self.load(read, (head, format.layers()), (&file, index, head.bytes()), buffer);
         }
-        if self.windows.is_some() { Read::Bare } else { Read::Hit }
+        if self.windows.is_some() { Read::Bare } else { result }
     }
 
     fn group(&self, write: &RunWrite) -> Group {

@@ -83,7 +83,8 @@ fn a_cut_or_torn_run_keeps_its_whole_records() {
         assert!(runs[0].names == names[..blocks] && runs[0].first.stamp_us > 0, "{runs:?}");
         assert_eq!(path.metadata().unwrap().len() as usize, blocks * bytes + if blocks > 1 { 16 * blocks + 25 } else { 0 });
         for (at, key) in (0..).zip(&keys) {
-            let record = disk.read_at((&format, &keys[0]), (at, bytes), buffer);
+            let record =
+                disk.read_at((&format, &keys[0]), (at, bytes), &[0..format.page(0).start, format.page(0).start..bytes], buffer);
             assert_eq!(record.is_ok_and(|record| format.verify(key, record)), (at as usize) < blocks, "record {at} of {blocks}");
         }
     };
@@ -145,8 +146,8 @@ fn shared_storage_is_trimmed_across_writers_and_models() {
     assert_eq!(one.open().unwrap().id, other.open().unwrap().id, "both see one id");
     let (retained, plain) = (write(&one, 1, 4, 60_000_000), write(&other, 2, 4, 0));
     assert_eq!(one.sweep(Sweep::new(6 * 4096, Quotas::default(), &[])).unwrap().blocks, 6);
-    assert!(retained.iter().all(|key| one.has(key)));
-    assert_eq!(plain.iter().map(|key| other.has(key)).collect::<Vec<_>>(), [true, true, false, false]);
+    assert!(retained.iter().all(|key| one.stored_bytes(key).is_some()));
+    assert_eq!(plain.iter().map(|key| other.stored_bytes(key).is_some()).collect::<Vec<_>>(), [true, true, false, false]);
     let usage = other.sweep(Sweep::new(6 * 4096, Quotas::default(), &[Evict::Owner(Owner(1))])).unwrap();
     assert_eq!((usage.blocks, usage.writers, records(scratch.path()).len()), (2, 2, 2));
     assert_eq!(usage.deleted.by_cause(), [("space", 0), ("orphan", 0), ("operator", 4)]);
@@ -178,7 +179,7 @@ fn a_sweep_gives_a_chain_beyond_its_window_the_stamp_of_its_end() {
     let (retained, plain) = (write(&shared, 1, 4, 0), write(&shared, 2, 3, 1_000_000));
     shared.touch(&retained[3], 600_000_000).unwrap();
     assert_eq!(shared.sweep(Sweep::new(4 * 4096, Quotas::default(), &[]).with_window(3)).unwrap().blocks, 4);
-    assert!(retained.iter().all(|key| shared.has(key)) && !shared.has(&plain[0]));
+    assert!(retained.iter().all(|key| shared.stored_bytes(key).is_some()) && shared.stored_bytes(&plain[0]).is_none());
     let stamps: Vec<i64> = records(scratch.path()).iter().map(|path| path.metadata().unwrap().mtime()).collect();
     assert!(stamps.iter().all(|stamp| stamp.abs_diff(stamps[0]) <= 1), "{stamps:?}");
 }

@@ -28,7 +28,7 @@ const SHORT_SEQUENCES: usize = 4;
 /// None of them gets longer.
 const SHORT_POSITIONS: usize = 170;
 /// A fifth sequence ends here, a little past a power of two.
-const LONG_POSITIONS: usize = 8200;
+pub(super) const LONG_POSITIONS: usize = 8200;
 const LONG_CHUNK_TOKENS: usize = 24;
 
 /// Quarters from -7/4 to 7/4. They are exact in bf16 and in FP8, also after scaling by their largest, so that rounding an input adds
@@ -59,6 +59,8 @@ impl Noise {
 pub(super) struct Step {
     pub(super) name: String,
     sequences: Vec<(usize, Range<usize>)>,
+    /// Whether each sequence has only the blocks that it needs in this step.
+    is_packed: bool,
 }
 
 impl Step {
@@ -90,15 +92,27 @@ impl Step {
         steps.into_iter().filter_map(|(name, new)| Self::new(name.to_owned(), [(0, new)])).collect()
     }
 
+    /// Sequences that no other step continues.
+    pub(super) fn packed(name: String, positions: impl IntoIterator<Item = Range<usize>>) -> Option<Self> {
+        Self::new(name, positions.into_iter().enumerate()).map(|step| Self { is_packed: true, ..step })
+    }
+
+    /// Of a packed step.
+    pub(super) fn blocks(&self, layout: KvLayout) -> usize {
+        self.sequences.iter().map(|(_, new)| layout.blocks(new.end)).sum()
+    }
+
     fn new(name: String, sequences: impl IntoIterator<Item = (usize, Range<usize>)>) -> Option<Self> {
         let sequences: Vec<_> = sequences.into_iter().filter(|(_, new)| !new.is_empty()).collect();
-        (!sequences.is_empty()).then_some(Self { name, sequences })
+        (!sequences.is_empty()).then_some(Self { name, sequences, is_packed: false })
     }
 
     pub(super) fn rows(&self, layout: KvLayout, vocab: usize) -> Vec<StepRow> {
+        let mut used = 0;
         let row = |(sequence, new): &(usize, Range<usize>)| {
             let tokens: Vec<_> = new.clone().map(|at| (mix(((sequence << 16) + at) as u64) % vocab as u64) as TokenId).collect();
-            let first = sequence * layout.blocks(SHORT_POSITIONS);
+            let first = if self.is_packed { used } else { sequence * layout.blocks(SHORT_POSITIONS) };
+            used += layout.blocks(new.end);
             greedy_row(&tokens, new.start, first..first + layout.blocks(new.end))
         };
         self.sequences.iter().map(row).collect()

@@ -28,20 +28,28 @@ const NORM_ROWS: i64 = 5;
 impl Run<'_> {
     pub(super) fn matmuls(&mut self) -> Result<(), ModelError> {
         for layer in self.layers() {
-            self.norms(layer)?;
-            used::linears(layer).into_iter().try_for_each(|(part, linear)| self.linear(part, linear))?;
-            used::moe(layer).map_or(Ok(()), |moe| self.experts(layer, moe))?;
+            self.norms(layer, NORM_ROWS)?;
+            for (part, linear) in used::linears(layer) {
+                MATMUL_ROWS.into_iter().try_for_each(|rows| self.linear(part, linear, rows))?;
+            }
+            let Some(moe) = used::moe(layer) else { continue };
+            let by_rows = ROWS_PER_EXPERT.map(|rows| (rows * moe.shape.count / moe.shape.chosen).min(EXPERT_TOKENS_MAX));
+            let counts = EXPERT_TOKENS.into_iter().chain(by_rows).collect::<BTreeSet<_>>();
+            counts.into_iter().try_for_each(|tokens| self.experts(layer, moe, tokens as i64))?;
         }
         let model = self.model;
         if model.hyper_connections.is_some() {
             let matrices = self.noise.next(&[NORM_ROWS, 4, 4])?.f_softmax(2, Kind::Float)?;
             self.take("Sinkhorn's iteration", Operation::Single, self.backend.sinkhorn(matrices, 20, 1e-6))?;
         }
-        model.ends.iter().try_for_each(|ends| self.linear("LM head", ends.head()))
+        model
+            .ends
+            .iter()
+            .try_for_each(|ends| MATMUL_ROWS.into_iter().try_for_each(|rows| self.linear("LM head", ends.head(), rows)))
     }
 
-    fn norms(&mut self, layer: &Layer<Cuda>) -> Result<(), ModelError> {
-        let (sides, kind) = ([NORM_ROWS, self.backend.hidden_size as i64], self.backend.attention.kind);
+    pub(super) fn norms(&mut self, layer: &Layer<Cuda>, rows: i64) -> Result<(), ModelError> {
+        let (sides, kind) = ([rows, self.backend.hidden_size as i64], self.backend.attention.kind);
         let mut hidden = Residual::new(self.noise.next(&sides)?);
         hidden.add(self.activations(&sides)?, layer.output_norm.as_ref())?;
         layer.scale.iter().try_for_each(|scale| hidden.scale(scale))?;
@@ -49,35 +57,30 @@ impl Run<'_> {
         self.take("the residual add", Operation::Single, hidden.states().map(|states| states.shallow_clone()))
     }
 
-    fn linear(&mut self, part: &str, linear: &Linear) -> Result<(), ModelError> {
+    pub(super) fn linear(&mut self, part: &str, linear: &Linear, rows: i64) -> Result<(), ModelError> {
         let (columns, options) = (linear.inputs as i64, (Kind::Int64, self.backend.device));
         let groups = Tensor::f_arange(columns, options)?.f_divide_scalar_mode(SCALE_COLUMNS, "floor")?;
         let doubled = |indices: &Tensor| indices.f_remainder(2)?.f_add_scalar(1);
-        for rows in MATMUL_ROWS {
-            // Neighbouring rows and groups of columns differ in size, so that a misplaced scale shows.
-            let factors = doubled(&Tensor::f_arange(rows, options)?)?.f_unsqueeze(1)?.f_mul(&doubled(&groups)?)?;
-            let x = self.activations(&[rows, columns])?.f_mul(&factors)?;
-            self.take(&format!("a matmul of the {part} with {rows} rows"), Operation::Single, linear.apply(&x))?;
-        }
-        Ok(())
+        // Neighbouring rows and groups of columns differ in size, so that a misplaced scale shows.
+        let factors = doubled(&Tensor::f_arange(rows, options)?)?.f_unsqueeze(1)?.f_mul(&doubled(&groups)?)?;
+        let x = self.activations(&[rows, columns])?.f_mul(&factors)?;
+        self.take(&format!("a matmul of the {part} with {rows} rows"), Operation::Single, linear.apply(&x))
     }
 
-    fn experts(&mut self, layer: &Layer<Cuda>, moe: &Moe<Cuda>) -> Result<(), ModelError> {
-        let by_rows = ROWS_PER_EXPERT.map(|rows| (rows * moe.shape.count / moe.shape.chosen).min(EXPERT_TOKENS_MAX));
+    pub(super) fn experts(&mut self, layer: &Layer<Cuda>, moe: &Moe<Cuda>, tokens: i64) -> Result<(), ModelError> {
         let (hidden, kind) = (self.backend.hidden_size as i64, self.backend.attention.kind);
         let [router_norm, norm] = moe.branch_norms.as_ref().map_or([&layer.mlp_norm; 2], |own| [&own.router, &own.routed_input]);
-        for tokens in EXPERT_TOKENS.into_iter().chain(by_rows).map(|tokens| tokens as i64).collect::<BTreeSet<_>>() {
-            // The model's norms give each channel its usual size.
-            let states = self.noise.next(&[tokens, hidden])?;
-            let x = match &moe.latent {
-                Some([_, back]) => self.activations(&[tokens, back.inputs as i64])?,
-                None => norm.apply(&states)?.f_to_kind(Kind::BFloat16)?.f_to_kind(kind)?,
-            };
-            let ids = Tensor::f_arange(tokens, (Kind::Int64, self.backend.device))?.f_remainder(self.scope.vocab as i64)?;
-            let routed = |backend: &mut Cuda, normed: Tensor| moe.routed([&normed, &ids], &x, backend.ops.as_ref(), &backend.lora);
-            let name = format!("the mixture of experts with {tokens} tokens");
-            self.take_routed((&name, Operation::Staged), &router_norm.apply(&states)?, routed)?;
-        }
-        Ok(())
+
+        // The model's norms give each channel its usual size.
+        let states = self.noise.next(&[tokens, hidden])?;
+        let x = match &moe.latent {
+            Some([_, back]) => self.activations(&[tokens, back.inputs as i64])?,
+            None => norm.apply(&states)?.f_to_kind(Kind::BFloat16)?.f_to_kind(kind)?,
+        };
+        let ids = Tensor::f_arange(tokens, (Kind::Int64, self.backend.device))?.f_remainder(self.scope.vocab as i64)?;
+        let (states, x, ids) = (self.for_reference(states)?, self.for_reference(x)?, self.for_reference(ids)?);
+        let routed = |backend: &mut Cuda, normed: Tensor| moe.routed([&normed, &ids], &x, backend.ops.as_ref(), &backend.lora);
+        let name = format!("the mixture of experts with {tokens} tokens");
+        self.take_routed((&name, Operation::Staged), &router_norm.apply(&states)?, routed)
     }
 }

@@ -45,7 +45,7 @@ impl Run<'_> {
     }
 
     /// A decode step is padded as for a graph, but launches its operations.
-    fn pass(
+    pub(super) fn pass(
         &mut self,
         step: &Step,
         operations: impl FnOnce(&mut Self, &mut Pass) -> Result<(), ModelError>,
@@ -59,7 +59,7 @@ impl Run<'_> {
     }
 
     /// The first half of a layer, from random hidden states.
-    fn write_cache(&mut self, pass: &mut Pass, layer: &Layer<Cuda>, step: &str) -> Result<(), ModelError> {
+    pub(super) fn write_cache(&mut self, pass: &mut Pass, layer: &Layer<Cuda>, step: &str) -> Result<(), ModelError> {
         pass.hidden = Residual::new(self.hidden_states(pass)?);
         let (what, operation, result) = match &layer.mixer {
             Mixer::Attention(heads) => ("the query projection", Operation::Projected, self.backend.qkv(pass, layer, heads)),
@@ -102,7 +102,7 @@ impl Run<'_> {
     }
 
     /// Random queries over random KV. Each head of each token is a row.
-    fn attend(&mut self, pass: &mut Pass, layer: &Layer<Cuda>, step: &str) -> Result<(), ModelError> {
+    pub(super) fn attend(&mut self, pass: &mut Pass, layer: &Layer<Cuda>, step: &str) -> Result<(), ModelError> {
         let (heads, dim, sinks, operation) = match &layer.mixer {
             Mixer::Attention(heads) => (heads.heads, heads.head_dim, heads.sinks.as_ref(), Operation::Attention),
             Mixer::Mla(mla) => (mla.heads, mla.shape.plain_dim + mla.shape.turned_dim, None, Operation::LatentAttention),
@@ -110,7 +110,7 @@ impl Run<'_> {
         };
         self.backend.pool.fill_contexts(layer.index, pass.rows, |sides| self.noise.next(sides))?;
         let queries = self.activations(&[tokens(pass), heads as i64, dim as i64])?.f_mul_scalar(self.query_gain(layer, dim)?)?;
-        (pass.mixed, pass.gates) = (with_padding(pass, &queries)?, None);
+        (pass.mixed, pass.gates) = (with_padding(pass, &self.for_reference(queries)?)?, None);
         let attended = self.backend.attend(pass, layer, sinks).and_then(|()| without_padding(pass, &pass.mixed));
         self.take(&format!("attention in {step}"), operation, attended)
     }
@@ -162,7 +162,7 @@ fn tokens(pass: &Pass) -> i64 {
 }
 
 fn without_padding(pass: &Pass, activations: &Tensor) -> Result<Tensor, ModelError> {
-    Ok(activations.f_narrow(0, 0, tokens(pass))?)
+    Ok(activations.f_narrow(0, 0, tokens(pass).min(pass.plan.tokens()))?)
 }
 
 /// A copy, with zeros for the padding.

@@ -109,27 +109,31 @@ impl Directory {
         Ok(true)
     }
 
-    /// Reads so many bytes of the file of such records that is named after `key`.
+    /// Reads some `parts` of a record of so many bytes, in the file that is named after `key`. The rest of the result is undefined.
     pub(in crate::serve::storage) fn read_at<'a>(
         &self,
         (format, key): (&Format, &Key),
         (index, bytes): (u32, usize),
+        parts: &[std::ops::Range<usize>],
         buffer: &'a mut Buffer,
     ) -> io::Result<&'a [u8]> {
         let (file, offset) = (self.options().read(true).open(path(&self.model_of(format), key))?, u64::from(index) * bytes as u64);
         let (skipped, mut filled) = (offset as usize % ALIGN, 0);
-        let pages = &mut buffer[..(skipped + bytes).next_multiple_of(ALIGN)];
-        // A read that ends within a page has reached the end of the file.
-        while filled < skipped + bytes {
-            match file.read_at(&mut pages[filled..], offset - skipped as u64 + filled as u64) {
-                Ok(read) if filled + read < skipped + bytes && (read == 0 || read % ALIGN > 0) => {
-                    return Err(ErrorKind::UnexpectedEof.into());
+        for part in parts {
+            let end = skipped + part.end;
+            filled = filled.max((skipped + part.start) / ALIGN * ALIGN);
+            // A read that ends within a page has reached the end of the file.
+            while filled < end {
+                match file.read_at(&mut buffer[filled..end.next_multiple_of(ALIGN)], offset - skipped as u64 + filled as u64) {
+                    Ok(read) if filled + read < end && (read == 0 || read % ALIGN > 0) => {
+                        return Err(ErrorKind::UnexpectedEof.into());
+                    }
+                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                    read => filled += read?,
                 }
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                read => filled += read?,
             }
         }
-        Ok(&pages[skipped..][..bytes])
+        Ok(&buffer[skipped..][..bytes])
     }
 
     /// The formats that a run may have, the likeliest first.

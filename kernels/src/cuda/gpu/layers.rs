@@ -1,0 +1,156 @@
+//! Uploads of many blocks one layer at a time, beside the layer before.
+//!
+//! All layers of a slot have one size here, so the pool is also an array of *pages*. A block is given the page of its first layer, and
+//! layer `l` goes `l` pages further. Two events order each upload: it starts after all that was launched before it, which may read the
+//! pages that it overwrites, and the layer's attention waits for its end.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use cudarc::driver::{CudaEvent, CudaStream, PushKernelArg};
+
+use super::upload::below;
+use super::{Functions, Gpu, GpuError, Numbers, Pool, ShardLayer, config, doing};
+use crate::slab::{CELL_ALIGN, KvSlab};
+
+/// Blocks of threads: enough to fill the bus, few enough to leave the multiprocessors to the layer that computes.
+const LOAD_BLOCKS: usize = 32;
+
+/// A block that is uploaded by layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LayerBlock {
+    /// Where the host has it.
+    pub host_slot: usize,
+    /// The device's page for its first layer.
+    pub first_page: usize,
+}
+
+impl LayerBlock {
+    /// See the fields.
+    #[must_use]
+    pub const fn new(host_slot: usize, first_page: usize) -> Self {
+        Self { host_slot, first_page }
+    }
+}
+
+pub(super) struct LayerUploads {
+    stream: Arc<CudaStream>,
+    /// As `load_layer` reads them, and the index of each layer's first.
+    runs: Numbers<[u64; 3]>,
+    starts: Vec<usize>,
+    blocks: Numbers<[u32; 2]>,
+    count: usize,
+    host_slots: usize,
+    host_slot_bytes: u64,
+    /// Of the uploads that nothing waits for yet, oldest first.
+    ends: VecDeque<CudaEvent>,
+    /// Whether block tables name pages instead of slots.
+    pub(super) tables_name_pages: bool,
+}
+
+impl Gpu {
+    /// Prepares uploads of up to `blocks_max` blocks by layer. Each layer has its runs within its own page of a slot.
+    ///
+    /// # Errors
+    /// [`GpuError`] when a run is outside its pages, the slab is paged, or the driver refuses.
+    pub fn allow_layer_uploads(&mut self, layers: &[ShardLayer], slab: &KvSlab, blocks_max: usize) -> Result<(), GpuError> {
+        below("slot of the host", slab.slots() - 1, slab.whole_slots())?;
+        below("layer", layers.len() - 1, self.pool.layers)?;
+        let (host_page_bytes, page_bytes) = (slab.cell_bytes().next_multiple_of(CELL_ALIGN), self.page_bytes());
+        let (mut all, mut starts) = (Vec::new(), vec![0]);
+        for (index, layer) in layers.iter().enumerate() {
+            for run in &layer.runs {
+                below("cell of a run", run.cell, slab.layers())?;
+                below("end of a run on the host", run.host + run.bytes, slab.cell_bytes() + 1)?;
+                below("start of a layer's page", index * page_bytes, run.device + 1)?;
+                below("end of a run on the device", run.device + run.bytes, (index + 1) * page_bytes + 1)?;
+                all.push([run.cell * host_page_bytes + run.host, run.device, run.bytes].map(|number| number as u64));
+            }
+            starts.push(all.len());
+        }
+        let context = self.compute.context();
+        let mut runs = Numbers::zeroed(all.len(), context)?;
+        runs.copy_from_slice(&all);
+        self.layer_uploads = Some(LayerUploads {
+            stream: doing("making a stream", context.new_stream())?,
+            runs,
+            starts,
+            blocks: Numbers::zeroed(blocks_max, context)?,
+            count: 0,
+            host_slots: slab.slots(),
+            host_slot_bytes: (slab.layers() * host_page_bytes) as u64,
+            ends: VecDeque::new(),
+            tables_name_pages: false,
+        });
+        Ok(())
+    }
+
+    /// Ends the uploads by layer so far, and names the blocks of the next. With `tables_name_pages`, [`Gpu::gather`] and
+    /// [`Gpu::attend_with`] take a block's [first page](LayerBlock::first_page) for its slot until the next call.
+    ///
+    /// # Errors
+    /// [`GpuError`] when a block is out of range, such uploads are not allowed, or the device failed.
+    pub fn set_layer_blocks(&mut self, blocks: &[LayerBlock], tables_name_pages: bool) -> Result<(), GpuError> {
+        let Pool { slots, layers, .. } = self.pool;
+        let own = self.layer_uploads.as_mut().ok_or(NOT_ALLOWED)?;
+        own.tables_name_pages = false;
+        if std::mem::take(&mut own.count) > 0 {
+            doing("waiting for uploads", own.stream.synchronize())?;
+        }
+        own.ends.clear();
+        below("blocks of an upload", blocks.len(), own.blocks.len() + 1)?;
+        for (block, numbers) in blocks.iter().zip(own.blocks.iter_mut()) {
+            below("slot of the host", block.host_slot, own.host_slots)?;
+            below("page of the device", block.first_page + layers - 1, slots * layers)?;
+            *numbers = [block.host_slot as u32, block.first_page as u32];
+        }
+        (own.count, own.tables_name_pages) = (blocks.len(), tables_name_pages);
+        Ok(())
+    }
+
+    /// Starts to upload a layer of those blocks in one launch, after all that was launched so far. Nobody may write these pages of the
+    /// host until it has ended.
+    ///
+    /// # Errors
+    /// As [`Gpu::set_layer_blocks`].
+    pub fn upload_layer(&mut self, layer: usize) -> Result<(), GpuError> {
+        let (page_bytes, own) = (self.page_bytes() as u64, self.layer_uploads.as_mut().ok_or(NOT_ALLOWED)?);
+        below("layer", layer, own.starts.len() - 1)?;
+        doing("ordering streams", own.stream.join(&self.compute))?;
+        let (first, run_count) = (own.starts[layer], (own.starts[layer + 1] - own.starts[layer]) as u32);
+        let (runs, blocks, count) =
+            (own.runs.address() + (first * size_of::<[u64; 3]>()) as u64, own.blocks.address(), own.count as u32);
+        let mut launch = own.stream.launch_builder(&self.kinds[0].load_layer);
+        launch.arg(&self.pool.cells.address).arg(&page_bytes).arg(&self.mapped.address).arg(&own.host_slot_bytes);
+        launch.arg(&blocks).arg(&count).arg(&runs).arg(&run_count);
+        // SAFETY: the arguments are those of `load_layer` in shard.cu; runs and blocks were checked when they were set.
+        doing("uploading a layer", unsafe {
+            launch.launch(config([(own.count * run_count as usize).clamp(1, LOAD_BLOCKS), 1, 1]))
+        })?;
+        own.ends.push_back(doing("recording an event", own.stream.record_event(None))?);
+        Ok(())
+    }
+
+    /// Makes what is launched from now on wait for the oldest such upload that nothing waits for yet. The host does not wait.
+    ///
+    /// # Errors
+    /// [`GpuError`] when the driver refuses.
+    pub fn order_after_layer(&mut self) -> Result<(), GpuError> {
+        let end = self.layer_uploads.as_mut().and_then(|own| own.ends.pop_front());
+        end.map_or(Ok(()), |end| doing("ordering streams", self.compute.wait(&end)))
+    }
+
+    /// [`Gpu::cells`] for kernels that follow block tables.
+    pub(super) fn cells_to_read(&self, layer: usize) -> Result<(&Functions, (u64, u64)), GpuError> {
+        let (kind, (cells, slot_bytes)) = self.cells(layer)?;
+        let is_paged = self.layer_uploads.as_ref().is_some_and(|own| own.tables_name_pages);
+        Ok((kind, (cells, if is_paged { self.page_bytes() as u64 } else { slot_bytes })))
+    }
+
+    fn page_bytes(&self) -> usize {
+        self.slot_bytes / self.pool.layers
+    }
+}
+
+const NOT_ALLOWED: GpuError = GpuError::Shape { what: "layers that are uploaded one by one", got: 0, expected: 1 };
