@@ -5,7 +5,6 @@ Streams run at once here, so their order is not tested.
 
 from __future__ import annotations
 
-import itertools
 import json
 import math
 import os
@@ -53,18 +52,11 @@ def serve_golden_ids(model: Path) -> None:
         running.wait("a host hit", lambda: running.metric("prefill", "millrace_node_host_hit_tokens_total"))
         running.wait("a KV transfer", lambda: running.metric("decode", "millrace_node_kv_received_bytes_total"))
 
-        tries = itertools.count()
-
         def outgrow_the_pool() -> float:
-            """These all fit at first. They preempt one another unless the first end before the last begin.
-
-            Blocks without their recurrent states may be far smaller, so each try asks for longer answers.
-            """
+            """These all fit at first. They preempt one another unless the first end before the last begin."""
             row = [row for row in rows if len(row["prompt_ids"]) <= block_tokens][-1]
             first_blocks = len(row["prompt_ids"]) // block_tokens + 1
             more_tokens = (first_blocks + 1) * block_tokens - len(row["prompt_ids"])
-            further = min(next(tries) * 4 * block_tokens, shown["context_tokens"] - more_tokens - 4 * block_tokens)
-            more_tokens += max(further, 0)
             running.check([row] * max(2, (decode_blocks - 1) // first_blocks - 1), more_tokens)
             return running.metric("decode", "millrace_node_preemptions_total")
 

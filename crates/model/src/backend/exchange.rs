@@ -218,12 +218,13 @@ mod tests {
         let run = |group: &'static Group| {
             let (rank, shared) = (group.rank() as i64, ExpertGroup::new(group));
             let exchange = Exchange::new(&shared, 3, Device::Cpu).unwrap();
-            let mut total = 0;
+            let (mut total, mut wrong) = (0, Vec::new());
             for (tokens, exchange_tokens_max) in [([2, 2, 2], 64), ([0, 1, 0], 64), ([9, 0, 4], 4), ([5, 5, 5], 7), ([0, 0, 7], 1)]
             {
                 shared.set_round(&Round { tokens: tokens.into(), exchange_tokens_max, graph: None });
                 let count = i64::from(tokens[rank as usize]);
-                let x = (Tensor::arange(count * 4, (Kind::Float, Device::Cpu)) - rank).view([count, 4]);
+                // Small enough for every sum to be exact in bf16.
+                let x = (Tensor::arange(count * 4, (Kind::Float, Device::Cpu)).remainder(17) - rank).view([count, 4]);
                 let pair = |pair: Tensor| pair.repeat([count, 1]);
                 let (experts, weights) = (pair(Tensor::from_slice(&[0i64, 2])), pair(Tensor::from_slice(&[0.5f32, 2.0])));
                 let compute = |all: &Routed| {
@@ -232,9 +233,11 @@ mod tests {
                     Ok(all.x.to_kind(Kind::Float) * weight * (rank + 1))
                 };
                 let sum = exchange.run(&Routed { x: x.to_kind(Kind::BFloat16), experts, weights }, compute).unwrap();
-                assert!(sum.equal(&(x * 6.5)), "{tokens:?} on rank {rank}");
+                // A panic here would leave the other ranks waiting.
+                wrong.extend((!sum.equal(&(x * 6.5))).then_some(tokens));
                 total += tokens.iter().sum::<u32>();
             }
+            assert!(wrong.is_empty(), "{wrong:?} on rank {rank}");
             let load = || Vec::<f32>::try_from(exchange.take_load().unwrap()).unwrap();
             assert_eq!([load(), load()], [[total as f32, 0.0, total as f32], [0.0; 3]]);
         };

@@ -87,7 +87,8 @@ fn libtorchs_operators_get_the_matrices_that_they_take() {
     let cases = [
         ("fp8-tensor", H100, "fp8"),
         ("fp8-tensor", (8, 6), "packed"),
-        ("compressed-fp8-channel", (8, 9), "fp8"),
+        ("compressed-fp8-channel", H100, "fp8"),
+        ("compressed-fp8-channel", (8, 9), "packed"),
         ("compressed-fp8-block", H100, "packed"),
         ("awq", (8, 0), "int4"),
         ("awq", (7, 5), "packed"),
