@@ -230,11 +230,12 @@ async fn a_holder_reads_from_its_disk_only_the_blocks_that_are_fetched() {
     cluster.rests().await;
     let next = ask(&cluster, &history).await;
     assert_eq!((hits(&next, "disk"), hits(&next, "peer")), (400, 48));
-    let has_read_three = |node: &Value| {
+    // Three for the fetch, which are not cached, and then all 28 in place of their KV transfer.
+    let has_read_them = |node: &Value| {
         let [read_bytes, bytes, blocks] = ["read_bytes", "bytes", "blocks"].map(|name| node["disk"][name].as_u64().unwrap());
-        node["name"] == "decode-1" && read_bytes * blocks == 3 * bytes
+        node["name"] == "decode-1" && read_bytes * blocks == (3 + 28) * bytes
     };
-    cluster.until("cache stat", |stat| stat["nodes"].as_array().unwrap().iter().any(has_read_three)).await;
+    cluster.until("cache stat", |stat| stat["nodes"].as_array().unwrap().iter().any(has_read_them)).await;
     assert_eq!(next.ids, ask_with(&cluster, &history, json!({"cache_salt": "uncached"})).await.ids);
     // The blocks that it did not read were not cached.
     assert_eq!(next.ids, ask(&cluster, &history).await.ids);
