@@ -191,6 +191,11 @@ impl Gateway {
             // With a split, prefill nodes stay usable: one of them may have to take the sequence.
             nodes.iter_mut().filter(|node| split.is_none() || node.view.node == holder).for_each(|node| node.leave(holder));
             policy = if split.is_none() { Policy::Split } else { policy };
+            // A draining node of an older release does not prevent a split, but still sends KV only to a decode certificate.
+            if cluster.node(holder).is_some_and(|node| self.is_older(node, Version::V4)) {
+                let may_receive = |id: NodeId| id == holder || cluster.node(id).is_some_and(|node| node.role == Role::Decode);
+                nodes.iter_mut().for_each(|node| node.view.usable &= may_receive(node.view.node));
+            }
             if let Some(target) = request.moving.target {
                 nodes.iter_mut().for_each(|node| node.view.usable &= [holder, target].contains(&node.view.node));
             } else {
