@@ -214,11 +214,37 @@ impl Window {
         }
     }
 
+    /// Which records continue a chain from its start. Empty unless two with different parents have one name, as a run and its last
+    /// single record do.
+    fn rooted(&self) -> Vec<bool> {
+        if !self.records.windows(2).any(|pair| pair[0].name == pair[1].name && pair[0].parent != pair[1].parent) {
+            return Vec::new();
+        }
+        let mut by_parent = Vec::from_iter(0..self.records.len() as u32);
+        by_parent.sort_unstable_by_key(|at| self.records[*at as usize].parent);
+        let (mut rooted, mut names) = (alloc::vec![false; self.records.len()], alloc::vec![BlockHash::default()]);
+        while let Some(name) = names.pop() {
+            let first = by_parent.partition_point(|at| self.records[*at as usize].parent < name);
+            for at in by_parent[first..].iter().map(|at| *at as usize).take_while(|at| self.records[*at].parent == name) {
+                if !core::mem::replace(&mut rooted[at], true) {
+                    names.push(self.records[at].name);
+                }
+            }
+        }
+        rooted
+    }
+
     fn link(&mut self) {
+        let rooted = self.rooted();
+        // A single record that its run has replaced may have lost its parent, and must not make orphans of the run's children.
+        let parent_of = |name: BlockHash| {
+            let first = self.find(&name)?;
+            (first..rooted.len()).take_while(|at| self.records[*at].name == name).find(|at| rooted[*at]).or(Some(first))
+        };
         let node = |(at, record): (usize, &Record)| {
             // A draft head's file has the name of the model's. One counts as the other's child, so that both outlive their children.
             let twin = self.records.get(at + 1).filter(|next| next.key() == record.key()).map(|_| Some(at + 1));
-            let parent = twin.or_else(|| record.key().parent.map(|parent| self.find(&parent)));
+            let parent = twin.or_else(|| record.key().parent.map(parent_of));
             let at = parent.flatten().map_or(NONE, |at| at as u32);
             Node { stamp_us: record.stamp_us, parent: at, orphan: parent == Some(None), ..Node::default() }
         };
