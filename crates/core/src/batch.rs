@@ -49,7 +49,7 @@ use crate::route::pairs;
 pub use compat::{Input, Output};
 pub use images::IMAGE_JOBS_MAX;
 pub use io::{SchedulerInput, SchedulerOutput};
-pub(crate) use loading::Chain;
+pub(crate) use loading::{Chain, Wanted};
 pub use priority::OVERDUE_US;
 use sequence::{Phase, Sequence};
 pub use trials::TRIAL_TOKENS;

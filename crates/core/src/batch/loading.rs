@@ -23,6 +23,25 @@ pub(crate) struct Chain {
     pub cached: usize,
 }
 
+/// What to hold of a chain.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Wanted<'a> {
+    pub owner: Owner,
+    pub names: &'a [BlockHash],
+    /// Nothing is held unless the hold goes beyond so many blocks.
+    pub least: usize,
+    /// Sliding-window layers have their pages from this block on.
+    pub window_from: usize,
+    /// Whether the first `least` blocks get slots if they are not cached.
+    pub needs_prefix: bool,
+}
+
+impl<'a> Wanted<'a> {
+    pub(crate) const fn whole(owner: Owner, names: &'a [BlockHash], window_from: usize) -> Self {
+        Self { owner, names, least: 0, window_from, needs_prefix: true }
+    }
+}
+
 impl Batch {
     pub(crate) const fn pool(&self) -> &Pool {
         &self.pool
@@ -143,34 +162,31 @@ impl Batch {
         self.admit();
     }
 
-    /// Holds as much of a chain as is cached or fits beside the sequences, unless that is no more than `least` blocks.
-    /// Sliding-window layers have their pages from block `window_from` on.
-    pub(crate) fn hold(
-        &mut self,
-        id: AttemptId,
-        owner: Owner,
-        names: &[BlockHash],
-        least: usize,
-        window_from: usize,
-    ) -> Option<Chain> {
+    /// Holds as much of a chain as is cached or fits beside the sequences.
+    pub(crate) fn hold(&mut self, id: AttemptId, wanted: Wanted) -> Option<Chain> {
+        let Wanted { owner, names, least, window_from, needs_prefix } = wanted;
         let own = |(at, name): &(usize, &BlockHash)| {
             self.pool.record(name).is_none_or(|(key, _)| key == crate::tier::Key::of(owner, names, *at))
         };
         let names = &names[..names.iter().enumerate().take_while(own).count()];
         let from = if self.pool.windows().is_some() { window_from.max(least).min(names.len()) } else { names.len() };
         let cached = self.pool.hit_from(names, from);
+        let (first, cached) = if needs_prefix || cached >= least { (0, cached) } else { (least.min(names.len()), 0) };
+        let from = from - first;
         let mut claim = Claim::of_hit(&mut self.pool, names, &Hit { blocks: cached, windows: from..cached.max(from) });
+        claim.first = first;
         let (kept, kept_windows) = (self.kept(), self.kept_windows());
         let windows = |more: usize| (cached + more).saturating_sub(cached.max(from));
-        let most = if self.blocked.is_some() { 0 } else { names.len() - cached };
+        let most = if self.blocked.is_some() { 0 } else { names.len() - first - cached };
         let more = largest(most, |more| self.pool.has_room(more + kept, windows(more) + kept_windows));
-        let blocks = cached + more;
+        let blocks = first + cached + more;
         if blocks <= least {
             claim.release(&mut self.pool);
             return None;
         }
         claim.extend(&mut self.pool, more, windows(more));
-        let table = claim.table.clone();
+        // Nothing reads or writes the blocks before the first, so any held slot can stand for them.
+        let table = core::iter::repeat_n(&claim.table[0], first).chain(&claim.table).copied().collect();
         self.holds.insert(id, claim);
         Some(Chain { owner, names: names[..blocks].to_vec(), table, cached })
     }
@@ -208,5 +224,35 @@ impl Batch {
 
     fn loading(&self, attempt: AttemptId) -> Option<Rank> {
         self.ranks.get(&attempt).copied().filter(|rank| self.sequences[rank].phase == Phase::Loading)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::BatchConfig;
+    use crate::identity::Fingerprint;
+
+    #[test]
+    fn the_end_of_a_long_chain_takes_only_its_own_slots() {
+        let mut batch = Batch::new(BatchConfig {
+            block_tokens: 16,
+            slots: 50,
+            step_tokens_max: 64,
+            prompt_step_us: 0,
+            rows_max: 4,
+            context_max: 800,
+            headroom_blocks: 1,
+            waiting_max: 4,
+            fingerprint: Fingerprint([0; 32]),
+        });
+        let names = Vec::from_iter((1..=6_346_u128).map(|number| BlockHash(number.to_le_bytes())));
+        let (id, end) = (AttemptId::default(), Wanted { least: 6_300, ..Wanted::whole(Owner(1), &names, 0) });
+        assert!(batch.hold(id, end).is_none());
+        let chain = batch.hold(id, Wanted { needs_prefix: false, ..end }).unwrap();
+        assert_eq!((chain.names.len(), chain.table.len(), chain.cached), (6_346, 6_346, 0));
+        assert_eq!(chain.table[6_300..], batch.holds[&id].table);
+        batch.release(id);
+        assert!(batch.pool.has_room(50, 0));
     }
 }

@@ -4,6 +4,7 @@
 
 use alloc::vec::Vec;
 
+use super::Wanted;
 use super::sequence::{Phase, Sequence};
 use super::windows::{Claim, Hit};
 use super::{Batch, Chain, Rank};
@@ -47,7 +48,7 @@ impl Batch {
             self.holds.insert(id, Claim::of_hit(&mut self.pool, names, &Hit { blocks: 0, windows: 0..0 }));
             Some(Chain { owner: *owner, names: Vec::new(), table: Vec::new(), cached: 0 })
         } else {
-            may_fit.then(|| self.hold(id, *owner, names, 0, *window_from as usize)).flatten()
+            may_fit.then(|| self.hold(id, Wanted::whole(*owner, names, *window_from as usize))).flatten()
         };
         let chain = chain.filter(|chain| chain.names.len() == names.len() && self.fits_device(&chain.table, 1));
         if chain.is_some() {

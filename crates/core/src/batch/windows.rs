@@ -111,7 +111,7 @@ impl Batch {
     /// The first block whose windowed pages a load has to fill.
     pub(crate) fn load_window_from(&self, id: AttemptId) -> usize {
         let of_sequence = || Some(self.sequences[self.ranks.get(&id)?].held.blocks.start);
-        let from = self.holds.get(&id).map(|hold| hold.windows.start).or_else(of_sequence);
+        let from = self.holds.get(&id).map(|hold| hold.first + hold.windows.start).or_else(of_sequence);
         self.pool.windows().and(from).unwrap_or(0)
     }
 
@@ -357,6 +357,8 @@ fn end_range(windows: &Windows, tokens: usize) -> Range<usize> {
 /// References on blocks, and on the windows of some.
 #[derive(Debug)]
 pub(super) struct Claim {
+    /// The block of the chain at which `table` starts. `windows` counts from there.
+    pub first: usize,
     pub table: Vec<SlotRef>,
     pub windows: Range<usize>,
 }
@@ -366,7 +368,7 @@ impl Claim {
     pub fn of_hit(pool: &mut Pool, names: &[BlockHash], hit: &Hit) -> Self {
         let table = pool.acquire(&names[..hit.blocks]);
         hit.windows.clone().for_each(|block| pool.take_window(table[block]));
-        Self { table, windows: hit.windows.clone() }
+        Self { first: 0, table, windows: hit.windows.clone() }
     }
 
     /// Adds new blocks and windows, for which there is room.

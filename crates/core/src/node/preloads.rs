@@ -4,6 +4,7 @@ use alloc::collections::BTreeMap;
 
 use super::loads::{Purpose, Shared, Sources};
 use super::{LinkNo, Node};
+use crate::batch::Wanted;
 use crate::ids::{AttemptId, Time};
 use crate::message::OpenTransfer;
 
@@ -47,7 +48,8 @@ impl Node {
         }
         let id = self.fresh_id();
         // The windows that decoding needs come with the transfer.
-        let Some(chain) = self.batch.hold(id, owner, &names[..stored], cached, stored) else { return self.reserve(link, open) };
+        let wanted = Wanted { least: cached, ..Wanted::whole(owner, &names[..stored], stored) };
+        let Some(chain) = self.batch.hold(id, wanted) else { return self.reserve(link, open) };
         self.preloads.0.insert(attempt, Preload { link, open, since: self.now, id });
         self.begin_load(id, Purpose::Transfer, chain, Sources { shared: Shared::Holds(0), ..Sources::default() });
     }

@@ -6,7 +6,7 @@ use core::ops::Range;
 
 use super::loads::{FETCH, Purpose, SILENCE_US, Shared, Sources};
 use super::{LinkNo, Node, NodeOutput, SpanJob};
-use crate::batch::Chain;
+use crate::batch::{Chain, Wanted};
 use crate::ids::{AttemptId, Generation, Time};
 use crate::layout::KvLayout;
 use crate::message::{Fetch, FetchRequest, Frame, STREAM_CELLS_MAX};
@@ -81,8 +81,10 @@ impl Node {
         let on_disk = self.tiers.disk().map_or(0, |disk| disk.prefix(&names));
         let held = if shared { names.len() } else { on_disk.max(self.batch.pool().prefix(&names)) };
         let takes = self.tiers.enabled && self.tiers.serving.len() < SERVED_MAX;
-        let Some(chain) = takes.then(|| self.batch.hold(id, owner, &names[..held], from as usize, window_from as usize)).flatten()
-        else {
+        // A decode node that forwards from shared storage needs the whole prefix itself.
+        let wanted =
+            Wanted { least: from as usize, needs_prefix: shared, ..Wanted::whole(owner, &names[..held], window_from as usize) };
+        let Some(chain) = takes.then(|| self.batch.hold(id, wanted)).flatten() else {
             return self.effects.push_back(NodeOutput::Send(link, Frame::Fetching(id, Some(0))));
         };
         self.retain(owner, &chain.names, &[]);
@@ -110,7 +112,6 @@ impl Node {
         };
         self.tiers.serving.fetches.insert(id, served);
         let sources = Sources { shared: Shared::Holds(if shared { held } else { 0 }), ..Sources::default() };
-        // A decode node that forwards from shared storage needs the whole prefix itself.
         self.begin_load(id, Purpose::Serve { from: if shared { 0 } else { from } }, chain, sources);
     }
 

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 
 use super::loads::{Holder, Purpose, Shared, Sources};
 use super::{LinkNo, Node, NodeOutput};
+use crate::batch::Wanted;
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
 use crate::message::{Frame, Offer, Source};
@@ -153,7 +154,7 @@ impl Node {
         }
         self.retain(owner, &names, &[(names.len(), keep_us)]);
         let id = self.fresh_id();
-        let Some(chain) = self.batch.hold(id, owner, &names, 0, self.window_before(names.len())) else {
+        let Some(chain) = self.batch.hold(id, Wanted::whole(owner, &names, self.window_before(names.len()))) else {
             return self.effects.push_back(NodeOutput::Send(link, Frame::OfferDone));
         };
         let holder = Some((Holder::Linked(link), names.len()));
