@@ -14,6 +14,8 @@ const SLACK: u64 = 20;
 /// A step counts as stalled, for operators, after so many predicted step times and at least so long.
 const STALLED_SLACK: u64 = 5;
 const STALLED_MIN_US: u64 = 3_000_000;
+/// The same before any step has been measured.
+const FIRST_STALLED_US: u64 = 30_000_000;
 /// How often the watchdog reads the clock during a step, and the most that one reading counts.
 const TICK_US: u64 = 250_000;
 /// Attention pairs that count as much as one token.
@@ -104,8 +106,8 @@ impl Watchdog {
     /// How long the steps in flight have made no progress, if that is far beyond their prediction.
     pub(crate) fn stalled_us(&self) -> Option<u64> {
         let waited_us = self.clock_us - self.progress_us;
-        let is_late = || waited_us >= self.predicted_us().saturating_mul(STALLED_SLACK);
-        (!self.steps.is_empty() && !self.took_us.is_empty() && waited_us >= STALLED_MIN_US && is_late()).then_some(waited_us)
+        let late_us = || if self.took_us.is_empty() { FIRST_STALLED_US } else { self.predicted_us().saturating_mul(STALLED_SLACK) };
+        (!self.steps.is_empty() && waited_us >= STALLED_MIN_US && waited_us >= late_us()).then_some(waited_us)
     }
 
     fn is_armed(&self) -> bool {
@@ -220,5 +222,13 @@ mod tests {
         assert_eq!((run(&mut watchdog, 2), watchdog.stalled_us()), (None, Some(6 * SECOND)));
         watchdog.progressed();
         assert_eq!(watchdog.stalled_us(), None);
+    }
+
+    #[test]
+    fn a_first_step_counts_as_stalled_too() {
+        let mut watchdog = Watchdog::new(30 * SECOND);
+        begin(&mut watchdog, 0, 16);
+        assert_eq!((run(&mut watchdog, 29), watchdog.stalled_us()), (None, None));
+        assert_eq!((run(&mut watchdog, 1), watchdog.stalled_us()), (None, Some(30 * SECOND)));
     }
 }

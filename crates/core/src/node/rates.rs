@@ -23,6 +23,9 @@ const PREFILL_SAMPLE_TOKENS: usize = 32;
 const FORGET_US: u64 = 300_000_000;
 /// Bytes that a stream must carry for its time to say something about the wire.
 const SEND_SAMPLE_BYTES: u64 = 256 << 10;
+/// Decode steps among which repeated stalls are looked for, and the pause after which they no longer count.
+const STALL_STEPS: usize = 16;
+const STALL_IDLE_US: u64 = 30_000_000;
 
 #[derive(Debug, Default)]
 struct Smoothed(Option<f64>);
@@ -44,6 +47,8 @@ pub(super) struct Rates {
     prompt_context: Option<f64>,
     /// The last step without prompts.
     decoding: Option<StepShape>,
+    /// The times of the last such steps.
+    decode_us: VecDeque<u64>,
     /// Bytes of a stream, and the time by which it lengthened the sending.
     send_bytes: Smoothed,
     send_us: Smoothed,
@@ -62,6 +67,9 @@ impl Rates {
     pub(super) fn begun(&mut self, now: Time, step: &StepInput) {
         if self.are_old(now) {
             *self = Self { steps: core::mem::take(&mut self.steps), ..Self::default() };
+        }
+        if now.since(self.begun) > STALL_IDLE_US {
+            self.decode_us.clear();
         }
         self.begun = now;
         let add = |shape: StepShape, row: &StepRow| match row.tokens.len() {
@@ -91,6 +99,10 @@ impl Rates {
             self.prompt_context = Some(step.pairs / step.prompt_tokens);
         } else if step.prompt_tokens == 0.0 && step.sequences > 0.0 {
             self.decoding = Some(*step);
+            if self.decode_us.len() == STALL_STEPS {
+                self.decode_us.pop_front();
+            }
+            self.decode_us.push_back(elapsed_us);
         }
         self.meter.stepped(now, shape, accepted_drafts, elapsed_us);
     }
@@ -116,7 +128,15 @@ impl Rates {
     fn speeds(&self) -> [u64; 3] {
         let curve = self.meter.fit.curve();
         let [token_ns, pair_ps] = self.prompt_context.map_or([0; 2], |_| prefill_rates(&curve));
-        [token_ns, pair_ps, self.decoding.map_or(0, |step| (curve.step_us(step) + 0.5) as u64)]
+        [token_ns, pair_ps, self.decoding.map_or(0, |step| self.with_stalls_us((curve.step_us(step) + 0.5) as u64))]
+    }
+
+    /// The fit follows the fast steps, so it misses an engine that stalls again and again, as under a CPU quota. Then the mean of the
+    /// last steps counts, without the longest.
+    fn with_stalls_us(&self, fitted_us: u64) -> u64 {
+        let others_us = self.decode_us.iter().sum::<u64>() - self.decode_us.iter().max().unwrap_or(&0);
+        let mean_us = others_us / (STALL_STEPS as u64 - 1);
+        if mean_us > 2 * fitted_us { mean_us } else { fitted_us }
     }
 
     /// The load of a batch, with what was measured.
@@ -236,5 +256,22 @@ mod tests {
         }
         assert_eq!(rates.speeds()[1], 0);
         assert!(rates.speeds()[0] > 0);
+    }
+
+    #[test]
+    fn repeated_stalls_count_in_the_decode_step_and_a_single_one_does_not() {
+        let after = |stalls: fn(u64) -> bool| {
+            let mut rates = Rates::default();
+            for number in 0..200 {
+                rates.begun(Time(0), &step(100, 1));
+                rates.stepped(Time(0), 0, if stalls(number) { 310_000 } else { 10_000 });
+            }
+            rates
+        };
+        assert!(after(|number| number == 195).speeds()[2] < 11_000);
+        let mut throttled = after(|number| number % 4 == 0);
+        assert_eq!(throttled.speeds()[2], 70_000);
+        throttled.begun(Time(STALL_IDLE_US + 1), &step(100, 1));
+        assert!(throttled.speeds()[2] < 20_000);
     }
 }
