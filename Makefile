@@ -26,7 +26,7 @@ target_dir = $$(cargo metadata --format-version 1 --no-deps | python3 -c 'import
 # A clone with the project's history.
 GIT_CLONE ?= .
 # Chooses the tiny models that sweeps add to the representative ones, and the cases of the failure matrix: a number, or `all`.
-SLICE ?= $(shell echo $$((16#$$(git -C '$(GIT_CLONE)' rev-parse HEAD 2>/dev/null | cut -c1-6 | grep . || echo 0))))
+SLICE ?= $(shell echo $$((16#$$(git -C '$(GIT_CLONE)' rev-parse --verify --quiet HEAD 2>/dev/null | cut -c1-6 | grep . || echo 0))))
 export MILLRACE_SLICE := $(SLICE)
 # Heavy suites that `test-all` leaves out, by their names in .ci/suites.py.
 SKIP ?=
