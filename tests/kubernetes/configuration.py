@@ -28,6 +28,7 @@ WRONG_VALUES = {
     "decode.kvCacheSize=lots": "decode.kvCacheSize",
     "decode.resources.limits.memory=4GB": "decode.resources.limits.memory",
     "decode.kvHostSize=8GiB": "models.a.decode.kvHostSize needs gpu",
+    "decode.kvOffload=true": "models.a.decode.kvOffload needs gpu",
     "decode.gpuMemoryUtilization=90": "decode.gpuMemoryUtilization",
     "prefill.autoscaling.minReplicas=9": "minReplicas exceeds maxReplicas",
     "huggingFace.peers=false,huggingFace.cacheVolume.hostPath.path=/m": "cacheVolume needs huggingFace.peers",
@@ -102,7 +103,7 @@ def rendering() -> None:
     managed = render("certificates.source=cert-manager")
     check(managed.count("kind: Certificate\n") == 5 and "kind: Secret" not in managed, managed)
     groups = (released_values, gpu_defaults, shared_claim, peer_weights, disks, ranks, data_parallel, speculation)
-    for group in (*groups, zones, options, protection, external_autoscaler):
+    for group in (*groups, gpu_options, zones, options, protection, external_autoscaler):
         group()
 
 
@@ -196,6 +197,18 @@ def gpu_defaults() -> None:
         expect(resources(settings)["limits"]["memory"], memory)
     own = main_container(specs_of("decode.gpu=true,decode.extraArgs[0]=--step-tokens=512")["Deployment/a-decode"])
     expect(flags(own, "--step-tokens"), ["--step-tokens=512"])
+
+
+def gpu_options() -> None:
+    options = "decode.kvOffload=true,decode.ipcLock=true,decode.cacheVolume.hostPath.path=/c"
+    for settings, is_set in (((), False), ((options,), True)):
+        pod = specs_of("decode.gpu=true", *settings)["Deployment/a-decode"]["template"]["spec"]
+        node = pod["containers"][0]
+        expect("--kv-offload" in node["args"], is_set)
+        expect(node["securityContext"]["capabilities"].get("add"), ["IPC_LOCK"] if is_set else None)
+        volume = {"hostPath": {"path": "/c"}} if is_set else {"emptyDir": {}}
+        check({"name": "node-cache", **volume} in pod["volumes"], pod)
+        check({"name": "node-cache", "mountPath": "/node-cache"} in node["volumeMounts"], node)
 
 
 def disks() -> None:

@@ -126,6 +126,20 @@ fn an_orphan_goes_once_it_is_idle_or_room_is_needed() {
 }
 
 #[test]
+fn an_orphan_with_the_name_of_a_run_does_not_take_the_runs_children() {
+    let key = |name: u8, parent: Option<u8>| {
+        let names = Vec::from_iter(parent.into_iter().chain([name]).map(|byte| BlockHash([byte; 16])));
+        Key::of(Owner(1), &names, names.len() - 1)
+    };
+    let runs = [key(5, None), key(20, Some(5)), key(21, Some(20))];
+    for lost_parent in [1, 9] {
+        let mut storage = Storage(runs.into_iter().chain([key(20, Some(lost_parent))]).map(|key| (key, -HOUR_US)).collect());
+        storage.sweep(within(100));
+        assert!(runs.iter().all(|key| storage.0.contains_key(key)), "{storage:?}");
+    }
+}
+
+#[test]
 fn an_old_chain_that_is_continued_during_the_sweep_is_the_youngest() {
     let (mut storage, [old, newer]) = (Storage::default(), [1, 2].map(|number| chain(number, 4)));
     storage.write(1, &old, -2 * HOUR_US);
