@@ -436,6 +436,10 @@ int cuLaunchKernel(const char *name, unsigned x, unsigned y, unsigned z, unsigne
         unsigned *result = *static_cast<unsigned **>(arguments[3]) + 2 * row;
         result[0] = 40 + (++sampled * 2654435761u >> 16) % 150, result[1] = 0;
     }
+    // Sampling options leave some token, and every score is 0.
+    if (strcmp(name, "edit_logits") == 0) {
+        memset(*static_cast<unsigned **>(arguments[4]), 0, sizeof(unsigned) * x * *static_cast<unsigned *>(arguments[5]));
+    }
     return launch(name, {{x, y, z}, threads, shared, stream});
 }
 

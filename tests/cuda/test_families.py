@@ -47,8 +47,9 @@ class Families(unittest.TestCase):
                 warm_bytes, note = running.peak_bytes, f"{model.name} on an {card}"
                 few, more = (running.step((1, 150, 60), (decodes, 1, 40)) for decodes in (8, 63))
                 self.assertTrue(0 < more.launches <= LAUNCH_GROWTH_MAX * few.launches, note)
-                one, many = running.decode(1), running.decode(64)
-                self.assertLessEqual(many.launches, LAUNCH_GROWTH_MAX * one.launches, note)
+                # With very few rows, experts need no sort and take other kernels.
+                one, some, many = (running.decode(rows) for rows in (1, 8, 64))
+                self.assertLessEqual(many.launches, LAUNCH_GROWTH_MAX * some.launches, note)
                 is_sparse = "index_topk" in (model / "config.json").read_text()
                 per_layer = SPARSE_LAUNCHES_PER_LAYER_MAX if is_sparse else LAUNCHES_PER_LAYER_MAX
                 self.assertLessEqual(many.launches, per_layer * layers, note)

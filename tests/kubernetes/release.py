@@ -77,8 +77,11 @@ class Release:
     def reset(self) -> None:
         """Upgrades back to the values of the first install."""
         if self.settings:
+            # The chart refuses to drop HTTPS unless it is told to.
+            consent: dict[str, object] = {"api.allowUnprotected": True} if "api.tlsSecret" in self.settings else {}
             self.settings.clear()
-            self.upgrade({})
+            self.upgrade(consent)
+            self.settings.clear()
 
     def settle(self) -> None:
         """Waits until every workload has rolled out and the old pods are gone."""
