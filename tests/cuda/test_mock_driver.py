@@ -123,7 +123,7 @@ class MockDriver(unittest.TestCase):
 
     def test_without_the_check_the_fault_gives_wrong_tokens(self) -> None:
         with cluster(SMALL) as running:
-            running.start("decode", "--kv-blocks 64 --skip-fast-path-check", "merge")
+            running.start("decode", "--kv-blocks 64 --skip-fast-path-check", "no-rope")
             running.wait_until_ready()
             self.assertRaises(AssertionError, running.check, goldens(SMALL))
 
