@@ -25,8 +25,9 @@ target_dir = $$(cargo metadata --format-version 1 --no-deps | python3 -c 'import
 
 # A clone with the project's history.
 GIT_CLONE ?= .
+commit_number := $(shell echo $$((16#$$(git -C '$(GIT_CLONE)' rev-parse --verify --quiet HEAD 2>/dev/null | cut -c1-6 | grep . || echo 0))))
 # Chooses the tiny models that sweeps add to the representative ones, and the cases of the failure matrix: a number, or `all`.
-SLICE ?= $(shell echo $$((16#$$(git -C '$(GIT_CLONE)' rev-parse --verify --quiet HEAD 2>/dev/null | cut -c1-6 | grep . || echo 0))))
+SLICE ?= $(commit_number)
 export MILLRACE_SLICE := $(SLICE)
 # Heavy suites that `test-all` leaves out, by their names in .ci/suites.py.
 SKIP ?=
@@ -133,9 +134,17 @@ test: test-programs ## run the quick tests and a few real clusters
 	$(pool) quick '$(unittest) discover -s deploy -p test_fetch.py' '$(unittest) discover -s .ci' \
 		'$(unittest) discover -s tests -p test_run.py' '$(unittest) discover -s tests/harness' 'python3 -B docs/generate_cli.py --check'
 
+# The commit chooses 20 simulator seeds beyond the fixed ones of the tests. Each job's name is the command that replays it.
+commit_seeds = --seed $$((1000 + 20 * $(commit_number))) --seeds 20
+long_jobs = '$(unittest) discover -s tests/agents -p test_cases.py' \
+	"$(built)/millrace-sim $(commit_seeds) --steps 15000" "$(built)/millrace-sim $(commit_seeds) --tiers"
+
 # ALSO= takes further commands for the pool, each in single quotes.
 test-long: test-programs ## run the slow tests and the other clusters (SLICE=)
-	$(pool) long '$(unittest) discover -s tests/agents -p test_cases.py' $(ALSO)
+	$(pool) long $(long_jobs) $(ALSO)
+
+test-affected: test-programs #- run the part of test-long that your change can affect, and a share of the rest (CI_BASE=a commit)
+	MILLRACE_BIN="$(built)" python3 -B .ci/affected.py --profile $(PROFILE) --repository '$(GIT_CLONE)' $(AFFECTED_ARGS) $(long_jobs) $(ALSO)
 
 test-all: ## run every test that needs no GPU on the release build; takes hours and needs root
 	$(MAKE) --keep-going PROFILE=release SLICE=all check test test-long test-released-api test-openssl test-docs test-heavy \

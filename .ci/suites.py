@@ -15,10 +15,21 @@ import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol
 
 ROOT = Path(__file__).resolve().parents[1]
 # Without a record of a suite, inputs are compared with CI_BASE, or else with the last commit that is this much older.
 BASE_AGE_S = 24 * 60 * 60
+
+
+class Tests(Protocol):
+    """A heavy suite, or a group of slow tests in affected.py."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def inputs(self) -> str: ...
 
 
 @dataclass(frozen=True)
@@ -98,7 +109,7 @@ SUITES = (
         "clients",
         "tests/clients tests/harness crates/api coordinator/src/http",
         whole=("make test-clients",),
-        cases=make("test-clients", "PYTEST_ARGS", "test_sdks.py"),
+        cases=make("test-clients", "PYTEST_ARGS", "test_sdks.py test_openai_fields.py test_anthropic_fields.py"),
         install="tests/clients/run --version",
     ),
     Suite(
@@ -127,7 +138,7 @@ SUITES = (
         "tests/released/build_programs.py tests/e2e/tests/e2e/upgrade.rs crates/types/src/message* "
         "crates/core/src/cluster* crates/types/src/version.rs crates/log",
         whole=make("test-upgrade", "RELEASE", *RELEASES),
-        cases=make("test-upgrade", "RELEASE", "4dc7b19"),
+        cases=make("test-upgrade", "RELEASE", "f74ae7f"),
     ),
 )
 
@@ -146,17 +157,17 @@ class History:
     def git(self, *words: str) -> str:
         return subprocess.check_output(["git", "-C", self.repository, *words], text=True).strip()
 
-    def digest(self, suite: Suite) -> str:
+    def digest(self, suite: Tests) -> str:
         inputs = ["--", *suite.inputs.split()]
         content = self.git("ls-files", "--stage", *inputs) + self.git("diff", *inputs)
         return hashlib.sha256(content.encode()).hexdigest()
 
-    def is_due(self, suite: Suite) -> bool:
+    def is_due(self, suite: Tests) -> bool:
         if suite.name in self.passed:
             return self.passed[suite.name] != self.digest(suite)
         return not self.base or bool(self.git("diff", "--name-only", self.base, "--", *suite.inputs.split()))
 
-    def note(self, suite: Suite, has_passed: bool) -> None:
+    def note(self, suite: Tests, has_passed: bool) -> None:
         self.passed[suite.name] = self.digest(suite) if has_passed else None
         if self.record:
             partial = self.record.with_suffix(".part")
@@ -196,7 +207,11 @@ def run(plans: list[Plan], history: History) -> list[str]:
         outcomes = [succeeds(command) for command in it.commands] if succeeds(it.suite.install) else [False]
         has_passed = all(outcomes)
         history.note(it.suite, has_passed)
-        results.append(f"{it.suite.name}: {'passed' if has_passed else 'FAILED'} in {time.monotonic() - started:.0f} s")
+        seconds = time.monotonic() - started
+        results.append(f"{it.suite.name}: {'passed' if has_passed else 'FAILED'} in {seconds:.0f} s")
+        if times := os.environ.get("MILLRACE_TIMES"):
+            with open(times, "a") as record:
+                print(f"suite {it.suite.name}", f"{seconds:.1f}", "", sep="\t", file=record)
         print(f"ci: {results[-1]}", flush=True)
     return results
 

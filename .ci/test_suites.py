@@ -15,12 +15,12 @@ from suites import History, Suite
 SUITES = [Suite(name, name, whole=(f"true {name}",), cases=(f"true {name} 1", f"true {name} 2")) for name in "ab"]
 
 
-class Choice(unittest.TestCase):
+class Repository(unittest.TestCase):
     def setUp(self):
         stack = contextlib.ExitStack()
         self.addCleanup(stack.close)
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        stack.enter_context(mock.patch.dict(os.environ, CI_BASE=""))
+        stack.enter_context(mock.patch.dict(os.environ, CI_BASE="", MILLRACE_TIMES=""))
         stack.enter_context(contextlib.redirect_stdout(io.StringIO()))
         self.git("init", "--quiet")
         self.commit(1, a="old", b="old")
@@ -37,6 +37,14 @@ class Choice(unittest.TestCase):
         with mock.patch.dict(os.environ, GIT_COMMITTER_DATE=f"2026-01-{day:02}T12:00:00Z"):
             self.git("commit", "--quiet", "--message", "change")
 
+    def assert_names_files(self, inputs):
+        """Through this test's own repository, so that it also works in a source archive."""
+        listing = ["git", f"--git-dir={self.folder}/.git", "ls-files", "--others", "--exclude-standard"]
+        for pathspec in inputs:
+            self.assertTrue(subprocess.check_output([*listing, pathspec], cwd=suites.ROOT), pathspec)
+
+
+class Choice(Repository):
     def plans(self, chosen=SUITES, is_whole=False):
         self.history = History(self.folder, self.folder / "passed.json")
         return [suites.plan(suite, self.history, is_whole) for suite in chosen]
@@ -82,9 +90,6 @@ class Choice(unittest.TestCase):
         self.assertTrue(after.exists())
 
     def test_every_input_names_files_of_this_project(self):
-        """Through this test's own repository, so that it also works in a source archive."""
-        listing = ["git", f"--git-dir={self.folder}/.git", "ls-files", "--others", "--exclude-standard"]
         for suite in suites.SUITES:
             self.assertTrue(suite.whole, suite.name)
-            for pathspec in suite.inputs.split():
-                self.assertTrue(subprocess.check_output([*listing, pathspec], cwd=suites.ROOT), pathspec)
+            self.assert_names_files(suite.inputs.split())

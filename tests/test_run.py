@@ -4,6 +4,8 @@ import contextlib
 import io
 import tempfile
 import unittest
+from pathlib import Path
+from unittest import mock
 
 import run
 from run import Job
@@ -32,3 +34,17 @@ class Pool(unittest.TestCase):
             beside = shell("clusters", f'{locked}; flock "$MILLRACE_TEST_LOCK" cat {folder}/refused {folder}/ended')
             job = shell("job", f"until [ -e {folder}/tried ]; do sleep 0.01; done; touch {folder}/ended")
             self.assertEqual(self.summary([job], beside), ["0 passed, 0 failed"])
+
+    def test_a_job_that_outlasts_the_timeout_fails_with_that_reason(self):
+        with mock.patch.object(run, "JOB_TIMEOUT_S", 0.05), contextlib.redirect_stdout(io.StringIO()):
+            result = run.run(Job("endless", ["sleep", "600"]))
+        self.assertFalse(result.has_passed)
+        self.assertIn("timed out", result.output)
+
+    def test_the_record_has_each_job_and_its_long_tests(self):
+        output = "test a::short ... ok <0.002s>\ntest a::long ... ok <12.340s>\nturn of e2e::b: 7.5 s, shared\n"
+        with tempfile.TemporaryDirectory() as folder:
+            path = Path(folder, "times.tsv")
+            run.record_times([run.Result("job", True, 20.0, 31.0, output)], path)
+            rows = path.read_text().splitlines()
+        self.assertEqual(rows, ["job\t20.0\t31.0", "job: a::long\t12.3\t", "job: e2e::b\t7.5\t"])
