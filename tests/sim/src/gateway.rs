@@ -60,6 +60,8 @@ pub struct Request {
     timer: Option<Time>,
     /// Attempts that met a fault at this gateway and were followed by another.
     faults: u16,
+    /// Attempts that met a fault at the gateways that were asked before.
+    earlier_faults: u16,
     /// It has waited in a gateway's queue.
     was_queued: bool,
     /// How it ended.
@@ -143,6 +145,7 @@ impl Gateway {
             machine: None,
             timer: None,
             faults: 0,
+            earlier_faults: 0,
             was_queued: false,
             end: None,
         };
@@ -159,6 +162,15 @@ impl Gateway {
         self.acts.push(Act::After(FRONT_PAUSE_US, id, RequestEvent::Due));
     }
 
+    /// The faults that count against `request`. Gateways share their evidence, and the quarantine treats equal requests as one.
+    pub(crate) fn faults_of_equal_requests(&self, request: &Request) -> u16 {
+        let spec = &request.spec;
+        let is_equal = |other: &&Request| {
+            other.spec.tenant == spec.tenant && other.spec.tokens == spec.tokens && other.spec.options.logits == spec.options.logits
+        };
+        self.requests.values().filter(is_equal).map(|other| other.earlier_faults + other.faults).sum()
+    }
+
     /// The gateway on a host is gone, with all that it ran.
     pub fn lose(&mut self, host: Host) {
         self.placements.lose(host);
@@ -168,6 +180,7 @@ impl Gateway {
     /// The front asks this gateway, for the tokens after those that its client has.
     pub fn due(&mut self, id: Client, desk: Desk<'_>) {
         let Some(request) = self.requests.get_mut(&id).filter(|r| r.end.is_none() && r.machine.is_none()) else { return };
+        request.earlier_faults += request.faults;
         (request.faults, request.timer) = (0, None);
         let (mut spec, name) = (request.spec.clone(), name(id, request.moves));
         spec.delivered = request.expected[..request.delivered].to_vec();

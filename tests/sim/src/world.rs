@@ -191,7 +191,7 @@ pub fn run_with_coverage(options: Options) -> (Outcome, Coverage) {
     let mut coverage = world.gateway.placements.coverage;
     let quarantined = Vec::from_iter(world.gateway.requests.values().filter(|request| request.end == Some(End::Quarantined)));
     assert!(
-        quarantined.iter().all(|request| request.faults() >= 2),
+        quarantined.iter().all(|request| world.gateway.faults_of_equal_requests(request) >= 2),
         "I18: a request is blamed without two faults: {quarantined:?}"
     );
     coverage.quarantined = quarantined.len() as u64;
