@@ -155,7 +155,7 @@ prefill:
     limits: {memory: 2Gi}
   # Swap the numbers if there is no spare GPU or memory for one more pod.
   rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
-  # After SIGTERM: time to migrate requests. Keep it below the notice of a spot machine.
+  # After SIGTERM: time to migrate requests and to write cached KV to storage. Keep it below the notice of a spot machine.
   shutdownTimeoutSeconds: 20
   autoscaling:
     enabled: false

@@ -30,8 +30,12 @@
   {{- end -}}
 {{- end -}}
 {{- range $models }}{{ $pulls = or $pulls .huggingFace }}{{ end -}}
+{{- $volumes := include "millrace.nodeVolumes" (merge (dict "mountedModels" $models "downloadsAdapters" $downloadsAdapters) .) | trim -}}
+{{- /* A node can download or compute again whatever the chart puts in an emptyDir. */ -}}
+{{- $scratch := list -}}
+{{- range fromYamlArray $volumes }}{{ if hasKey . "emptyDir" }}{{ $scratch = append $scratch .name }}{{ end }}{{ end -}}
 metadata:
-  {{- include "millrace.podMetadata" $this | nindent 2 }}
+  {{- include "millrace.podMetadata" (set $this "scratchVolumes" $scratch) | nindent 2 }}
 spec:
   {{- include "millrace.podSpec" $this | nindent 2 }}
   {{- $shutdownTimeout := .values.shutdownTimeoutSeconds | default 20 | int }}
@@ -127,36 +131,41 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
   volumes:
-    {{- with .disk.volume }}
-    - name: kv-disk
-      {{- toYaml . | nindent 6 }}
-    {{- end }}
-    {{- with $shared.volume }}
-    - name: kv-shared
-      {{- toYaml . | nindent 6 }}
-    {{- end }}
-    {{- if $fetches }}
-    - name: hub-cache
-      {{- .root.Values.huggingFace.cacheVolume | default (dict "emptyDir" dict) | toYaml | nindent 6 }}
-    {{- else if $downloadsAdapters }}
-    - name: adapter-cache
-      emptyDir: {}
-    {{- end }}
-    - name: node-cache
-      {{- .values.cacheVolume | default (dict "emptyDir" dict) | toYaml | nindent 6 }}
-    - name: certs
-      secret: {secretName: {{ $cluster }}-{{ .component }}-tls}
-    {{- range $models }}
-    {{- include "millrace.modelVolume" . | nindent 4 }}
-    {{- end }}
-    {{- if gt (mul .ranks .hosts) 1 }}
-    # NCCL needs more than the container runtime's 64 MiB. Only the pages in use count against the memory limit.
-    - name: shm
-      emptyDir: {medium: Memory, sizeLimit: {{ int .ranks }}Gi}
-    {{- end }}
+    {{- $volumes | nindent 4 }}
     {{- with .values.extraVolumes }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+{{- end -}}
+
+{{/* A node's volumes, without extraVolumes. Takes the arguments of millrace.nodePod, mountedModels and downloadsAdapters. */}}
+{{- define "millrace.nodeVolumes" -}}
+{{- with .disk.volume }}
+- name: kv-disk
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with (.kvShared | default dict).volume }}
+- name: kv-shared
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- if include "millrace.fetchesModel" . }}
+- name: hub-cache
+  {{- .root.Values.huggingFace.cacheVolume | default (dict "emptyDir" dict) | toYaml | nindent 2 }}
+{{- else if .downloadsAdapters }}
+- name: adapter-cache
+  emptyDir: {}
+{{- end }}
+- name: node-cache
+  {{- .values.cacheVolume | default (dict "emptyDir" dict) | toYaml | nindent 2 }}
+- name: certs
+  secret: {secretName: {{ include "millrace.name" .root }}-{{ .component }}-tls}
+{{- range .mountedModels }}
+{{ include "millrace.modelVolume" . }}
+{{- end }}
+{{- if gt (mul .ranks .hosts) 1 }}
+# NCCL needs more than the container runtime's 64 MiB. Only the pages in use count against the memory limit.
+- name: shm
+  emptyDir: {medium: Memory, sizeLimit: {{ int .ranks }}Gi}
+{{- end }}
 {{- end -}}
 
 {{/* Whether a pool's nodes get their model from each other and the Hub, not from an init container. */}}

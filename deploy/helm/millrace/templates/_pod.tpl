@@ -1,10 +1,20 @@
-{{/* The pod template's metadata. Takes values and the arguments of millrace.selector. */}}
+{{/*
+The pod template's metadata. Takes values, the arguments of millrace.selector, and scratchVolumes: the names of the volumes that may be
+lost with the machine. The Cluster Autoscaler removes no machine whose pods have other local volumes.
+*/}}
 {{- define "millrace.podMetadata" -}}
 {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9090" -}}
+{{- $annotations := mergeOverwrite $scrape (.values.podAnnotations | default dict) -}}
+{{- $evictableKey := "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" -}}
+{{- /* The autoscaler splits the list at commas, and does not trim the names. */ -}}
+{{- $given := get $annotations $evictableKey | nospace | splitList "," -}}
+{{- with concat (.scratchVolumes | default list) $given | compact | uniq -}}
+  {{- $_ := set $annotations $evictableKey (join "," .) -}}
+{{- end -}}
 labels:
   {{- merge (include "millrace.selector" . | fromYaml) (.values.podLabels | default dict) | toYaml | nindent 2 }}
 annotations:
-  {{- mergeOverwrite $scrape (.values.podAnnotations | default dict) | toYaml | nindent 2 }}
+  {{- toYaml $annotations | nindent 2 }}
 {{- end -}}
 
 {{/* Security and scheduling fields of a pod. Takes the arguments of millrace.podMetadata. */}}

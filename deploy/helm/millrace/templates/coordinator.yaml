@@ -11,6 +11,10 @@
   {{- $_ := set $claims $claim (get $claims $claim | default .key) -}}
   {{- $_ = set . "volumeKey" (get $claims $claim) -}}
 {{- end -}}
+{{- /* Only the downloads are scratch. The Raft log and the stored responses must outlive the machine. */ -}}
+{{- $scratch := list -}}
+{{- range $models }}{{ if .huggingFace }}{{ $scratch = append $scratch (printf "model-%s" .key) }}{{ end }}{{ end -}}
+{{- $_ := set $this "scratchVolumes" $scratch -}}
 {{- $templates := dict -}}
 {{- range $models }}{{ if .chatTemplateText }}{{ $_ := set $templates (base .chatTemplateFile) .chatTemplateText }}{{ end }}{{ end -}}
 {{- if $templates -}}
