@@ -1,5 +1,5 @@
-# Runs every test, builds the wheels, the archive, the images and the chart from a tag such as v0.4.0, and drafts a release.
-# It uploads nothing to PyPI.
+# Audits the dependencies, runs every test, builds the wheels, the archive, the images and the chart from a tag vVERSION,
+# and drafts a release. It uploads nothing to PyPI.
 name: release
 
 on:
@@ -10,6 +10,26 @@ permissions:
   contents: read
 
 jobs:
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      # Outside the checkout, whose Cargo configuration is for the workspace alone.
+      - name: Install cargo-audit
+        run: |
+          rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install "$rust" --profile minimal
+          rustup default "$rust"
+          cd "$RUNNER_TEMP"
+          cargo install --locked --version 0.23.0 cargo-audit
+
+      - name: Check Cargo.lock against the RustSec advisories
+        run: make audit
+
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
@@ -47,7 +67,7 @@ jobs:
               make test-all'
 
   release:
-    needs: test
+    needs: [audit, test]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     permissions:
