@@ -1,4 +1,4 @@
-"""An agent loop: the model decides when to call a tool. Usage: python agent.py [http://127.0.0.1:8080]
+"""An agent loop: the model decides when to call a tool. Usage: python agent.py [http://127.0.0.1:8000]
 
 Needs `pip install openai` and a model that was trained to call tools, such as HuggingFaceTB/SmolLM2-1.7B-Instruct.
 """
@@ -24,7 +24,7 @@ TOOL = {
 }
 
 
-def main(url: str = "http://127.0.0.1:8080") -> None:
+def main(url: str = "http://127.0.0.1:8000") -> None:
     client = OpenAI(base_url=f"{url}/v1", api_key="EMPTY")
     model = client.models.list().data[0].id
     messages: list[Any] = [{"role": "user", "content": "What is the water level at the north gate?"}]
