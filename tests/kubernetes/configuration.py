@@ -8,7 +8,7 @@ import shutil
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, Iterator
 
 import images
 from release import CHART, Release
@@ -17,9 +17,10 @@ from shell import CHECKOUT, Failure, check, run, wait_for
 MINIMAL = "--set=image.repository=example.com/millrace,models.a.huggingFace=org/a"
 RELEASES = CHECKOUT / "tests/data/released"
 # f7d2599 had no chart.
-RELEASED_CHARTS = ("9a27f77", "d5ab9fd", "4dc7b19")
+RELEASED_CHARTS = ("9a27f77", "d5ab9fd", "4dc7b19", "f74ae7f")
 DIGEST = "sha256:" + "0" * 64
 ROLES = ("prefill", "decode")
+EVICTABLE = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 WRONG_VALUES = {
     "image.repository=": "image.repository is required",
     "models=null": "models needs an entry",
@@ -103,7 +104,7 @@ def rendering() -> None:
     managed = render("certificates.source=cert-manager")
     check(managed.count("kind: Certificate\n") == 5 and "kind: Secret" not in managed, managed)
     groups = (released_values, gpu_defaults, shared_claim, peer_weights, disks, ranks, data_parallel, speculation)
-    for group in (*groups, gpu_options, zones, options, protection, external_autoscaler):
+    for group in (*groups, gpu_options, zones, options, protection, external_autoscaler, cluster_autoscaler):
         group()
 
 
@@ -319,6 +320,62 @@ def external_autoscaler() -> None:
     settings = "decode.autoscaling.enabled=true,decode.autoscaling.external=true"
     check("replicas" not in specs_of(settings)["Deployment/a-decode"], "the chart sets replicas")
     check("HorizontalPodAutoscaler" not in render(settings), "the chart makes an autoscaler")
+
+
+def cluster_autoscaler() -> None:
+    """Only volumes in which a user keeps something stop the Cluster Autoscaler from removing a pod's machine."""
+    groups = "decode.tensorParallelSize=2,decode.nnodes=2,decode.kvDisk.size=1GiB,huggingFace.peers=false"
+    for settings in ((), (groups,), (*OPTIONS, *NEWER_OPTIONS), (*OPTIONS, *NEWER_OPTIONS, "huggingFace.peers=false")):
+        expect(blocking_volumes(*settings), {})
+
+    kept = (
+        "responses.volume.emptyDir.sizeLimit=1Gi,decode.kvDisk.size=1GiB,decode.kvDisk.volume.hostPath.path=/nvme",
+        "decode.extraVolumes[0].name=own,decode.extraVolumes[0].emptyDir.sizeLimit=1Gi",
+    )
+    coordinator = {"StatefulSet/coordinator": {"responses"}}
+    expect(blocking_volumes(*kept), {**coordinator, "Deployment/a-decode": {"kv-disk", "own"}})
+
+    key = EVICTABLE.replace(".", r"\.")
+    given = rf"decode.podAnnotations.{key}=own\, kv-disk\,node-cache,decode.podAnnotations.team=ml"
+    expect(render(*kept, given).count(EVICTABLE), 3)
+    specs = specs_of(*kept, given)
+    annotations = {name: pod["metadata"]["annotations"] for name, pod in pod_templates(specs)}
+    expect(annotations["Deployment/a-decode"]["team"], "ml")
+    expect(
+        {name: each.get(EVICTABLE) for name, each in annotations.items()},
+        {
+            "StatefulSet/coordinator": "model-a",
+            "Deployment/proxy": None,
+            "Deployment/a-prefill": "hub-cache,node-cache",
+            "Deployment/a-decode": "hub-cache,node-cache,own,kv-disk",
+        },
+    )
+
+
+def blocking_volumes(*settings: str) -> dict[str, set[str]]:
+    """The local volumes of each workload that its annotation does not list. It must list no other kind of volume."""
+    blocking = {}
+    for name, pod in pod_templates(specs_of(*settings)):
+        local = {each["name"] for each in pod["spec"].get("volumes", []) if "emptyDir" in each or "hostPath" in each}
+        annotations = pod["metadata"].get("annotations", {})
+        listed = set(annotations[EVICTABLE].split(",")) if EVICTABLE in annotations else set()
+        check(listed <= local, f"{name} lists {listed}, but its local volumes are {local}")
+        if local - listed:
+            blocking[name] = local - listed
+    return blocking
+
+
+def pod_templates(specs: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Each pod template, with the name of its workload."""
+    for name, spec in specs.items():
+        kind = name.partition("/")[0]
+        if kind in ("Deployment", "StatefulSet", "Job"):
+            yield name, spec["template"]
+        elif kind == "CronJob":
+            yield name, spec["jobTemplate"]["spec"]["template"]
+        elif kind == "LeaderWorkerSet":
+            yield name, spec["leaderWorkerTemplate"]["leaderTemplate"]
+            yield name, spec["leaderWorkerTemplate"]["workerTemplate"]
 
 
 def chart(release: Release) -> None:

@@ -29,8 +29,8 @@ mod quick {
     }
 
     #[tokio::test]
-    async fn state_kv_records_vectors_and_names_of_4dc7b19_still_work() {
-        check_release("4dc7b19", &[]).await;
+    async fn state_kv_runs_traces_and_names_of_f74ae7f_still_work() {
+        check_release("f74ae7f", &["--skip", "digests"]).await;
     }
 }
 
@@ -42,6 +42,17 @@ async fn state_kv_records_and_names_of_9a27f77_still_work() {
 #[tokio::test]
 async fn state_kv_records_and_names_of_d5ab9fd_still_work() {
     check_release("d5ab9fd", &[]).await;
+}
+
+#[tokio::test]
+async fn state_kv_records_vectors_and_names_of_4dc7b19_still_work() {
+    check_release("4dc7b19", &[]).await;
+}
+
+/// This case is not a quick one, because it waits until its files are old enough to have their digests cached.
+#[tokio::test]
+async fn cached_digests_of_f74ae7f_change_no_fingerprint() {
+    check_release("f74ae7f", &["--only", "digests"]).await;
 }
 
 #[tokio::test]
@@ -92,8 +103,10 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     // A weight raises the cluster version to 4, so each release writes the newest formats that it has.
     let create = if from >= Version::V4.number() { "tenants create acme --weight 3" } else { "tenants create acme" };
     millctl(&parts, create).await;
-    reaches_version(&parts, from).await;
-    let last_version = from.max(automatic);
+    // Protocol 5 changes only KV transfers, so nothing raises the cluster version to it.
+    let first_version = from.min(Version::V4.number());
+    reaches_version(&parts, first_version).await;
+    let last_version = first_version.max(automatic);
     let tenants = millctl(&parts, "tenants list --fresh").await["tenants"].take();
     assert_eq!(tenants[0]["name"], "acme");
 
@@ -109,7 +122,7 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     restart(&mut parts, "coordinator-2", &asked).await;
     parts.kill(parts.find("coordinator-3").unwrap()).await.unwrap();
     millctl(&parts, "config set slo.ttft_ms=58000").await;
-    assert_eq!(cluster_version(&parts).await, from, "an older or absent coordinator holds the version back");
+    assert_eq!(cluster_version(&parts).await, first_version, "an older or absent coordinator holds the version back");
 
     parts.spawn(parts.find("coordinator-3").unwrap()).unwrap();
     reaches_version(&parts, last_version).await;
@@ -118,7 +131,7 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
         restart(&mut parts, name, &asked).await;
     }
     assert_eq!(protocols(&parts).await, [Version::MAX.number(); 3]);
-    if from == last_version {
+    if first_version == last_version {
         // Nothing was stored that the previous version cannot read.
         parts.launcher = previous;
         for name in ["coordinator-1", "prefill-1"] {
