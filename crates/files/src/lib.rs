@@ -10,7 +10,8 @@ pub mod json;
 mod number;
 pub mod table;
 pub mod text;
-mod timestamp;
+#[doc(hidden)]
+pub mod timestamp;
 
 use std::fmt::Display;
 use std::io::Write;

@@ -34,9 +34,15 @@ pub fn read(path: &Path) -> Result<String, Error> {
 /// # Errors
 /// The file is unreadable or is not text.
 pub fn read_verbatim(path: &Path) -> Result<String, Error> {
-    let mut lines = Lines::open(path)?;
-    let text: String = std::iter::from_fn(|| lines.next_verbatim().transpose()).collect::<Result<_, _>>()?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    Lines::open(path)?.into_verbatim()
+}
+
+/// Reads standard input as [`read_verbatim`] reads a file.
+///
+/// # Errors
+/// The input is unreadable or is not text.
+pub fn read_stdin() -> Result<String, Error> {
+    Lines::new(Path::new("standard input"), io::stdin())?.into_verbatim()
 }
 
 /// A line without its terminator.
@@ -71,8 +77,12 @@ impl Lines {
     /// # Errors
     /// The file is unreadable or is not text.
     pub fn open(path: &Path) -> Result<Self, Error> {
+        Self::new(path, File::open(path).map_err(|error| Error::io(path, error))?)
+    }
+
+    fn new(path: &Path, mut file: impl Read + 'static) -> Result<Self, Error> {
         let io = |error| Error::io(path, error);
-        let (mut file, mut bytes) = (File::open(path).map_err(io)?, Vec::new());
+        let mut bytes = Vec::new();
         (&mut file).take(SNIFF_BYTES).read_to_end(&mut bytes).map_err(io)?;
         if let Some((_, format)) = UNSUPPORTED.iter().find(|(signature, _)| bytes.starts_with(signature)) {
             return Err(Error::invalid(path, format_args!("the file is {format}; convert it to UTF-8 text")));
@@ -83,6 +93,11 @@ impl Lines {
         }
         let source = Box::new(Cursor::new(bytes).chain(BufReader::new(file)));
         Ok(Self { path: path.into(), source, number: 0, encoding: Encoding::Ascii })
+    }
+
+    fn into_verbatim(mut self) -> Result<String, Error> {
+        let text: String = std::iter::from_fn(|| self.next_verbatim().transpose()).collect::<Result<_, _>>()?;
+        Ok(text.trim_start_matches('\u{feff}').to_owned())
     }
 
     fn next_verbatim(&mut self) -> Result<Option<String>, Error> {

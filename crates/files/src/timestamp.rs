@@ -31,7 +31,8 @@ const OFFSET: Format =
     format_description!(version = 2, "[offset_hour sign:mandatory padding:none][optional [[optional [:]][offset_minute]]]");
 
 /// The time since the Unix epoch with the month first, and with the day first. A time without an offset is UTC.
-pub(crate) fn readings(text: &str) -> [Option<Duration>; 2] {
+#[must_use]
+pub fn readings(text: &str) -> [Option<Duration>; 2] {
     let with = |date: Format| CLOCKS.iter().find_map(|&(hour, period)| parse(text, [date, SEPARATOR, hour, MINUTES, period]));
     DATES.into_iter().find_map(with).map_or_else(|| [with(MONTH_FIRST), with(DAY_FIRST)], |time| [Some(time); 2])
 }
