@@ -127,7 +127,7 @@ struct Choice {
     /// Until its first token.
     prompt: Option<Box<Prompt>>,
     /// From then on, while a trace is being recorded.
-    hash_ids: Vec<u64>,
+    sharing: Option<cache::Sharing>,
     over: bool,
 }
 

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-pub(crate) use self::trace::{Recording, Row};
+pub(crate) use self::trace::{Recording, Row, Sharing};
 use crate::models::Checkpoints;
 use crate::state::SharedCluster;
 use crate::tenant::TenantId;
@@ -81,8 +81,8 @@ pub(super) struct Outcome<'a> {
 pub(super) struct Explained {
     pub miss: Miss,
     pub diagnosis: Option<Diagnosis>,
-    /// Empty unless a trace is being recorded.
-    pub hash_ids: Vec<u64>,
+    /// `None` unless a trace is being recorded.
+    pub sharing: Option<Sharing>,
 }
 
 impl Default for CacheLog {
@@ -132,15 +132,16 @@ impl CacheLog {
     /// Explains a prompt that has been computed, counts it, and adds it to the history.
     pub(super) fn computed(&self, prompt: Prompt, outcome: &Outcome) -> Explained {
         let miss = self.explain(&prompt);
+        let is_recording = self.recording.lock().is_on(Instant::now());
+        let sharing = is_recording.then(|| Sharing::of(&prompt));
         let Prompt { mut summary, survey, found } = prompt;
         (summary.at_ms, summary.reusable_tokens) = (unix_ms(Instant::now()), miss.reusable_tokens);
-        let hash_ids = if self.recording.lock().is_on(Instant::now()) { survey.hash_ids(&summary) } else { Vec::new() };
         let own = Totals::of(summary.tokens, found.cached_tokens, &miss, outcome);
         for tenant in [None, Some(outcome.tenant.clone())] {
             self.totals.lock().entry((summary.model.clone(), tenant)).or_default().add(&own);
         }
         if !self.is_enabled {
-            return Explained { miss, diagnosis: None, hash_ids };
+            return Explained { miss, diagnosis: None, sharing };
         }
         let (summary, mut history) = (Arc::new(summary), self.history.lock());
         let diagnosis = outcome.compared.map(|id| history.diagnose(&summary, &survey, found.cached_tokens, id));
@@ -152,7 +153,7 @@ impl CacheLog {
             unsent.push(summary);
             self.has_unsent.notify_one();
         }
-        Explained { miss, diagnosis, hash_ids }
+        Explained { miss, diagnosis, sharing }
     }
 
     /// Waits for summaries that the other gateways do not have yet. Cancel-safe.

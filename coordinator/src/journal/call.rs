@@ -138,7 +138,7 @@ impl Call {
             tokens: None,
             attempt: None,
             prompt: None,
-            hash_ids: Vec::new(),
+            sharing: None,
             over: false,
         });
     }
@@ -200,7 +200,8 @@ impl Call {
         let compared = record.compared.filter(|_| index == 0);
         let outcome = Outcome { tenant: &record.tenant, decision: &attempt.routed.decision, tiers: &attempt.tiers, compared };
         let explained = self.journal.cache.computed(*prompt, &outcome);
-        (choice.hash_ids, record.diagnosis) = (explained.hash_ids, record.diagnosis.or(explained.diagnosis));
+        choice.sharing = explained.sharing;
+        record.diagnosis = record.diagnosis.or(explained.diagnosis);
         record.miss = record.miss.into_iter().chain([explained.miss]).max_by_key(|miss| miss.tokens.iter().sum::<u32>());
     }
 
@@ -303,12 +304,13 @@ impl Drop for Call {
         }
         record.attempts.truncate(ATTEMPTS_KEPT_MAX);
         record.attempts.shrink_to_fit();
-        for choice in std::mem::take(&mut record.choices).into_iter().filter(|choice| !choice.hash_ids.is_empty()) {
+        for choice in std::mem::take(&mut record.choices) {
+            let Some(sharing) = choice.sharing else { continue };
             let row = Row {
                 timestamp: telemetry::trace::unix_ms(record.arrived),
                 input_length: choice.prompt_tokens,
                 output_length: choice.output_tokens.max(1),
-                hash_ids: choice.hash_ids,
+                sharing,
                 model: record.model.clone().unwrap_or_default(),
                 tenant: record.tenant.name.clone(),
             };

@@ -1,13 +1,15 @@
 //! What the cluster's gateways have seen of prompts: why a request missed the cache, and what a cache of another size would hit.
 //!
-//! `summary` reduces a prompt to hashes under its tenant's key, `miss` compares it with earlier ones, and `curve` measures reuse
-//! distances. Gateways send each other their summaries, so each has the whole history. docs/design/cache-report.md is the design.
+//! `summary` reduces a prompt to hashes under its tenant's key, `miss` compares it with earlier ones, `curve` measures reuse
+//! distances, and `trace` gives its hash ids. Gateways send each other their summaries, so each has the whole history.
+//! docs/design/cache-report.md is the design.
 
 mod curve;
 mod miss;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod trace;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,6 +23,7 @@ use self::curve::Reuse;
 pub use self::miss::{Cause, Change, Diagnosis, Found, Miss, Part};
 use self::summary::short;
 pub use self::summary::{Holding, Outline, Summary, Survey, TRACE_BLOCK_TOKENS};
+pub use self::trace::BlockRun;
 
 const MARKS_BYTES_MAX: usize = 64 << 20;
 const SUMMARIES_BYTES_MAX: usize = 32 << 20;

@@ -2,13 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use millrace_control::history::BlockRun;
 use serde::Serialize;
+
+use super::Prompt;
 
 /// A recorder that has not polled for so long is gone.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Hash ids that wait for the next poll. A row counts for [`ROW_IDS`] more.
+/// Hash ids that wait for the next poll. A row counts for [`ROW_IDS`] more, and each run of its fine blocks for [`RUN_IDS`].
 const IDS_MAX: usize = 1 << 16;
 const ROW_IDS: usize = 8;
+const RUN_IDS: usize = 2;
 
 /// A line of a Mooncake trace, but with Unix time, and with names to select by.
 #[derive(Debug, Serialize)]
@@ -16,9 +20,28 @@ pub(crate) struct Row {
     pub timestamp: u64,
     pub input_length: u32,
     pub output_length: u32,
-    pub hash_ids: Vec<u64>,
+    #[serde(flatten)]
+    pub sharing: Sharing,
     pub model: String,
     pub tenant: String,
+}
+
+/// What a trace says about the prefix of a prompt.
+#[derive(Debug, Serialize)]
+pub(crate) struct Sharing {
+    hash_ids: Vec<u64>,
+    fine_blocks: Vec<BlockRun>,
+    cached_tokens: u32,
+}
+
+impl Sharing {
+    pub(super) fn of(Prompt { summary, survey, found }: &Prompt) -> Self {
+        Self { hash_ids: survey.hash_ids(summary), fine_blocks: survey.fine_blocks(summary), cached_tokens: found.cached_tokens }
+    }
+
+    fn ids(&self) -> usize {
+        self.hash_ids.len() + self.fine_blocks.iter().map(|run| run.hash_ids.len() + RUN_IDS).sum::<usize>()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -41,7 +64,7 @@ impl Recording {
     pub(crate) fn push(&mut self, now: Instant, row: Row) {
         match self.is_on(now) {
             true if self.ids < IDS_MAX => {
-                self.ids += row.hash_ids.len() + ROW_IDS;
+                self.ids += row.sharing.ids() + ROW_IDS;
                 self.rows.push(row);
             }
             true => self.dropped += 1,
@@ -70,7 +93,7 @@ mod tests {
             timestamp: 0,
             input_length: 1,
             output_length: 1,
-            hash_ids: vec![0; IDS_MAX / 2],
+            sharing: Sharing { hash_ids: vec![0; IDS_MAX / 2], fine_blocks: Vec::new(), cached_tokens: 0 },
             model: String::new(),
             tenant: String::new(),
         };

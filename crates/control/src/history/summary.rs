@@ -51,20 +51,6 @@ impl Holding {
     }
 }
 
-impl Survey {
-    /// The prompt's hash ids in a trace: one for each [`TRACE_BLOCK_TOKENS`], the last of them partial.
-    #[must_use]
-    pub fn hash_ids(&self, summary: &Summary) -> Vec<u64> {
-        let id = |number: u32| {
-            let end = ((number + 1) * TRACE_BLOCK_TOKENS).min(summary.tokens);
-            let name = self.names.get(end.div_ceil(summary.block_tokens) as usize - 1);
-            // JSON tools read 53 bits.
-            mix(name.map_or(summary.end ^ summary.ending, short) ^ u64::from(end)) >> 11
-        };
-        (0..summary.tokens.div_ceil(TRACE_BLOCK_TOKENS)).map(id).collect()
-    }
-}
-
 /// What is remembered of a prompt, and sent to the other gateways.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
+use millrace_api::response_store::parse_time;
 use millrace_net::shutdown::Shutdown;
 use millrace_net::telemetry::tell;
 use serde_json::{Value, json};
@@ -18,14 +19,16 @@ use crate::prompt::OfModel;
 use crate::table::{Page, list, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The fields of a gateway's row that go into the file unchanged. A gateway of 0.4.0 sends only the first three.
+const COPIED_FIELDS: [&str; 5] = ["input_length", "output_length", "hash_ids", "cached_tokens", "fine_blocks"];
 
 #[derive(Args, Debug)]
 pub struct Record {
     /// The trace to create
     file: PathBuf,
-    /// Seconds to record [default: until Ctrl-C]
-    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
-    duration: Option<f64>,
+    /// How long to record: seconds, or a time such as 30m or 1h [default: until Ctrl-C]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    duration: Option<Duration>,
     #[command(flatten)]
     model: OfModel,
     /// Only this tenant's requests
@@ -43,6 +46,13 @@ struct Written {
     dropped: u64,
     /// Gateways that missed a poll.
     missing: BTreeSet<String>,
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    if text.parse::<f64>().is_ok() {
+        return seconds(text).map(Duration::from_secs_f64);
+    }
+    parse_time(text).map_err(|_| "expected seconds, or a positive whole number and s, m, h or d, such as 90m".into())
 }
 
 pub(super) async fn run(args: Record) -> Result<()> {
@@ -64,7 +74,7 @@ async fn record(args: &Record, line: &mut Line) -> Result<Written> {
     shutdown.on_signals().context("signal handlers")?;
     let mut query = args.model.select(json!({"q": "trace", "recorder": rand::random::<u32>(), "tenant": args.tenant}));
     let start_ms = line.ask(&query).await?["now_ms"].as_u64().unwrap_or(0);
-    let end = args.duration.map(|seconds| Instant::now() + Duration::from_secs_f64(seconds));
+    let end = args.duration.map(|duration| Instant::now() + duration);
     let (mut file, mut written) = (BufWriter::new(std::fs::File::create_new(&args.file).with_context(path)?), Written::default());
     tell("recording; Ctrl-C ends it");
     loop {
@@ -83,12 +93,32 @@ impl Written {
     fn add(&mut self, answer: &Value, start_ms: u64, file: &mut impl Write) -> std::io::Result<()> {
         for row in list(&answer["rows"]) {
             let timestamp = row["timestamp"].as_u64().unwrap_or(0).saturating_sub(start_ms);
-            let row = json!({"timestamp": timestamp, "input_length": row["input_length"], "output_length": row["output_length"], "hash_ids": row["hash_ids"]});
-            writeln!(file, "{row}")?;
+            let mut line = json!({"timestamp": timestamp});
+            for name in COPIED_FIELDS {
+                if let Some(value) = row.get(name) {
+                    line[name] = value.clone();
+                }
+            }
+            writeln!(file, "{line}")?;
             self.requests += 1;
         }
         self.dropped += answer["dropped"].as_u64().unwrap_or(0);
         self.missing.extend(list(&answer["missing"]).iter().map(text));
         file.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_is_seconds_or_has_a_unit() {
+        for (text, ms) in [("0.5", 500), ("3600", 3_600_000), ("90s", 90_000), ("30m", 1_800_000), ("1h", 3_600_000)] {
+            assert_eq!(duration(text), Ok(Duration::from_millis(ms)));
+        }
+        for text in ["0", "0h", "-1", "nan", "soon", ""] {
+            assert!(duration(text).unwrap_err().starts_with("expected"), "{text}");
+        }
     }
 }
