@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_api::adapters::{self, Api};
-use millrace_api::generation::Context;
+use millrace_api::error::ApiError;
+use millrace_api::fields::Object;
+use millrace_api::generation::{Context, Generation};
 use millrace_api::request::Rules;
 use millrace_control::history::Summary;
 use millrace_control::types::RequestSpec;
@@ -19,6 +21,8 @@ use crate::tenant::TenantId;
 const FORGET_INTERVAL: Duration = Duration::from_secs(10);
 /// The prompts of one query have about so many tokens.
 const BATCH_TOKENS: u32 = 1 << 20;
+const APIS: [(&str, Api); 4] =
+    [("chat", Api::Chat), ("completions", Api::Completions), ("messages", Api::Messages), ("responses", Api::Responses)];
 
 /// The body of an HTTP request, and who would send it.
 #[derive(Debug, Deserialize)]
@@ -26,6 +30,22 @@ pub(super) struct Body {
     request: String,
     tenant: Option<String>,
     model: Option<String>,
+    /// A name of [`APIS`]. Without it, the API is guessed.
+    api: Option<String>,
+}
+
+/// The first prompt of a body as a gateway would submit it.
+struct Request {
+    spec: RequestSpec,
+    model: String,
+    reading: Reading,
+}
+
+/// Which API has read a body.
+struct Reading {
+    api: Api,
+    /// The API that was tried first, and why it refused the body.
+    refused: Option<(Api, String)>,
 }
 
 impl Admin {
@@ -73,7 +93,7 @@ impl Admin {
 
     /// What a request would find on the node that has the most of it, and why no more.
     pub(super) async fn lookup_request(&self, asked: Body) -> Result<Value, String> {
-        let (spec, model) = self.read_request(asked).await?;
+        let Request { spec, model, reading } = self.read_request(asked).await?;
         let (dispatcher, cache) = (self.bound(Some(&model))?, &self.dispatcher.journal().cache);
         let (block_tokens, gone) = (dispatcher.model().layout.block_tokens, || format!("not found: tenant {:?}", spec.tenant));
         let survey = dispatcher.gateway().survey(Instant::now(), &spec).ok_or_else(gone)?;
@@ -89,14 +109,16 @@ impl Admin {
 Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.blocks, "cached_tokens": holding.blocks * block_tokens}))
 });
         let nodes: Vec<Value> = nodes.collect();
-        Ok(
-            json!({"prompt_tokens": tokens, "block_tokens": block_tokens, "blocks": tokens / block_tokens, "nodes": nodes, "cache_miss": cache_miss}),
-        )
+        let refused = reading.refused.map(|(api, message)| json!({"api": api_name(api), "message": message}));
+        Ok(json!({
+            "prompt_tokens": tokens, "block_tokens": block_tokens, "blocks": tokens / block_tokens, "nodes": nodes,
+            "cache_miss": cache_miss, "api": api_name(reading.api), "refused": refused,
+        }))
     }
 
-    /// The first prompt of a body as a gateway would submit it, and its model.
-    async fn read_request(&self, Body { request, tenant, model }: Body) -> Result<(RequestSpec, String), String> {
-        let usage = |error: millrace_api::error::ApiError| format!("usage: --request: {}", error.message);
+    async fn read_request(&self, Body { request, tenant, model, api }: Body) -> Result<Request, String> {
+        let usage = |error: ApiError| format!("usage: --request: {}", error.message);
+        let api = api.as_deref().map(api_named).transpose()?;
         let tenant = tenant.unwrap_or_else(|| DEFAULT_TENANT.into());
         let tenant_key =
             self.proposer.cluster.read().tenant(&tenant).copied().ok_or_else(|| format!("not found: tenant {tenant:?}"))?;
@@ -108,23 +130,60 @@ Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.b
         let served = offered.as_ref().map_or_else(|| self.served(name), |offered| Ok(&offered.served))?.clone();
         let (checkpoints, overrides, tokens_max) =
             (self.checkpoints.clone(), self.config.flags.api.overrides(), self.dispatcher.tokens_max());
+        let pool_tokens = self.dispatcher.gateway().pool_tokens_max(Instant::now(), &served).unwrap_or(usize::MAX);
         let read = move || {
             let rules = Rules { checkpoint: &checkpoints[served.name()], model: served.name(), answer_max: 0, tokens_max };
             let context = Context {
                 overrides,
                 block_tokens: served.declared.layout.block_tokens.into(),
                 takes_options: true,
+                pool_tokens,
                 ..rules.into()
             };
-            let (mut generation, _) = Api::of_body(&body).read(&context, &body).map_err(usage)?;
+            let (mut generation, reading) = read_body(&context, &body, api)?;
             let mut spec = RequestSpec::new(tenant, generation.prompts.swap_remove(0), generation.sampling);
             (spec.tenant_key, spec.options, spec.outline) =
                 (Some(tenant_key), generation.extras.options, generation.extras.outline);
             spec.cache_salt =
                 offered.as_ref().map_or(generation.cache_salt.clone(), |offered| offered.adapter.salt(&generation.cache_salt));
             spec.options.adapter = offered.map(|offered| offered.adapter);
-            Ok((spec, served.name().to_owned()))
+            Ok(Request { spec, model: served.name().to_owned(), reading })
         };
         tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?
     }
+}
+
+/// Reads a body with the `given` API, or else with the guessed one. Chat Completions and Messages look alike, so a body that one of
+/// them refuses goes to the other.
+fn read_body(context: &Context, body: &Object, given: Option<Api>) -> Result<(Generation, Reading), String> {
+    let api = given.unwrap_or_else(|| Api::of_body(body));
+    let error = match api.read(context, body) {
+        Ok((generation, _)) => return Ok((generation, Reading { api, refused: None })),
+        Err(error) => error,
+    };
+    let refusal = format!("usage: --request: the {} API refuses it: {}", api_name(api), error.message);
+    // An API that finds the prompt too long has understood the body. The other could only accept it by ignoring a part.
+    if given.is_some() || error.code == "context_length_exceeded" {
+        return Err(refusal);
+    }
+    let other = match api {
+        Api::Chat => Api::Messages,
+        Api::Messages => Api::Chat,
+        Api::Completions | Api::Responses => return Err(refusal),
+    };
+    match other.read(context, body) {
+        Ok((generation, _)) => Ok((generation, Reading { api: other, refused: Some((api, error.message)) })),
+        Err(error) => Err(format!("{refusal}; so does the {} API: {}", api_name(other), error.message)),
+    }
+}
+
+fn api_named(name: &str) -> Result<Api, String> {
+    let found = APIS.into_iter().find(|(known, _)| *known == name);
+    found
+        .map(|(_, api)| api)
+        .ok_or_else(|| format!("usage: --api: expected chat, completions, messages or responses, not {name:?}"))
+}
+
+fn api_name(api: Api) -> &'static str {
+    APIS.into_iter().find(|(_, known)| *known == api).map(|(name, _)| name).expect("every API has a name")
 }

@@ -6,6 +6,7 @@ mod choices;
 mod completions;
 mod diagnostics;
 mod embeddings;
+mod guess;
 mod logprobs;
 mod messages;
 mod parts;
@@ -54,19 +55,7 @@ impl Api {
     /// The API that a body seems to be for.
     #[must_use]
     pub fn of_body(body: &Object) -> Self {
-        let list = |name: &str| body.get(name).and_then(Value::as_array).into_iter().flatten();
-        let blocks = list("messages").filter_map(|message| message["content"].as_array()).flatten();
-        let has_own_blocks =
-            blocks.filter_map(|block| block["type"].as_str()).any(|kind| ["tool_use", "tool_result", "thinking"].contains(&kind));
-        let has_own_fields = ["system", "thinking"].iter().any(|name| body.contains_key(*name));
-        match () {
-            () if body.contains_key("input") => Self::Responses,
-            () if !body.contains_key("messages") => Self::Completions,
-            () if has_own_fields || has_own_blocks || list("tools").any(|tool| tool.get("input_schema").is_some()) => {
-                Self::Messages
-            }
-            () => Self::Chat,
-        }
+        guess::api_of(body)
     }
 
     /// Validates and tokenizes a request whose `model` the caller has resolved.

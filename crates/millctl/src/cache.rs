@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::exit::Exit;
 use super::output::{Ask, Change, Line};
-use super::prompt::{OfModel, Prompt, PromptForm, at_file};
+use super::prompt::{OfModel, Prompt, PromptForm, check_size, json_or_file};
 use super::table::{Cell, Column, Page, Tone, cell, column, failure, list, text, warning, wide, word};
 
 #[derive(Subcommand, Debug)]
@@ -22,9 +22,13 @@ pub enum Cache {
     Lookup {
         #[command(flatten)]
         prompt: Prompt,
-        /// The JSON body of a request in any API, whose miss is explained too; @FILE reads it from a file
+        /// The JSON body of a request in any API, whose miss is explained too; @FILE reads it from a file, and @- from standard input
         #[arg(long)]
         request: Option<String>,
+        /// The API that --request is for [default: guessed from the body]
+        #[arg(long, value_parser = ["chat", "completions", "messages", "responses"])]
+        #[arg(conflicts_with_all = ["prompt", "tokens", "messages"])]
+        api: Option<String>,
     },
     /// Show the hit rate, prefill time saved, misses by cause, and the hit rate at other cache sizes
     #[command(after_help = "Example:\n  millctl cache report --tenant acme")]
@@ -38,7 +42,7 @@ pub enum Cache {
         ask: Ask,
     },
     /// Record the traffic as a trace of hashes without text, for millload
-    #[command(after_help = "Example:\n  millctl cache record trace.jsonl --duration 3600")]
+    #[command(after_help = "Example:\n  millctl cache record trace.jsonl --duration 1h")]
     Record(record::Record),
     /// Show cache usage and hits by node
     #[command(after_help = "Example:\n  millctl cache stat --watch")]
@@ -137,12 +141,8 @@ pub enum Cache {
 pub async fn run(command: Cache) -> Result<()> {
     match command {
         Cache::Stat { model, ask } => ask.show(model.select(json!({"q": "cache_stat"})), stat).await,
-        Cache::Lookup { prompt, request: None } => prompt.ask.show(prompt.query("cache_lookup")?, lookup).await,
-        Cache::Lookup { prompt, request: Some(request) } => {
-            let mut query = prompt.query("cache_lookup_request")?;
-            query["request"] = json!(at_file(&request)?);
-            prompt.ask.show(query, lookup).await
-        }
+        Cache::Lookup { prompt, request: None, .. } => prompt.ask.show(prompt.query("cache_lookup")?, lookup).await,
+        Cache::Lookup { prompt, request: Some(request), api } => lookup_request(&prompt, &request, api.as_deref()).await,
         Cache::Report { model, tenant, ask } => {
             ask.show(model.select(json!({"q": "cache_report", "tenant": tenant})), report::page).await
         }
@@ -183,6 +183,33 @@ pub async fn run(command: Cache) -> Result<()> {
             ask.show(model.select(json!({"q": "cache", "op": "top_prefixes", "limit": limit})), top_prefixes).await
         }
     }
+}
+
+async fn lookup_request(prompt: &Prompt, request: &str, api: Option<&str>) -> Result<()> {
+    let mut query = prompt.query("cache_lookup_request")?;
+    query["request"] = json!(json_or_file(request)?);
+    query["api"] = json!(api);
+    check_size(&query)?;
+    let question = async |line: &mut Line| {
+        let found = line.ask(&query).await?;
+        if api.is_some() && found["api"].is_null() {
+            return Err(Exit::Failed.error("--api: this coordinator is too old to apply it; upgrade the cluster"));
+        }
+        Ok(found)
+    };
+    let page = |found: &Value| if api.is_some() { lookup(found) } else { with_assumed_api(lookup(found), found) };
+    prompt.ask.show_of(question, page).await.map(drop)
+}
+
+fn with_assumed_api(mut page: Page, found: &Value) -> Page {
+    if let Some(api) = found["api"].as_str() {
+        page = page.line(format_args!("assumed the {api} API; --api names another"));
+    }
+    let refused = &found["refused"];
+    if refused.is_object() {
+        page = page.line(format_args!("the {} API refuses this body: {}", text(&refused["api"]), text(&refused["message"])));
+    }
+    page
 }
 
 const INDEXED: &[Column] = &[

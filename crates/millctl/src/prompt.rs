@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use clap::Args;
+use millrace_api::body::BODY_BYTES_MAX;
 use serde_json::{Value, json};
 
 use super::exit::Exit;
@@ -11,13 +12,13 @@ use super::output::Ask;
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
 pub struct PromptForm {
-    /// Text; @FILE reads it from a file
+    /// Text; @FILE reads it from a file, and @- from standard input
     #[arg(long)]
     pub(super) prompt: Option<String>,
     /// Token ids: 1,2,3
     #[arg(long, value_delimiter = ',')]
     pub(super) tokens: Option<Vec<u32>>,
-    /// A chat: a JSON array of messages; @FILE reads it from a file
+    /// A chat: a JSON array of messages; @FILE reads it from a file, and @- from standard input
     #[arg(long)]
     pub(super) messages: Option<String>,
 }
@@ -74,17 +75,42 @@ impl PromptForm {
         }
         if let Some(messages) = &self.messages {
             let wrong = |error| Exit::Usage.error(format!("--messages: {error}"));
-            query["messages"] = serde_json::from_str(&at_file(messages)?).map_err(wrong)?;
+            query["messages"] = serde_json::from_str(&json_or_file(messages)?).map_err(wrong)?;
         }
-        Ok(())
+        check_size(query)
     }
 }
 
-pub(super) fn at_file(text: &str) -> Result<String> {
-    match text.strip_prefix('@') {
-        Some(path) => Ok(millrace_files::text::read_verbatim(path.as_ref())?),
-        None => Ok(text.to_owned()),
+/// Refuses a query that no coordinator would take. One over the size of a frame could not even be sent.
+pub(super) fn check_size(query: &Value) -> Result<()> {
+    let bytes = query.to_string().len();
+    if bytes > BODY_BYTES_MAX {
+        let limit = format!("a coordinator takes at most {BODY_BYTES_MAX} ({} MiB)", BODY_BYTES_MAX >> 20);
+        return Err(Exit::Failed.error(format!("the input is too large: as a query it has {bytes} bytes, and {limit}")));
     }
+    Ok(())
+}
+
+fn at_file(text: &str) -> Result<String> {
+    text.strip_prefix('@').map_or_else(|| Ok(text.to_owned()), read_file)
+}
+
+/// The text of a JSON argument. A file's name needs no `@` here, since it cannot be mistaken for JSON.
+pub(super) fn json_or_file(text: &str) -> Result<String> {
+    if text == "-" || std::path::Path::new(text).exists() {
+        return read_file(text);
+    }
+    if !text.trim_start_matches('\u{feff}').trim_start().starts_with(['{', '[', '@']) {
+        return Err(Exit::Usage.error(format!("{:?} is neither JSON nor the name of a file", format!("{text:.100}"))));
+    }
+    at_file(text)
+}
+
+fn read_file(path: &str) -> Result<String> {
+    if path == "-" {
+        return Ok(millrace_files::text::read_stdin()?);
+    }
+    Ok(millrace_files::text::read_verbatim(path.as_ref())?)
 }
 
 #[cfg(test)]
