@@ -4,10 +4,11 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use millrace_files::table::{self, Names, Table};
-use millrace_files::warn;
 
 use super::rng::Draws;
 use super::time_unit;
+use super::trace::{Request, TraceRow};
+use super::usage::{self, Details, Id, Log, Skip};
 
 /// A distribution of token counts.
 #[derive(Clone, Debug, PartialEq)]
@@ -66,57 +67,185 @@ pub struct Row {
 const PROMPT: Names<'_> = &["ContextTokens", "Request tokens", "num_prefill_tokens"];
 const ANSWER: Names<'_> = &["GeneratedTokens", "Response tokens", "num_decode_tokens"];
 const TIME: Names<'_> = &["arrived_at", "timestamp"];
-const USAGE_PROMPT: Names<'_> = &["prompt_tokens", "input_tokens", "usage.prompt_tokens", "usage.input_tokens"];
-const USAGE_ANSWER: Names<'_> = &["completion_tokens", "output_tokens", "usage.completion_tokens", "usage.output_tokens"];
-const USAGE_TIME: Names<'_> = &["created", "created_at"];
-/// What Anthropic's `input_tokens` leaves out of a prompt.
-pub(crate) const CACHED_INPUT: [&str; 2] = ["cache_read_input_tokens", "cache_creation_input_tokens"];
+const USAGE_PROMPT: Names<'_> = &["prompt_tokens", "input_tokens"];
+const USAGE_ANSWER: Names<'_> = &["completion_tokens", "output_tokens"];
+const USAGE_TIME: Names<'_> = &["created", "created_at", "response.created", "response.created_at", "response.body.created"];
+/// What stands before the name of a count in a log that was flattened from JSON.
+const USAGE_PREFIXES: [&str; 5] = ["", "usage.", "response.usage.", "message.usage.", "response.body.usage."];
+/// How exports write a missing value, in lower case.
+const MISSING: [&str; 4] = ["", "null", "none", "\\n"];
 /// Added to Unix times before they become floats. It fixes how due times round, and so the digests of existing plans.
 const EPOCH_OFFSET_S: u64 = 719_469 * 86_400;
 
-/// Reads times and lengths from a CSV file of Azure's, BurstGPT's or Vidur's shape. Rows without an answer (failed requests of BurstGPT)
-/// are left out with a warning; times are sorted and counted from the first.
+/// Reads times and lengths from a usage log in CSV, or a file of Azure's, BurstGPT's or Vidur's shape. Failed requests are left out
+/// with a warning; times are sorted and counted from the first.
 ///
 /// # Errors
 /// Names the line that is wrong.
 pub fn read_csv(path: &Path) -> Result<Vec<Row>> {
-    let (prompts, answers) = ([PROMPT, USAGE_PROMPT].concat(), [ANSWER, USAGE_ANSWER].concat());
-    let table = Table::open(path, &[&prompts, &answers])?;
-    let first_of = |names, all| table.find(names)?.map_or_else(|| table.column(all), Ok);
-    let (prompt, answer) = (first_of(PROMPT, &prompts)?, first_of(ANSWER, &answers)?);
-    let mut cached = Vec::new();
-    if table.find(&["input_tokens", "usage.input_tokens"])? == Some(prompt) {
-        for name in CACHED_INPUT {
-            cached.extend(table.find(&[name, &format!("usage.{name}")])?);
-        }
+    Ok(read_requests(path)?.iter().map(Row::of).collect())
+}
+
+/// [`read_csv`] for a workload whose prompts share nothing.
+pub(crate) fn read_unshared(path: &Path) -> Result<Vec<Row>> {
+    let requests = read_requests(path)?;
+    if requests.iter().any(|request| request.details.cached_tokens > Some(0)) {
+        millrace_files::warn(
+            path,
+            "--lengths does not use the cached tokens, so the prompts share nothing; `plan trace` uses them",
+        );
     }
-    let (time, unit) = time_column(&table)?.unzip();
-    let (mut rows, mut skipped, mut numeric) = (Vec::new(), Vec::new(), None);
+    Ok(requests.iter().map(Row::of).collect())
+}
+
+impl Row {
+    fn of(Request { at_ns, row, .. }: &Request) -> Self {
+        let count = |tokens: u64| u32::try_from(tokens).unwrap_or(u32::MAX);
+        Self { at_ns: *at_ns, prompt: count(row.input_length), answer: count(row.output_length) }
+    }
+}
+
+/// The requests of a table, in the order of their times.
+pub(crate) fn read_requests(path: &Path) -> Result<Vec<Request>> {
+    let prompts = count_names(PROMPT, USAGE_PROMPT);
+    let answers = count_names(ANSWER, USAGE_ANSWER);
+    let table = Table::open(path, &[&borrowed(&prompts), &borrowed(&answers)])?;
+    let columns = Columns::find(&table, &borrowed(&prompts), &borrowed(&answers))?;
+    let mut log = Log::default();
+    let mut numeric = None;
+    let mut first_gap = None;
     for row in table.rows() {
         let row = row?;
+        if let Some(column) = [columns.prompt, columns.answer].into_iter().find(|column| cell(&row, *column).is_none()) {
+            first_gap.get_or_insert_with(|| row.expected(column, "a whole number"));
+            log.skip(Skip::NoUsage, row.line(), columns.id(&row));
+            continue;
+        }
         // The first row decides between seconds and dates, which have different origins.
         let is_numeric = |column| row.is_number(column) || !row.text(column).contains([':', '-']);
-        let at_s = time.map(|column| seconds(&row, column, *numeric.get_or_insert_with(|| is_numeric(column)))).transpose()?;
-        let mut filled = cached.iter().filter(|column| !row.text(**column).is_empty());
-        let prompt = filled.try_fold(row.count(prompt)?, |sum, column| row.count(*column).map(|more| sum.saturating_add(more)))?;
-        match (prompt, row.count(answer)?) {
-            (0, _) | (_, 0) => skipped.push(row.line()),
-            (prompt, answer) => rows.push((at_s, prompt, answer)),
+        let time = columns.time.map(|column| seconds(&row, column, *numeric.get_or_insert_with(|| is_numeric(column))));
+        let mut request = columns.request(&row, time.transpose()?)?;
+        if request.row.input_length == 0 || request.row.output_length == 0 {
+            log.skip(Skip::ZeroTokens, row.line(), request.details.id.take());
+        } else {
+            log.requests.push(request);
         }
     }
-    if let Some(first) = skipped.first() {
-        warn(path, format_args!("line {first}: skipped a row with 0 prompt or output tokens ({} in total)", skipped.len()));
+    if let Some(error) = first_gap
+        && log.requests.is_empty()
+    {
+        return Err(error.into());
     }
-    ensure!(!rows.is_empty(), "{}: no rows", path.display());
-    rows.sort_by(|a, b| a.0.unwrap_or(0.0).total_cmp(&b.0.unwrap_or(0.0)));
-    let guess = || if numeric == Some(true) { time_unit::seconds(path, rows.iter().filter_map(|row| row.0), 1.0) } else { 1.0 };
-    let (first, unit_ns) = (rows[0].0.unwrap_or(0.0), unit.flatten().unwrap_or_else(guess) * 1e9);
-    let row = |(at_s, prompt, answer): (Option<f64>, u32, u32)| Row {
-        at_ns: at_s.map(|at| ((at - first) * unit_ns) as u64),
-        prompt,
-        answer,
-    };
-    Ok(rows.into_iter().map(row).collect())
+    if columns.time.is_some() {
+        let times = log.requests.iter().map(|request| request.row.timestamp);
+        let guess = || if numeric == Some(true) { time_unit::seconds(path, times, 1.0) } else { 1.0 };
+        let unit_s = columns.time_unit_s.unwrap_or_else(guess);
+        count_from_first(&mut log.requests, unit_s);
+    }
+    let requests = log.finish(path);
+    ensure!(!requests.is_empty(), "{}: no rows", path.display());
+    Ok(requests)
+}
+
+/// Sorts requests whose times are in units of `unit_s` seconds, and counts them from the first.
+fn count_from_first(requests: &mut [Request], unit_s: f64) {
+    requests.sort_by(|a, b| a.row.timestamp.total_cmp(&b.row.timestamp));
+    let first = requests.first().map_or(0.0, |request| request.row.timestamp);
+    for request in requests {
+        let at_ns = ((request.row.timestamp - first) * (unit_s * 1e9)) as u64;
+        request.at_ns = Some(at_ns);
+        request.row.timestamp = at_ns as f64 / 1e6;
+    }
+}
+
+/// The names of a column of token counts: the `plain` ones, and the `usage` fields with each prefix.
+fn count_names(plain: Names<'_>, usage: Names<'_>) -> Vec<String> {
+    let prefixed = USAGE_PREFIXES.into_iter().flat_map(|prefix| usage.iter().map(move |name| format!("{prefix}{name}")));
+    plain.iter().map(|name| (*name).to_owned()).chain(prefixed).collect()
+}
+
+fn borrowed(names: &[String]) -> Vec<&str> {
+    names.iter().map(String::as_str).collect()
+}
+
+fn cell<'a>(row: &'a table::Row<'_>, column: usize) -> Option<&'a str> {
+    let text = row.text(column);
+    (!MISSING.iter().any(|missing| text.eq_ignore_ascii_case(missing))).then_some(text)
+}
+
+/// Where a table has what.
+struct Columns {
+    prompt: usize,
+    answer: usize,
+    /// The counts that the prompt's column leaves out.
+    rest_of_prompt: Vec<usize>,
+    cached: Vec<usize>,
+    time: Option<usize>,
+    time_unit_s: Option<f64>,
+    message_id: Option<usize>,
+    other_id: Option<usize>,
+    conversation: Option<usize>,
+    model: Option<usize>,
+}
+
+impl Columns {
+    fn find(table: &Table, prompts: Names<'_>, answers: Names<'_>) -> Result<Self> {
+        let usage_column = |name: &str| table.find(&borrowed(&count_names(&[], &[name])));
+        let usage_columns =
+            |names: Names<'_>| names.iter().filter_map(|name| usage_column(name).transpose()).collect::<Result<_, _>>();
+        // A table reads without these columns, so two of one name are no reason to refuse it.
+        let optional = |names: Names<'_>| table.find(names).ok().flatten();
+        let prompt = table.column(prompts)?;
+        let is_usage_log = table.find(PROMPT)?.is_none();
+        let leaves_out_cached = usage_column("input_tokens")? == Some(prompt);
+        let (time, time_unit_s) = time_column(table)?.unzip();
+        Ok(Self {
+            prompt,
+            answer: table.column(answers)?,
+            rest_of_prompt: if leaves_out_cached { usage_columns(&usage::CACHED_INPUT)? } else { Vec::new() },
+            cached: usage_columns(&usage::CACHED)?,
+            time,
+            time_unit_s: time_unit_s.flatten(),
+            message_id: if is_usage_log { optional(&[usage::MESSAGE_ID]) } else { None },
+            other_id: if is_usage_log { optional(&usage::OTHER_ID) } else { None },
+            conversation: optional(&usage::CONVERSATION),
+            model: optional(&usage::MODEL),
+        })
+    }
+
+    fn id(&self, row: &table::Row<'_>) -> Option<Id> {
+        text(row, self.message_id).map(Id::Message).or_else(|| text(row, self.other_id).map(Id::Other))
+    }
+
+    /// The request of a row, with `time` still in the table's unit.
+    fn request(&self, row: &table::Row<'_>, time: Option<f64>) -> Result<Request> {
+        let is_filled = |column: &&usize| cell(row, **column).is_some();
+        let mut input_length = u64::from(row.count(self.prompt)?);
+        for column in self.rest_of_prompt.iter().filter(is_filled) {
+            input_length += u64::from(row.count(*column)?);
+        }
+        let lengths = TraceRow {
+            timestamp: time.unwrap_or(0.0),
+            input_length,
+            output_length: row.count(self.answer)?.into(),
+            hash_ids: Vec::new(),
+            session: None,
+            delay_ms: 0.0,
+            cls: None,
+        };
+        let mut request = Request::new(row.line(), lengths);
+        request.details = Details {
+            id: self.id(row),
+            cached_tokens: self.cached.iter().find(is_filled).map(|column| row.count(*column)).transpose()?.map(u64::from),
+            conversation: text(row, self.conversation),
+            model: text(row, self.model),
+        };
+        Ok(request)
+    }
+}
+
+fn text(row: &table::Row<'_>, column: Option<usize>) -> Option<String> {
+    cell(row, column?).map(str::to_owned)
 }
 
 /// The column of the times, and the seconds of their unit if its name states it.

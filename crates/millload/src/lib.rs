@@ -1,7 +1,7 @@
 //! The load harness: a plan first, then its execution, then figures that count from the moment a request was due.
 //!
-//! `plan` and the files it uses (`rng`, `arrivals`, `lengths`, `workload`, `trace`) decide what is asked and when; `verify` and `cache` say
-//! what a plan promises. `run` executes a plan through `client`; `record` is what it notes of each request. `summary`, `figures`, `golden`,
+//! `plan` and the files it uses (`rng`, `arrivals`, `lengths`, `workload`, `trace`, `usage`) decide what is asked and when; `verify` and
+//! `cache` say what a plan promises. `run` executes a plan through `client`; `record` is what it notes of each request. `summary`, `figures`, `golden`,
 //! `compare` and `experiment` make figures of records; `report` and `screen` show them. `faults` harms a local cluster on time (`network`
 //! cuts it); `server` is a server whose truth is known.
 
@@ -41,5 +41,6 @@ pub mod server;
 pub mod summary;
 mod time_unit;
 pub mod trace;
+mod usage;
 pub mod verify;
 pub mod workload;

@@ -7,7 +7,7 @@ use millrace_files::warn;
 /// Names of a time that state its unit, and the seconds of that unit.
 pub(crate) const NAMED: [(&str, f64); 4] = [("timestamp_ms", 1e-3), ("time_ms", 1e-3), ("timestamp_s", 1.0), ("time_s", 1.0)];
 /// Unix times from 1998 to 2286, in seconds. No time in one unit is such a time in another.
-const UNIX_S: std::ops::Range<f64> = 9e8..1e10;
+pub(crate) const UNIX_S: std::ops::Range<f64> = 9e8..1e10;
 /// Mean gaps between requests that raise no doubt about the unit, in seconds.
 const USUAL_GAP_S: std::ops::Range<f64> = 0.005..60.0;
 

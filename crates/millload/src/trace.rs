@@ -1,33 +1,40 @@
 //! Traces in Mooncake's form: each request is a time, two lengths and the ids of its blocks, where an id names the block and all before
 //! it. Every id becomes `block_tokens` tokens, so a trace of 512-token blocks fits a small model with its sharing exactly as it was.
+//!
+//! `lines` and `published` read the JSON formats, and [`crate::lengths`] the tables. `sharing` cuts their prompts into blocks.
 
+mod fields;
+mod lines;
 mod published;
+mod sharing;
 
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use millrace_files::json::{self, Lenient};
-use millrace_files::warn;
+use millrace_files::{json, timestamp, warn};
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use self::sharing::{Block, Scale, Source};
 use super::describe::factor;
-use super::lengths::CACHED_INPUT;
-use super::plan::{Class, Plan, Planned, Role, Slo};
-use super::time_unit;
-use super::workload::{Common, Maker, file_name};
+use super::lengths;
+use super::plan::{Class, Piece, Plan, Planned, Role, Slo};
+use super::usage::Details;
+use super::workload::{ArrivalKind, Common, Maker, file_name};
 
 /// The default of `--trace-block`.
 const MOONCAKE_BLOCK: u32 = 512;
+/// Ends the description of a plan that has the lengths and the block size of a recording.
+const AS_RECORDED: &str = "with its recorded lengths and block size";
 
 /// Which trace, and how it is made smaller.
 #[derive(Args, Clone, Debug)]
 pub struct TraceArgs {
-    /// JSON lines with timestamp (ms), input_length, output_length, hash_ids; a usage log; or agent sessions, in a file or a folder
+    /// JSON lines with timestamp (ms), input_length, output_length, hash_ids; a usage log or table; or agent sessions, in a file or a folder
     pub file: PathBuf,
     /// Tokens that an id stands for in the trace
     #[arg(long, default_value_t = MOONCAKE_BLOCK)]
@@ -45,7 +52,7 @@ pub struct TraceArgs {
 
 /// A line of a trace.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(try_from = "RawRow")]
+#[serde(try_from = "Value")]
 pub struct TraceRow {
     /// Milliseconds from the start.
     pub timestamp: f64,
@@ -63,115 +70,40 @@ pub struct TraceRow {
     pub cls: Option<String>,
 }
 
-/// A [`TraceRow`] as files spell it.
-#[derive(Deserialize)]
-#[serde(expecting = "an object with timestamp, input_length, output_length and hash_ids")]
-struct RawRow {
-    timestamp: Option<Time>,
-    input_length: Option<Lenient<u64>>,
-    output_length: Option<Lenient<u64>>,
-    #[serde(default)]
-    hash_ids: Vec<Lenient<u64>>,
-    session: Option<Value>,
-    delay_ms: Option<Lenient<f64>>,
-    cls: Option<String>,
-    #[serde(flatten)]
-    rest: Map<String, Value>,
+/// A request with all that its file says about it.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub line: usize,
+    pub row: TraceRow,
+    /// In a table with times: nanoseconds from its first row, which milliseconds in a float would round.
+    pub at_ns: Option<u64>,
+    pub details: Details,
+    /// The size of its first fine block, if the row has `fine_blocks`.
+    fine_block_size: Option<u32>,
+    /// Its fine blocks at first, and later those that [`sharing::assign`] chooses.
+    blocks: Vec<Block>,
 }
 
-/// A number, or a date and time of day as Unix milliseconds.
-#[derive(Deserialize)]
-#[serde(try_from = "Value")]
-struct Time(f64);
-
-impl TryFrom<Value> for Time {
-    type Error = String;
-
-    fn try_from(value: Value) -> Result<Self, String> {
-        let text = value.as_str().unwrap_or_default().trim().replacen(' ', "T", 1);
-        let date = [text.clone(), text + "Z"].into_iter().find_map(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
-        let number = Lenient::<f64>::deserialize(&value).ok().map(|number| number.0);
-        let time = number.or(date.map(|date| date.unix_timestamp_nanos() as f64 / 1e6));
-        time.map(Self).ok_or_else(|| format!("{value} is not a number, nor a time such as 2024-01-31T18:15:46Z"))
+impl Request {
+    pub(crate) fn new(line: usize, row: TraceRow) -> Self {
+        Self { line, row, at_ns: None, details: Details::default(), fine_block_size: None, blocks: Vec::new() }
     }
 }
 
-impl RawRow {
-    /// Its time, and the seconds of the unit if the row tells it.
-    fn time(&self) -> Result<(f64, Option<f64>)> {
-        if let Some(Time(time)) = self.timestamp {
-            // Qwen-Bailian's traces count seconds.
-            return Ok((time, self.rest.contains_key("parent_chat_id").then_some(1.0)));
+/// A date and time of day in a JSON line, as Unix milliseconds.
+fn date_ms(value: &Value) -> Result<f64> {
+    let text = value.as_str().unwrap_or_default().trim();
+    // RFC 3339 is by far the commonest form, and the fastest to parse.
+    if let Ok(date) = OffsetDateTime::parse(text, &Rfc3339) {
+        return Ok(date.unix_timestamp_nanos() as f64 / 1e6);
+    }
+    match timestamp::readings(text) {
+        [Some(first), Some(second)] if first != second => {
+            bail!("the order of day and month in {value} is ambiguous; write YYYY-MM-DD")
         }
-        let mut names =
-            time_unit::NAMED.map(|(name, unit)| (name, Some(unit))).into_iter().chain([("created", None), ("created_at", None)]);
-        let (value, unit) =
-            names.find_map(|(name, unit)| Some((self.rest.get(name)?, unit))).context("missing field `timestamp`")?;
-        Ok((Time::try_from(value.clone()).map_err(anyhow::Error::msg)?.0, unit))
+        [Some(time), _] | [_, Some(time)] => Ok(time.as_nanos() as f64 / 1e6),
+        [None, None] => bail!("{value} is not a number, nor a time such as 2024-01-31T18:15:46Z"),
     }
-
-    /// A count of an API's `usage`, in the row itself or in a response that it logs.
-    fn usage(&self, name: &str) -> Result<Option<u64>> {
-        let nested = |response: &str| self.rest.get(response)?.get("usage")?.get(name);
-        let own = self.rest.get(name).or_else(|| self.rest.get("usage")?.get(name));
-        let value = own.or_else(|| nested("response")).or_else(|| nested("message")).filter(|value| !value.is_null());
-        value.map(|value| Ok(Lenient::deserialize(value).with_context(|| name.to_owned())?.0)).transpose()
-    }
-
-    fn input_length(&self) -> Result<u64> {
-        if let Some(Lenient(tokens)) = self.input_length {
-            return Ok(tokens);
-        }
-        if let Some(tokens) = self.usage("prompt_tokens")? {
-            return Ok(tokens);
-        }
-        let uncached = self.usage("input_tokens")?.context("missing field `input_length`, `prompt_tokens` or `input_tokens`")?;
-        CACHED_INPUT.iter().try_fold(uncached, |sum, name| Ok(sum.saturating_add(self.usage(name)?.unwrap_or(0))))
-    }
-
-    fn output_length(&self) -> Result<u64> {
-        if let Some(Lenient(tokens)) = self.output_length {
-            return Ok(tokens);
-        }
-        let tokens = self.usage("completion_tokens")?.or(self.usage("output_tokens")?);
-        tokens.context("missing field `output_length`, `completion_tokens` or `output_tokens`")
-    }
-}
-
-impl TryFrom<RawRow> for TraceRow {
-    type Error = anyhow::Error;
-
-    fn try_from(raw: RawRow) -> Result<Self> {
-        let (time, unit) = raw.time()?;
-        let timestamp = unit.map_or(time, |unit| time * (unit * 1e3));
-        ensure!(timestamp.abs() < 1e19, "{}", out_of_range(timestamp));
-        Ok(Self {
-            timestamp,
-            input_length: raw.input_length()?,
-            output_length: raw.output_length()?,
-            hash_ids: raw.hash_ids.into_iter().map(|id| id.0).collect(),
-            session: raw.session.as_ref().map(session_number).transpose()?,
-            delay_ms: raw.delay_ms.map_or(0.0, |delay| delay.0),
-            cls: raw.cls,
-        })
-    }
-}
-
-fn out_of_range(timestamp: f64) -> String {
-    format!("timestamp {timestamp:e} is out of range; the unit is milliseconds")
-}
-
-/// A session's own number, or a hash of its name.
-fn session_number(session: &Value) -> Result<u32> {
-    if let Ok(Lenient(number)) = Lenient::deserialize(session) {
-        return Ok(number);
-    }
-    ensure!(session.is_string() || session.is_number(), "session {session:.40} is neither a number nor a string");
-    Ok(u32::from_le_bytes(*blake3::hash(session_name(session).as_bytes()).as_bytes().first_chunk().expect("32 bytes")))
-}
-
-fn session_name(session: &Value) -> String {
-    Lenient::<u32>::deserialize(session).map_or_else(|_| session.to_string(), |number| number.0.to_string())
 }
 
 /// Reads a trace, at most `rows_max` rows of it.
@@ -179,62 +111,77 @@ fn session_name(session: &Value) -> String {
 /// # Errors
 /// Names the line that is wrong.
 pub fn read(path: &Path, rows_max: usize) -> Result<Vec<TraceRow>> {
-    Ok(Recorded::read(path, rows_max)?.rows.into_iter().map(|(_, row)| row).collect())
+    Ok(Recorded::read(path, rows_max)?.requests.into_iter().map(|request| request.row).collect())
 }
 
-/// The rows of a trace with their line numbers, and the tokens of its blocks if it states them.
+/// The requests of a file, with their times in milliseconds.
 #[derive(Default)]
 struct Recorded {
-    rows: Vec<(usize, TraceRow)>,
+    requests: Vec<Request>,
+    /// The tokens of a hash id, if the file states them.
     block: Option<u32>,
+    is_table: bool,
 }
 
 impl Recorded {
-    /// Times are milliseconds afterwards.
     fn read(path: &Path, rows_max: usize) -> Result<Self> {
         if let Some(files) = published::files(path)? {
             return published::read(&files, rows_max);
         }
-        let mut rows = read_numbered(path, rows_max)?;
-        let ms = time_unit::seconds(path, rows.iter().map(|(_, row)| row.timestamp), 1e-3) * 1e3;
-        for (line, row) in &mut rows {
-            row.timestamp *= ms;
-            ensure!(
-                row.timestamp.abs() * 1e6 < i64::MAX as f64,
-                "{}: line {line}: {}",
-                path.display(),
-                out_of_range(row.timestamp)
-            );
+        let is_table = is_table(path)?;
+        let mut requests = if is_table { lengths::read_requests(path)? } else { lines::read(path, rows_max)? };
+        requests.truncate(rows_max);
+        Ok(Self { requests, block: None, is_table })
+    }
+
+    /// The tokens of a hash id, given the value of `--trace-block`.
+    fn trace_block(&self, given: u32) -> Result<u32> {
+        ensure!(given > 0, "--trace-block must be above 0");
+        if let Some(block) = self.block {
+            ensure!([block, MOONCAKE_BLOCK].contains(&given), "--trace-block {given}: the sessions state a block_size of {block}");
+            return Ok(block);
         }
-        Ok(Self { rows, block: None })
+        if let Source::FineBlocks(finest) = Source::of(&self.requests, false) {
+            ensure!([finest, MOONCAKE_BLOCK].contains(&given), "--trace-block {given}: the trace states the sizes of its blocks");
+            return Ok(MOONCAKE_BLOCK);
+        }
+        Ok(given)
+    }
+
+    /// Sorts the requests by time, and cuts their prompts into blocks.
+    fn assign_blocks(&mut self, scale: Scale) -> Result<Source> {
+        self.requests.sort_by(|a, b| a.row.timestamp.total_cmp(&b.row.timestamp));
+        let source = Source::of(&self.requests, scale.is_scaled());
+        sharing::assign(&mut self.requests, source, scale)?;
+        Ok(source)
     }
 }
 
-fn read_numbered(path: &Path, rows_max: usize) -> Result<Vec<(usize, TraceRow)>, millrace_files::Error> {
-    #[derive(Deserialize)]
-    struct Named {
-        session: Option<Value>,
-    }
-    let (mut rows, mut names) = (Vec::new(), HashMap::new());
-    for line in json::lines(path)?.take(rows_max) {
-        let line = line?;
-        let mut row: TraceRow = json::record(path, &line)?;
-        if let Some(number) = &mut row.session {
-            // Two names may have one hash.
-            let name = json::record::<Named>(path, &line)?.session.as_ref().map(session_name);
-            while *names.entry(*number).or_insert_with(|| name.clone()) != name {
-                *number = number.wrapping_add(1);
-            }
-        }
-        rows.push((line.number, row));
-    }
-    Ok(rows)
+/// The first line tells a table from JSON. The file's name decides where that line could be a title.
+fn is_table(path: &Path) -> Result<bool> {
+    let Some(first) = json::lines(path)?.next().transpose()? else { return Ok(false) };
+    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+    Ok(match first.text.trim_start().chars().next() {
+        Some('{') => false,
+        Some('[') => extension == "csv" || extension == "tsv",
+        _ => extension != "jsonl" && extension != "json",
+    })
 }
 
 /// Tokens of a row's prompt at `block_tokens` for each id: every block whole but the last, which keeps its share.
 #[must_use]
 pub fn scaled_tokens(row: &TraceRow, trace_block: u32, block_tokens: u32) -> u64 {
-    row.input_length.saturating_mul(block_tokens.into()).div_ceil(u64::from(trace_block)).max(1)
+    Scale { recorded: trace_block, sent: block_tokens }.apply(row.input_length)
+}
+
+/// Which traces are scaled to `--block-tokens` for each hash id. The others keep their lengths.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub enum Scaling {
+    All,
+    /// All but those that `millctl cache record` wrote.
+    UnlessRecorded,
+    None,
 }
 
 /// Makes the plan of a trace.
@@ -242,57 +189,79 @@ pub fn scaled_tokens(row: &TraceRow, trace_block: u32, block_tokens: u32) -> u64
 /// # Errors
 /// A row whose ids do not fit its length; what [`read`] finds.
 pub fn plan(args: &TraceArgs) -> Result<Plan> {
-    plan_with(args.clone(), false)
+    plan_with(args.clone(), Scaling::All)
 }
 
-/// With `keeps_lengths`, each id becomes as many tokens as it stands for.
 #[doc(hidden)]
-pub fn plan_with(mut args: TraceArgs, keeps_lengths: bool) -> Result<Plan> {
-    ensure!(args.trace_block > 0, "--trace-block must be above 0");
-    let Recorded { rows, block } = Recorded::read(&args.file, args.common.requests.unwrap_or(usize::MAX))?;
-    if let Some(block) = block {
-        let given = std::mem::replace(&mut args.trace_block, block);
-        ensure!([block, MOONCAKE_BLOCK].contains(&given), "--trace-block {given}: the sessions state a block_size of {block}");
-        if args.common.arrivals.is_none() && rows.iter().any(|(_, row)| row.session != Some(0)) {
+pub fn plan_with(mut args: TraceArgs, scaling: Scaling) -> Result<Plan> {
+    let mut recorded = Recorded::read(&args.file, args.common.requests.unwrap_or(usize::MAX))?;
+    let file = args.file.display().to_string();
+    let expected = "`input_length` and `output_length`, or the token counts of an API's `usage`";
+    ensure!(!recorded.requests.is_empty(), "{file}: no rows with {expected}");
+    check_times(&args, &recorded)?;
+    let trace_block = recorded.trace_block(args.trace_block)?;
+    let keeps_lengths = match scaling {
+        Scaling::All => args.common.block_tokens == args.trace_block,
+        Scaling::UnlessRecorded => matches!(Source::of(&recorded.requests, false), Source::FineBlocks(_)),
+        Scaling::None => true,
+    };
+    let scale = Scale { recorded: trace_block, sent: if keeps_lengths { trace_block } else { args.common.block_tokens } };
+    let source = recorded.assign_blocks(scale).context(file)?;
+    sharing::warn_of_limits(&args.file, &recorded.requests, source);
+    let name = file_name(&args.file);
+    let what = match source.fine_block_tokens() {
+        Some(tokens) if !scale.is_scaled() => {
+            args.common.block_tokens = tokens;
+            let how = if source == Source::CachedTokens { "with sharing from its cached tokens" } else { AS_RECORDED };
+            format!("trace {name}, {how}")
+        }
+        // This is the plan that `random --lengths` makes of the table, so it gets the same digest.
+        None if keeps_lengths && recorded.is_table => format!("random, lengths of {name}"),
+        _ => {
+            args.common.block_tokens = scale.sent;
+            format!("trace {name}, {} tokens for each block of {trace_block}", scale.sent)
+        }
+    };
+    plan_of(&args, Maker::new(&args.common, what)?, &recorded.requests, scale)
+}
+
+/// The KV block size of the cluster that recorded the trace of `plan`, if `millctl cache record` wrote it.
+#[doc(hidden)]
+#[must_use]
+pub fn recorded_block_tokens(plan: &Plan) -> Option<u16> {
+    let tokens = [16, 32, 64, 128, 256].into_iter().find(|tokens| u32::from(*tokens) == plan.header.block_tokens)?;
+    plan.header.workload.ends_with(AS_RECORDED).then_some(tokens)
+}
+
+/// Refuses or warns if the plan is to use times that the file lacks.
+fn check_times(args: &TraceArgs, recorded: &Recorded) -> Result<()> {
+    let requests = &recorded.requests;
+    if matches!(args.common.arrivals, None | Some(ArrivalKind::Trace)) && args.common.shape.is_none() {
+        let has_times = !recorded.is_table || requests[0].at_ns.is_some();
+        let hint = "give --rate, and to `millload plan` also --arrivals poisson";
+        ensure!(has_times, "{} has no column arrived_at or timestamp; {hint}", args.file.display());
+        if recorded.block.is_some() && requests.iter().any(|request| request.row.session != Some(0)) {
             warn(&args.file, "the sessions have no start times, so all begin at once; choose a rate or a closed loop");
         }
     }
-    if keeps_lengths {
-        args.common.block_tokens = args.trace_block;
-    }
-    plan_of(&args, rows)
-}
-
-fn plan_of(args: &TraceArgs, mut rows: Vec<(usize, TraceRow)>) -> Result<Plan> {
-    let common = &args.common;
-    ensure!(!rows.is_empty(), "{}: no rows", args.file.display());
-    rows.sort_by(|(_, a), (_, b)| a.timestamp.total_cmp(&b.timestamp));
-    let (lines, rows): (Vec<usize>, Vec<TraceRow>) = rows.into_iter().unzip();
-    if args.by_session && rows.iter().all(|row| row.session.is_none()) {
+    if args.by_session && requests.iter().all(|request| request.row.session.is_none()) {
         warn(&args.file, "--by-session has no effect: no row has a field named `session`");
     }
-    let has_ids = rows.iter().any(|row| !row.hash_ids.is_empty());
-    if !has_ids {
-        warn(&args.file, "no row has hash_ids, so the prompts share nothing");
-    }
-    let origin_ms = rows[0].timestamp.min(0.0);
-    let what = format!("trace {}, {} tokens for each block of {}", file_name(&args.file), common.block_tokens, args.trace_block);
-    let mut maker = Maker::new(common, what)?;
-    let classes = classes(&mut maker.header.classes, common, &rows);
-    let output_scale = args.output_scale.unwrap_or(f64::from(common.block_tokens) / f64::from(args.trace_block));
-    warn_of_scaling(args, output_scale);
-    let mut requests: Vec<(usize, Planned)> = Vec::with_capacity(rows.len());
+    Ok(())
+}
+
+fn plan_of(args: &TraceArgs, mut maker: Maker, recorded: &[Request], scale: Scale) -> Result<Plan> {
+    let common = &args.common;
+    let origin_ms = recorded[0].row.timestamp.min(0.0);
+    let classes = classes(&mut maker.header.classes, common, recorded);
+    let output_scale = args.output_scale.unwrap_or(f64::from(scale.sent) / f64::from(scale.recorded));
+    warn_of_scaling(&args.file, scale, output_scale);
+    let mut requests: Vec<(usize, Planned)> = Vec::with_capacity(recorded.len());
     // Of each session: its arrival, its last turn, and how long after the arrival that is due.
     let mut sessions: HashMap<u32, (usize, u32, u64)> = HashMap::new();
     let mut first_times = Vec::new();
-    for (at, row) in rows.iter().enumerate() {
-        let unshared = |maker: &mut Maker| {
-            let tokens = scaled_tokens(row, args.trace_block, common.block_tokens).min(common.prompt_max.into());
-            Ok(vec![maker.piece(0, at as u64, tokens as u32, Role::User)])
-        };
-        let prompt = if has_ids { prompt(&mut maker, args, row) } else { unshared(&mut maker) };
-        let prompt =
-            prompt.with_context(|| format!("{}: line {} (row {} by time), hash_ids", args.file.display(), lines[at], at + 1))?;
+    for Request { row, at_ns, blocks, .. } in recorded {
+        let prompt = prompt(&mut maker, blocks, scale);
         let out = ((row.output_length as f64 * output_scale).round() as u32).clamp(1, common.output_max.max(1));
         let class = row.cls.as_ref().and_then(|cls| classes.get(cls)).copied().unwrap_or(0);
         let mut planned = Planned { i: 0, due_ns: 0, prompt, out, class, session: None, turn: 0, after_ms: 0 };
@@ -309,7 +278,7 @@ fn plan_of(args: &TraceArgs, mut rows: Vec<(usize, TraceRow)>) -> Result<Plan> {
             }
         }
         if arrival == first_times.len() {
-            first_times.push(((row.timestamp - origin_ms) * 1e6) as u64);
+            first_times.push(at_ns.unwrap_or(((row.timestamp - origin_ms) * 1e6) as u64));
         }
         requests.push((arrival, planned));
     }
@@ -318,21 +287,20 @@ fn plan_of(args: &TraceArgs, mut rows: Vec<(usize, TraceRow)>) -> Result<Plan> {
     maker.finish(&arrivals, firsts, requests)
 }
 
-fn warn_of_scaling(args: &TraceArgs, output_scale: f64) {
-    let (sent, recorded) = (args.common.block_tokens, args.trace_block);
+fn warn_of_scaling(path: &Path, Scale { sent, recorded }: Scale, output_scale: f64) {
     if sent != recorded {
         let (prompts, outputs) = (factor(f64::from(sent) / f64::from(recorded)), factor(output_scale));
         let scaled = format!("prompt lengths are scaled by {prompts} and output lengths by {outputs}");
-        warn(&args.file, format!("{scaled}; pass --block-tokens {recorded} to keep the recorded lengths"));
+        warn(path, format!("{scaled}; pass --block-tokens {recorded} to keep the recorded lengths"));
     }
 }
 
 /// The classes of the rows, by name; those that the command line does not name have no objective of their own.
-fn classes(known: &mut Vec<Class>, common: &Common, rows: &[TraceRow]) -> HashMap<String, u16> {
-    if rows.iter().any(|row| row.cls.is_some()) && common.classes.is_empty() {
+fn classes(known: &mut Vec<Class>, common: &Common, requests: &[Request]) -> HashMap<String, u16> {
+    if requests.iter().any(|request| request.row.cls.is_some()) && common.classes.is_empty() {
         known.clear();
     }
-    for name in rows.iter().filter_map(|row| row.cls.as_ref()) {
+    for name in requests.iter().filter_map(|request| request.row.cls.as_ref()) {
         if !known.iter().any(|class| class.name == *name) {
             known.push(Class { name: name.clone(), slo: Slo::default() });
         }
@@ -340,23 +308,19 @@ fn classes(known: &mut Vec<Class>, common: &Common, rows: &[TraceRow]) -> HashMa
     known.iter().zip(0..).map(|(class, at)| (class.name.clone(), at)).collect()
 }
 
-fn prompt(maker: &mut Maker, args: &TraceArgs, row: &TraceRow) -> Result<Vec<super::plan::Piece>> {
-    let (block, blocks) = (args.common.block_tokens, row.hash_ids.len() as u64);
-    let recorded = row.input_length.div_ceil(u64::from(args.trace_block));
-    let hint = "--trace-block gives the tokens of a block";
-    ensure!(recorded == blocks, "{} tokens are {recorded} blocks of {}, not {blocks}; {hint}", row.input_length, args.trace_block);
-    let mut left = scaled_tokens(row, args.trace_block, block).min(u64::from(args.common.prompt_max));
-    let (mut pieces, mut before) = (Vec::with_capacity(row.hash_ids.len()), 0);
-    for id in &row.hash_ids {
-        let tokens = left.min(u64::from(block)) as u32;
-        if tokens == 0 {
-            break;
+/// One piece for each block, up to `--prompt-max`.
+fn prompt(maker: &mut Maker, blocks: &[Block], scale: Scale) -> Vec<Piece> {
+    let mut pieces: Vec<Piece> = Vec::with_capacity(blocks.len());
+    let mut start = 0;
+    for block in blocks {
+        let end = scale.apply(block.end).min(maker.common.prompt_max.into());
+        if end > start {
+            let before = pieces.last().map_or(0, |piece| piece.key);
+            pieces.push(maker.piece(before, block.id, (end - start) as u32, Role::User));
+            start = end;
         }
-        let piece = maker.piece(before, *id, tokens, Role::User);
-        (left, before) = (left - u64::from(tokens), piece.key);
-        pieces.push(piece);
     }
-    Ok(pieces)
+    pieces
 }
 
 /// Compares a plan with the trace that it was made from, row by row: as many tokens, and one key for each id all over the file. Together
@@ -365,26 +329,57 @@ fn prompt(maker: &mut Maker, args: &TraceArgs, row: &TraceRow) -> Result<Vec<sup
 /// # Errors
 /// The first row that differs.
 pub fn agrees(plan: &Plan, rows: &[TraceRow], trace_block: u32) -> Result<()> {
-    ensure!(plan.requests.len() == rows.len(), "{} requests, {} rows", plan.requests.len(), rows.len());
-    let by_session = plan.requests.iter().any(|request| request.session.is_some());
-    let mut rows: Vec<&TraceRow> = rows.iter().collect();
-    rows.sort_by(|a, b| a.timestamp.total_cmp(&b.timestamp));
-    // Turns that wait for answers are planned for other times than recorded: only within a session is the order the trace's.
-    let mut sessions: HashMap<Option<u32>, VecDeque<&TraceRow>> = HashMap::new();
-    for row in rows {
-        sessions.entry(row.session.filter(|_| by_session)).or_default().push_back(row);
+    let requests = (1..).zip(rows).map(|(line, row)| Request::new(line, row.clone())).collect();
+    let mut recorded = Recorded { requests, ..Recorded::default() };
+    let scale = scale_of(plan, &recorded.requests, recorded.trace_block(trace_block)?);
+    recorded.assign_blocks(scale)?;
+    // Rows do not carry a log's cached tokens, so without ids only their lengths can be compared.
+    for request in recorded.requests.iter_mut().filter(|request| request.row.hash_ids.is_empty()) {
+        request.blocks.clear();
     }
-    let (mut by_id, mut by_key) = (HashMap::new(), HashMap::new());
+    compare(plan, &recorded.requests, scale)
+}
+
+/// Does what [`agrees`] does, with all that the file says about its blocks. The outer error is that of a file that cannot be read.
+pub(crate) fn agrees_with_file(plan: &Plan, path: &Path, trace_block: u32) -> Result<Result<()>> {
+    let mut recorded = Recorded::read(path, plan.requests.len())?;
+    let scale = scale_of(plan, &recorded.requests, recorded.trace_block(trace_block)?);
+    Ok(recorded.assign_blocks(scale).and_then(|_| compare(plan, &recorded.requests, scale)))
+}
+
+/// The scale at which `plan` was made.
+fn scale_of(plan: &Plan, requests: &[Request], trace_block: u32) -> Scale {
+    let planned: u128 = plan.requests.iter().map(|request| u128::from(request.prompt_tokens())).sum();
+    let recorded: u128 = requests.iter().map(|request| u128::from(request.row.input_length)).sum();
+    Scale { recorded: trace_block, sent: if planned == recorded { trace_block } else { plan.header.block_tokens } }
+}
+
+fn compare(plan: &Plan, recorded: &[Request], scale: Scale) -> Result<()> {
+    ensure!(plan.requests.len() == recorded.len(), "{} requests, {} rows", plan.requests.len(), recorded.len());
+    let by_session = plan.requests.iter().any(|request| request.session.is_some());
+    // Turns that wait for answers are planned for other times than recorded: only within a session is the order the trace's.
+    let mut sessions: HashMap<Option<u32>, VecDeque<&Request>> = HashMap::new();
+    for request in recorded {
+        sessions.entry(if by_session { request.row.session } else { None }).or_default().push_back(request);
+    }
+    let mut by_id = HashMap::new();
+    let mut by_key = HashMap::new();
     for request in &plan.requests {
         let i = request.i;
         let row = sessions.get_mut(&request.session).and_then(VecDeque::pop_front);
-        let row = row.with_context(|| format!("request {i}: its session has fewer rows"))?;
-        let tokens = scaled_tokens(row, trace_block, plan.header.block_tokens);
+        let Request { row, blocks, .. } = row.with_context(|| format!("request {i}: its session has fewer rows"))?;
+        let tokens = scale.apply(row.input_length);
         ensure!(request.prompt_tokens() == tokens, "request {i}: {} tokens, the trace says {tokens}", request.prompt_tokens());
-        ensure!(request.prompt.len() == row.hash_ids.len().max(1), "request {i}: another number of blocks");
-        for (piece, id) in request.prompt.iter().zip(&row.hash_ids) {
-            let (key, name) = (*by_id.entry(*id).or_insert(piece.key), *by_key.entry(piece.key).or_insert(*id));
-            ensure!(key == piece.key && name == *id, "request {i}: block {id} has two keys, or a key two blocks");
+        // A plan may have finer pieces than the blocks. The piece that ends a block stands for it.
+        let mut pieces = request.prompt.iter().scan(0, |end, piece| {
+            *end += u64::from(piece.tokens);
+            Some((*end, piece.key))
+        });
+        for Block { id, end } in blocks {
+            let piece = pieces.find(|(piece_end, _)| *piece_end == scale.apply(*end));
+            let (_, key) = piece.with_context(|| format!("request {i}: no piece ends with block {id}"))?;
+            let is_one_to_one = *by_id.entry(*id).or_insert(key) == key && *by_key.entry(key).or_insert(*id) == *id;
+            ensure!(is_one_to_one, "request {i}: block {id} has two keys, or a key two blocks");
         }
     }
     Ok(())

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use super::arrivals::{Arrivals, read_windows, spread};
-use super::lengths::{Lengths, Row, read_csv};
+use super::lengths::{Lengths, Row, read_csv, read_unshared};
 use super::plan::{Answers, Class, Header, Namer, Piece, Plan, Planned, REQUESTS_MAX, Role, Slo, VERSION, parse_vocabulary};
 use super::rng::{Draws, Stream, Zipf};
 use super::trace::{self, TraceArgs};
@@ -202,7 +202,7 @@ impl Workload {
     pub fn plan(&self) -> Result<Plan> {
         match self {
             Self::Random { prompt, output, lengths, common } => {
-                let rows = lengths.as_deref().map(read_csv).transpose()?;
+                let rows = lengths.as_deref().map(read_unshared).transpose()?;
                 let what = match lengths {
                     Some(path) => format!("random, lengths of {}", file_name(path)),
                     None => format!("random, prompt {prompt:?}, output {output:?}"),

@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use clap::{Args, Subcommand};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use millrace_files::escape::terminal;
 
 use super::Verdict;
 use crate::cache::reuse;
 use crate::plan::Plan;
-use crate::trace;
+use crate::trace::{self, Scaling};
 use crate::verify::verify;
 use crate::workload::Workload;
 
@@ -22,8 +23,33 @@ pub struct PlanArgs {
     /// Output file
     #[arg(short, long, default_value = "plan.jsonl", value_name = "FILE")]
     out: PathBuf,
+    #[command(flatten)]
+    scaling: Scaling,
     #[command(subcommand)]
     what: What,
+}
+
+/// The scaling has no flag of its own. It follows from whether `plan trace` was given `--block-tokens`.
+impl FromArgMatches for Scaling {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let source = matches.subcommand_matches("trace").and_then(|trace| trace.value_source("block_tokens"));
+        Ok(if source == Some(ValueSource::CommandLine) { Self::All } else { Self::UnlessRecorded })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for Scaling {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
 }
 
 #[derive(Subcommand, Debug)]
@@ -57,7 +83,10 @@ pub fn main(args: &PlanArgs) -> Result<Verdict> {
     match &args.what {
         What::Verify(verify) => check(verify),
         What::Make(workload) => {
-            let plan = workload.plan()?;
+            let plan = match workload {
+                Workload::Trace(trace) => trace::plan_with(trace.clone(), args.scaling)?,
+                _ => workload.plan()?,
+            };
             plan.save(&args.out)?;
             describe(&plan);
             println!("written     {}", args.out.display());
@@ -92,8 +121,7 @@ fn check(args: &VerifyArgs) -> Result<Verdict> {
         println!("reuse       {:.4} of prompt tokens in one cache {cache}", reuse(&plan, capacity).share(&plan, |_| true));
     }
     if let Some(path) = &args.against {
-        let rows = trace::read(path, plan.requests.len())?;
-        match trace::agrees(&plan, &rows, args.trace_block) {
+        match trace::agrees_with_file(&plan, path, args.trace_block)? {
             Ok(()) => println!("trace       every row has its length and its blocks"),
             Err(error) => {
                 println!("trace       {error:#}");

@@ -3,13 +3,16 @@
 use anyhow::{Result, ensure};
 use bytesize::ByteSize;
 use clap::Args;
-use millload::plan::Slo;
+use millload::plan::{Plan, Slo};
+use millload::trace::recorded_block_tokens;
 use millrace_core::layout::{KvCacheDtype, KvDtype};
 use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::Setup;
 use millrace_timing::{Device, Model, Precision};
 
 use super::drafts::DraftArgs;
+
+const BLOCK_TOKENS: u16 = 64;
 
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Simulated nodes")]
@@ -25,9 +28,10 @@ pub struct NodeArgs {
     pub weights: Precision,
     #[arg(from_node = "kv-dtype", default_value = "bf16", help = "Data type of the KV cache: bf16 or fp8")]
     pub kv_dtype: KvCacheDtype,
-    #[arg(from_node = "block-tokens", default_value = "64")]
-    #[arg(help = "Tokens per KV block: 16, 32, 64, 128 or 256. Small blocks simulate more slowly")]
-    pub block_tokens: u16,
+    #[arg(from_node = "block-tokens", default_value = None)]
+    #[arg(help = "Tokens per KV block: 16, 32, 64, 128 or 256. Small blocks simulate more slowly \
+        [default: 64, or that of the cluster that recorded the trace]")]
+    block_tokens: Option<u16>,
     #[command(flatten)]
     drafts: DraftArgs,
     #[arg(from_node = "gpu-memory-utilization")]
@@ -65,10 +69,15 @@ pub struct NodeArgs {
 }
 
 impl NodeArgs {
+    /// The nodes that replay `plan`. Larger blocks than a recording's would lose much of the hit rate of its short prompts.
+    pub fn for_plan(&self, plan: &Plan) -> Self {
+        Self { block_tokens: self.block_tokens.or_else(|| recorded_block_tokens(plan)), ..self.clone() }
+    }
+
     /// A cluster of such nodes that is told of `slo`. The caller sets the replicas and ranks of its pools.
     pub fn setup(&self, slo: &Slo, step: StepFlags) -> Result<Setup> {
         ensure!(self.kv_dtype != KvDtype::Int8.into(), "a GPU does not keep int8 KV; use --kv-dtype bf16 or fp8");
-        let model = Model::open(&self.model, self.kv_dtype, self.block_tokens)?.with_weights(self.weights);
+        let model = Model::open(&self.model, self.kv_dtype, self.block_tokens.unwrap_or(BLOCK_TOKENS))?.with_weights(self.weights);
         let mut setup = Setup::new(model, Device::open(&self.device)?);
         let between_tokens = slo.tpot_ms.into_iter().chain(slo.gap_ms).reduce(f64::min);
         for (key, ms, ms_max) in [("slo.ttft_ms", slo.ttft_ms, 600_000.0), ("slo.tpot_ms", between_tokens, 60_000.0)] {

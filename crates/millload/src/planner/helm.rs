@@ -42,7 +42,12 @@ impl Display for Values<'_> {
         if let Some(drafts) = &self.setup.drafts {
             writeln!(out, "# The model needs speculativeConfig: {}", terminal(&drafts.config.to_string()))?;
         }
-        writeln!(out, "modelDefaults: {{blockTokens: {}, kvDtype: {}}}", nodes.block_tokens, nodes.kv_dtype.as_str())?;
+        writeln!(
+            out,
+            "modelDefaults: {{blockTokens: {}, kvDtype: {}}}",
+            self.setup.model.layout.block_tokens,
+            nodes.kv_dtype.as_str()
+        )?;
         // The last value of a key wins, and YAML allows it only one.
         let settings: BTreeMap<_, _> = self.setup.settings.iter().map(|(key, value)| (key, value)).collect();
         if !settings.is_empty() {

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, value_parser};
 use millload::command::Verdict;
 use millload::faults::{self, Act, Done, Step};
+use millload::plan::Plan;
 use millload::report::{Report, Results, text};
 use millload::run::GAPS_MAX;
 use millload::summary::{About, Summary, summarise};
@@ -114,8 +115,8 @@ fn weight(text: &str) -> Result<(String, u32), String> {
 }
 
 impl SimulateArgs {
-    fn setup(&self) -> Result<Setup> {
-        let mut setup = self.nodes.setup(&self.workload.slo, self.step)?;
+    fn setup(&self, plan: &Plan) -> Result<Setup> {
+        let mut setup = self.nodes.for_plan(plan).setup(&self.workload.slo, self.step)?;
         let step_tokens = setup.decode.step_tokens;
         let pool = |replicas, tensor: Option<u8>, data: Option<u8>| {
             let (tensor, data) = (tensor.unwrap_or(self.tensor_parallel_size), data.unwrap_or(self.data_parallel_size));
@@ -133,7 +134,9 @@ impl SimulateArgs {
 }
 
 pub fn main(args: &SimulateArgs) -> Result<Verdict> {
-    let (plan, mut setup, speed) = (args.workload.plan()?, args.setup()?, args.workload.speed);
+    let plan = args.workload.plan()?;
+    let mut setup = args.setup(&plan)?;
+    let speed = args.workload.speed;
     if args.class_tenants {
         setup.tenants = plan.header.classes.iter().map(|class| (class.name.clone(), 1)).collect();
         for (class, weight) in &args.tenant_weight {

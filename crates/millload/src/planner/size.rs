@@ -82,7 +82,8 @@ pub struct SizeArgs {
 }
 
 pub fn main(args: &SizeArgs) -> Result<Verdict> {
-    let (plan, base) = (args.workload.plan()?, args.nodes.setup(&args.workload.slo, args.largest_step())?);
+    let plan = args.workload.plan()?;
+    let base = args.nodes.for_plan(&plan).setup(&args.workload.slo, args.largest_step())?;
     let has_slo = args.workload.slo != Slo::default() || plan.header.classes.iter().any(|class| class.slo != Slo::default());
     ensure!(has_slo, "give an SLO, such as --slo ttft=2s,tpot=30ms");
     let search =

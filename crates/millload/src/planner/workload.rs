@@ -4,11 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use millload::lengths::read_csv;
 use millload::plan::{Plan, Slo};
 use millload::retry::Retries;
 use millload::summary::About;
-use millload::trace::{TraceArgs, plan_with};
+use millload::trace::{Scaling, TraceArgs, plan_with};
 use millload::workload::{ArrivalKind, Workload};
 use millrace_files::text::Lines;
 
@@ -66,7 +65,7 @@ impl WorkloadArgs {
             ensure!(self.max_concurrency.is_none(), "--max-concurrency applies to a trace; give `millload plan` --arrivals closed");
             Plan::load(&self.file)?
         } else {
-            self.of_trace(self.file.is_dir() || first.trim_start().starts_with(['{', '[']))?
+            self.of_trace()?
         };
         let last_s = plan.requests.iter().map(|request| request.due_ns).max().unwrap_or(0) as f64 / 1e9;
         ensure!(!plan.requests.is_empty(), "{}: no requests", self.file.display());
@@ -75,8 +74,8 @@ impl WorkloadArgs {
         Ok(plan)
     }
 
-    fn of_trace(&self, is_json: bool) -> Result<Plan> {
-        let Workload::Random { prompt, output, mut common, .. } = "random".parse()? else { unreachable!("the default workload") };
+    fn of_trace(&self) -> Result<Plan> {
+        let Workload::Random { mut common, .. } = "random".parse()? else { unreachable!("the default workload") };
         (common.requests, common.spread) = (self.requests, self.spread);
         if let Some(rate) = self.rate {
             (common.arrivals, common.rate) = (Some(ArrivalKind::Poisson), rate);
@@ -86,16 +85,7 @@ impl WorkloadArgs {
         }
         let (file, trace_block, by_session) =
             (self.file.clone(), self.trace_block, self.by_session || self.max_concurrency.is_some());
-        if is_json {
-            return plan_with(TraceArgs { file, trace_block, output_scale: None, by_session, common }, true);
-        }
-        let rows = read_csv(&file)?;
-        common.requests = common.requests.map(|requests| requests.min(rows.len()));
-        if common.arrivals.is_none() {
-            ensure!(rows[0].at_ns.is_some(), "{} has no column arrived_at or timestamp; give --rate", file.display());
-            (common.arrivals, common.shape) = (Some(ArrivalKind::Trace), Some(file.clone()));
-        }
-        Workload::Random { prompt, output, lengths: Some(file), common }.plan()
+        plan_with(TraceArgs { file, trace_block, output_scale: None, by_session, common }, Scaling::None)
     }
 
     /// How its clients behave at `speed`.

@@ -4,17 +4,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use millrace_files::json::{self, Lenient};
-use millrace_files::text::Lines;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
-use super::{Recorded, TraceRow};
+use super::{Recorded, Request, TraceRow};
 use crate::plan::PROMPT_TOKENS_MAX;
 use crate::rng::prf;
 
 #[derive(Deserialize)]
 #[serde(expecting = "an agent session with block_size and requests")]
 struct Session {
-    block_size: u32,
+    block_size: Lenient<u32>,
     /// Unless it is `global`, sessions share no blocks.
     hash_id_scope: Option<String>,
     requests: Vec<Entry>,
@@ -23,45 +23,61 @@ struct Session {
 /// A request, or a sub-agent whose requests count their times from its own. Times are seconds.
 #[derive(Deserialize)]
 struct Entry {
-    t: f64,
+    t: Lenient<f64>,
     requests: Option<Vec<Entry>>,
     #[serde(rename = "in")]
     input: Option<Lenient<u64>>,
     out: Option<Lenient<u64>>,
     /// Of whole blocks only.
-    #[serde(default)]
-    hash_ids: Vec<u64>,
-    api_time: Option<f64>,
+    hash_ids: Option<Vec<Lenient<u64>>>,
+    api_time: Option<Lenient<f64>>,
 }
 
 /// The session files that `path` is or holds; `None` for any other trace.
 pub(super) fn files(path: &Path) -> Result<Option<Vec<PathBuf>>> {
     if !path.is_dir() {
-        let head: String = Lines::open(path)?.take(32).map_while(Result::ok).map(|line| line.text).collect();
-        return Ok((head.contains("\"block_size\"") && head.contains("\"requests\"")).then(|| vec![path.into()]));
+        return Ok(is_session(path)?.then(|| vec![path.into()]));
     }
     let entries = std::fs::read_dir(path).and_then(|dir| dir.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>, _>>());
     let mut files = entries.with_context(|| path.display().to_string())?;
     let is_hidden = |file: &Path| file.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
     files.retain(|file| !is_hidden(file) && file.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json")));
     files.sort();
-    ensure!(!files.is_empty(), "{}: no .json files of agent sessions in this folder", path.display());
+    let hint = "join usage logs into one file with `cat`";
+    ensure!(!files.is_empty(), "{}: no .json files of agent sessions in this folder; {hint}", path.display());
     Ok(Some(files))
+}
+
+/// Whether a file begins with an object that has `block_size` and `requests`, in any order and on any number of lines.
+fn is_session(path: &Path) -> Result<bool> {
+    #[derive(Deserialize)]
+    struct Keys {
+        block_size: Option<IgnoredAny>,
+        requests: Option<Vec<IgnoredAny>>,
+    }
+    let mut lines = json::lines(path)?.map_while(Result::ok).map(|line| line.text).peekable();
+    let Some(first) = lines.peek().filter(|first| first.trim_start().starts_with('{')) else { return Ok(false) };
+    if let Ok(keys) = serde_json::from_str::<Keys>(first) {
+        return Ok(keys.block_size.is_some() && keys.requests.is_some());
+    }
+    Ok(lines.any(|line| line.contains("\"requests\"")))
 }
 
 /// Each session begins at time 0. Its sub-agents' requests are turns of it too, in the order in which they began.
 pub(super) fn read(files: &[PathBuf], rows_max: usize) -> Result<Recorded> {
     let mut recorded = Recorded::default();
     for (number, path) in (0..).zip(files) {
-        if recorded.rows.len() >= rows_max {
+        if recorded.requests.len() >= rows_max {
             break;
         }
         let session: Session = json::read(path)?;
-        let block = *recorded.block.get_or_insert(session.block_size);
-        ensure!(session.block_size > 0, "{}: block_size is 0", path.display());
-        ensure!(block == session.block_size, "{}: block_size {} differs from {block} before", path.display(), session.block_size);
+        let Lenient(block_size) = session.block_size;
+        let block = *recorded.block.get_or_insert(block_size);
+        ensure!(block_size > 0, "{}: block_size is 0", path.display());
+        ensure!(block == block_size, "{}: block_size {block_size} differs from {block} before", path.display());
         let rows = rows(&session, number).with_context(|| path.display().to_string())?;
-        recorded.rows.extend(rows.into_iter().take(rows_max - recorded.rows.len()).map(|row| (1, row)));
+        let room = rows_max - recorded.requests.len();
+        recorded.requests.extend(rows.into_iter().take(room).map(|row| Request::new(1, row)));
     }
     Ok(recorded)
 }
@@ -79,13 +95,13 @@ fn rows(session: &Session, number: u32) -> Result<Vec<TraceRow>> {
         if input_length == 0 {
             continue;
         }
-        let whole = entry.hash_ids.iter().take((input_length / u64::from(session.block_size)) as usize);
+        let whole = entry.hash_ids.iter().flatten().take((input_length / u64::from(session.block_size.0)) as usize);
         let own = (0..).map(|block| prf(!u64::from(number), rows.len() as u64, block));
         let hash_ids =
-            whole.map(|id| prf(scope, *id, 0)).chain(own).take(input_length.div_ceil(session.block_size.into()) as usize);
+            whole.map(|id| prf(scope, id.0, 0)).chain(own).take(input_length.div_ceil(session.block_size.0.into()) as usize);
         let (timestamp, delay_ms, hash_ids) = (at_s * 1e3, (at_s - ended_s).max(0.0) * 1e3, hash_ids.collect());
         rows.push(TraceRow { timestamp, input_length, output_length, hash_ids, session: Some(number), delay_ms, cls: None });
-        ended_s = ended_s.max(at_s + entry.api_time.unwrap_or(0.0));
+        ended_s = ended_s.max(at_s + entry.api_time.map_or(0.0, |time| time.0));
     }
     Ok(rows)
 }
@@ -93,8 +109,8 @@ fn rows(session: &Session, number: u32) -> Result<Vec<TraceRow>> {
 fn flatten<'a>(entries: &'a [Entry], start_s: f64, requests: &mut Vec<(f64, &'a Entry)>) {
     for entry in entries {
         match &entry.requests {
-            Some(nested) => flatten(nested, start_s + entry.t, requests),
-            None => requests.push((start_s + entry.t, entry)),
+            Some(nested) => flatten(nested, start_s + entry.t.0, requests),
+            None => requests.push((start_s + entry.t.0, entry)),
         }
     }
 }

@@ -151,6 +151,9 @@ fn traces_keep_their_times_and_report_assumptions() {
     let clean = case("trace.clean.jsonl");
     let shifted = clean.replace(": 0,", ": -200, \"delay_ms\": null,").replace("500", "\"300\"");
     assert_eq!(planned("trace FILE --requests 2", format!("\n{shifted}truncated")), planned(TRACE, &clean));
+    let long_ids = clean.replace("[0, 1]", "[3735711061418899.0, 1]").replace("[0, 2]", "[3735711061418899.0, 1893345613269331.0]");
+    let requests = planned(TRACE, long_ids).requests;
+    assert!(requests[0].prompt[0] == requests[1].prompt[0] && requests[0].prompt[1].key != requests[1].prompt[1].key);
     assert!(attempt("trace FILE --by-session", &clean).1.contains("no row has a field named `session`"));
     let (plan, said) = attempt(TRACE, [b"{\"cls\": \"caf\xe9 \x80\x9f\",", &clean.as_bytes()[1..]].concat());
     assert!(said.contains("Windows-1252"), "{said}");

@@ -10,6 +10,7 @@ mod https;
 mod planner;
 mod sizing;
 mod traces;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};

@@ -14,7 +14,7 @@ use super::serve;
 const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/traces");
 
 /// The records of a simulation, and what the program said.
-fn simulated(dir: &TempDir, words: &str) -> (Vec<Record>, String) {
+pub fn simulated(dir: &TempDir, words: &str) -> (Vec<Record>, String) {
     let text = run(dir, 0, &format!("simulate {words}"));
     (Results::load(&dir.path().join("results")).unwrap().records, text)
 }
@@ -105,6 +105,68 @@ fn agent_sessions_keep_their_sub_agents_and_share_nothing_with_each_other() {
     assert!(run(&dir, 2, "simulate sessions --trace-block 16").contains("block_size of 64"));
     fs::write(dir.path().join("sessions/c.json"), r#"{"block_size": 64, "requests": [{"t": 1}]}"#).unwrap();
     assert!(run(&dir, 2, "simulate sessions").contains("c.json: the request at 1 s lacks `in` or `out`"));
+}
+
+#[test]
+fn a_plan_of_agent_sessions_verifies_against_their_folder() {
+    let dir = with_sessions();
+    for flags in ["", " --block-tokens 64", " --by-session"] {
+        run(&dir, 0, &format!("plan -o plan trace sessions{flags}"));
+        assert!(run(&dir, 0, "plan verify plan --against sessions").contains("every row has its length and its blocks"));
+    }
+    run(&dir, 1, "plan verify plan --against sessions/a.json");
+}
+
+#[test]
+fn an_agent_session_may_have_its_fields_in_any_order_and_floats_for_numbers() {
+    let turn = |at: u32| json!({"t": at.to_string(), "in": 130, "out": 5.0, "hash_ids": [1.0, 2]});
+    let session = json!({"requests": (0..9).map(turn).collect::<Vec<_>>(), "block_size": 64.0});
+    for text in [session.to_string(), format!("{session:#}")] {
+        assert_eq!(of_text(&text).0, (0..9).map(|at| (1000 * at, 130, 5)).collect::<Vec<_>>());
+    }
+}
+
+/// A row as `millctl cache record` writes it, of a prompt that has its first 1,056 tokens in common with the others.
+fn recorded_row(number: u64) -> Value {
+    let fine_blocks = json!([
+        {"block_size": 16, "hash_ids": (0..64).collect::<Vec<_>>()},
+        {"block_size": 32, "hash_ids": [64, 100 + number, 200 + number]},
+    ]);
+    json!({"timestamp": 2000 * number, "input_length": 1100, "output_length": 64, "hash_ids": [31, 63, 200 + number],
+        "cached_tokens": 1056 * number, "fine_blocks": fine_blocks})
+}
+
+#[test]
+fn a_recorded_trace_keeps_its_lengths_and_fine_sharing_unless_it_is_scaled() {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |first: &Value, second: &Value| fs::write(dir.path().join("trace"), format!("{first}\n{second}")).unwrap();
+    write(&recorded_row(0), &recorded_row(1));
+    let (records, text) = simulated(&dir, "trace");
+    assert_eq!(records[1].cached_tokens, Some(1056));
+    assert!(!text.contains("warning"), "{text}");
+    assert_eq!(simulated(&dir, "trace --block-tokens 64").0[1].cached_tokens, Some(1024));
+    run(&dir, 0, "size trace --slo ttft=5s --modes aggregated --requests-min 4 --requests-max 8 --quiet");
+    assert!(fs::read_to_string(dir.path().join("sizing/values.yaml")).unwrap().contains("blockTokens: 16,"));
+    for (flags, tokens, reuse) in
+        [("", 2200, "0.4800"), (" --block-tokens 512", 2200, "0.4800"), (" --block-tokens 64", 276, "0.4638")]
+    {
+        run(&dir, 0, &format!("plan -o plan trace trace{flags}"));
+        let text = run(&dir, 0, "plan verify plan --against trace");
+        assert!(text.contains(&format!("prompt {tokens} ")) && text.contains(reuse), "{text}");
+    }
+    assert!(run(&dir, 2, "simulate trace --trace-block 64").contains("states the sizes of its blocks"));
+
+    let mut warm = recorded_row(0);
+    warm["cached_tokens"] = json!(1056);
+    write(&warm, &recorded_row(1));
+    assert!(simulated(&dir, "trace").1.contains("96.0 % of the prompt tokens were cached, and a replay can hit 48.0 %"));
+    let mut other = recorded_row(1);
+    other["fine_blocks"][1]["hash_ids"] = json!([64]);
+    write(&warm, &other);
+    assert!(run(&dir, 2, "simulate trace").contains("line 2: fine_blocks: the blocks cover 1056 of 1100 tokens"));
+    other["fine_blocks"] = Value::Null;
+    write(&warm, &other);
+    assert!(simulated(&dir, "trace").1.contains("line 2: rows without fine_blocks"));
 }
 
 #[test]
