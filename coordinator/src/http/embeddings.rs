@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use millrace_api::adapters::{self, Api, Embeddings};
+use millrace_api::adapters::{Api, Embeddings};
 use millrace_api::fields::Object;
 use millrace_checkpoint::EmbeddingConfig;
 use millrace_core::ids::TokenId;
@@ -45,8 +45,7 @@ pub(super) async fn create(State(gateway): State<Gateway>, headers: HeaderMap, b
 impl Gateway {
     async fn embed(&self, headers: &HeaderMap, body: Body, call: &Arc<Call>) -> Result<Response, ApiError> {
         let read = |gateway: &Self, caller: &Client, body: &Object| {
-            let name = adapters::model(body)?.ok_or_else(|| ApiError::invalid("model", "model is required"))?;
-            let target = gateway.target(caller, name)?;
+            let target = gateway.target(caller, gateway.model_name(body)?)?;
             let refuse = |reason: String| ApiError::invalid("model", format!("this model gives no embeddings: {reason}"));
             let config = gateway.embeddings[target.served.name()].clone().map_err(refuse)?;
             Ok(((Embeddings::read(&gateway.context(caller, &target.served), config, body)?, config), target))

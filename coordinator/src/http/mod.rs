@@ -347,8 +347,7 @@ impl Gateway {
             let mut body = gateway.parse(&bytes)?;
             described.describe(&mut body);
             drop((bytes, held));
-            let name = adapters::model(&body)?.ok_or_else(|| ApiError::invalid("model", "model is required"))?;
-            let target = gateway.pinned_target(&asker, name, required_adapter)?;
+            let target = gateway.pinned_target(&asker, gateway.model_name(&body)?, required_adapter)?;
             let served = &target.served;
             if required.is_some() {
                 // Another model's vocabulary and context length must not fail a stream that the next gateway can resume.

@@ -7,6 +7,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use millrace_api::adapters;
+use millrace_api::fields::Object;
 use millrace_control::models::{Models, Served};
 use millrace_control::types::{CACHE_SALT_BYTES_MAX, SubmitError};
 use millrace_core::identity::Fingerprint;
@@ -44,7 +46,7 @@ pub(super) async fn get(
 /// The first model's tokenizer.
 pub(super) async fn tokenizer(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     gateway.caller(&headers)?;
-    millrace_api::adapters::tokenizer_info(&gateway.checkpoints[gateway.models().first().name()]).map(Json)
+    adapters::tokenizer_info(&gateway.checkpoints[gateway.models().first().name()]).map(Json)
 }
 
 /// The value of [`FINGERPRINT_HEADER`] in a request.
@@ -97,6 +99,17 @@ impl Target {
 impl Gateway {
     pub(super) fn models(&self) -> &Models {
         &self.app.dispatcher.gateway().models
+    }
+
+    /// A request's `model`, which it may leave out if only one is served.
+    pub(super) fn model_name<'a>(&'a self, body: &'a Object) -> Result<&'a str, ApiError> {
+        if let Some(name) = adapters::model(body)? {
+            return Ok(name);
+        }
+        match self.models().names()[..] {
+            [only] => Ok(only),
+            ref names => Err(ApiError::invalid("model", format!("model is required: this server has `{}`", names.join("`, `")))),
+        }
     }
 
     /// Another tenant's adapter is as unknown as any other name.

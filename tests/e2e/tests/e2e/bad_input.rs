@@ -50,7 +50,6 @@ fn cases(model: &str) -> Vec<Case> {
     let case = |change, status, param, words| spoiled(model, COMPLETIONS, change, status, param, words);
     vec![
         case(json!({"model": "gpt-9"}), 404, Some("model"), &["gpt-9"]),
-        case(json!({"model": null}), 400, Some("model"), &["model"]),
         case(json!({"model": 5}), 400, Some("model"), &["string"]),
         case(json!({"prompt": null}), 400, Some("prompt"), &["required"]),
         case(json!({"prompt": []}), 400, Some("prompt"), &["empty"]),

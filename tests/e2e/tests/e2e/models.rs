@@ -198,6 +198,8 @@ async fn the_api_and_millctl_tell_models_apart() {
         [json!(["a", "org/b"]), json!([512, 256])]
     );
     assert_eq!(http::send(at, "GET", "/v1/models/org/b", "").await.unwrap().ok(), listed["data"][1]);
+    let unnamed = http::send(at, "POST", PATH, with(body(""), "model", Value::Null).to_string()).await.unwrap();
+    assert_error(&unnamed, 400, "invalid_value", "model is required: this server has `a`, `org/b`");
     let status = fleet.json("cluster status").await;
     assert_eq!((&status["model"], column(&status["models"], "decode")), (&json!("a"), json!([1, 1])));
     assert!(fleet.millctl("nodes list").await.stdout.contains("org/b"));
