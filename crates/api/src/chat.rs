@@ -134,6 +134,19 @@ impl Chat {
         Ok(Plan { prompt, grammar, parser, markers: markers.into_iter().map(|(_, id)| id).collect() })
     }
 
+    /// A copy with other messages, which does not copy this chat's own.
+    pub(crate) fn with_messages(&self, messages: Value) -> Self {
+        Self {
+            messages,
+            tools: self.tools.clone(),
+            tool_choice: self.tool_choice.clone(),
+            constraint: self.constraint.clone(),
+            template_kwargs: self.template_kwargs.clone(),
+            documents: self.documents.clone(),
+            ..*self
+        }
+    }
+
     fn expected(&self) -> Expected {
         match self.constraint {
             _ if self.forces_a_call() => Expected::Calls,

@@ -57,6 +57,9 @@ pub struct Place {
     /// The client wants an error if the image would be scaled down.
     #[serde(default)]
     pub(crate) keeps_size: bool,
+    /// The client wants the model to spend few tokens on the image.
+    #[serde(default)]
+    pub(crate) is_low_detail: bool,
 }
 
 /// What the prompt needs to know of an image.
@@ -120,6 +123,7 @@ pub fn take(api: Api, body: &mut Object, images_max: usize) -> Result<Vec<Attach
         param: param.into(),
         anthropic: api == Api::Messages,
         keeps_size: false,
+        is_low_detail: false,
     };
     if let Some((path, _)) = parts.get(images_max) {
         let problem = format!("is over the limit of {images_max} images in a request, which has {}", parts.len());
@@ -128,6 +132,7 @@ pub fn take(api: Api, body: &mut Object, images_max: usize) -> Result<Vec<Attach
     let take = |(index, (path, part)): (usize, (String, &mut Value))| {
         let mut place = place(index, &path);
         place.keeps_size = keeps_size(part).map_err(|problem| place.error(problem))?;
+        place.is_low_detail = part["detail"] == "low" || part["image_url"]["detail"] == "low";
         let source = source(part).map_err(|problem| place.error(problem))?;
         let mut text = json!({"type": "text", "text": image_mark(index)});
         for marker in ["cache_control", "prompt_cache_breakpoint"] {

@@ -1,5 +1,7 @@
 //! OpenAI's `POST /v1/chat/completions`. Its messages and tools are also the form that the other chat APIs are translated into.
 
+pub(super) mod guidance;
+
 use std::collections::HashSet;
 
 use millrace_checkpoint::python_json;
@@ -26,7 +28,7 @@ const REASONING_SWITCHES: [(&str, bool); 5] = [
 ];
 
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
-    fields.refuse(&["functions", "moderation", "web_search_options", "audio", "return_prompt_text"])?;
+    fields.refuse(&["moderation", "web_search_options", "audio", "return_prompt_text"])?;
     fields.object("prompt_cache_options")?.map_or(Ok(()), |options| options.refuse(&["prewarm"]))?;
     if fields.strings("modalities")?.is_some_and(|kinds| kinds.iter().any(|kind| kind != "text")) {
         return Err(ApiError::unsupported("modalities"));
@@ -57,12 +59,40 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
 
 /// The chat of a request in this API's format.
 pub(super) fn read(fields: Fields) -> Result<Chat, ApiError> {
+    refuse_unsupported(fields)?;
     let mut chat = with_template_fields(fields, fields.required("messages", Fields::value)?.clone())?;
     chat.tools = fields.list("tools")?.to_vec();
     choose_tools(fields, &mut chat)?;
-    chat.constraint = constraint(fields, fields.object("response_format")?.map(|format| (format, "response_format")))?;
+    let format = fields.object("response_format")?;
+    chat.constraint = constraint(fields, format.map(|format| (format, "response_format")))?;
+    guidance::add(&mut chat, fields, format)?;
     set_effort(&mut chat, fields.string("reasoning_effort")?);
     Ok(chat)
+}
+
+/// Refuses the tools and the parts of a history that a template would leave out or misread.
+fn refuse_unsupported(fields: Fields) -> Result<(), ApiError> {
+    fields.refuse(&["functions"])?;
+    let tools = fields.list("tools")?;
+    if fields.get("function_call").is_some_and(|choice| choice != "auto" && (choice != "none" || !tools.is_empty())) {
+        return Err(fields.unsupported("function_call", "(use tool_choice)"));
+    }
+    let is_custom = |item: &Value| item["type"] == "custom" && !item["custom"].is_null();
+    if tools.iter().any(is_custom) {
+        return Err(fields.unsupported("tools", "of type custom (use /v1/responses)"));
+    }
+    if fields.get("tool_choice").is_some_and(is_custom) {
+        return Err(fields.unsupported("tool_choice", "of type custom (use /v1/responses)"));
+    }
+    let messages = fields.get("messages").and_then(Value::as_array);
+    for message in messages.into_iter().flatten().filter(|message| message.is_object()) {
+        let own = Fields::within("messages", message)?;
+        own.refuse(&["audio"])?;
+        if message["tool_calls"].as_array().is_some_and(|calls| calls.iter().any(is_custom)) {
+            return Err(own.unsupported("tool_calls", "of type custom (use /v1/responses)"));
+        }
+    }
+    Ok(())
 }
 
 /// A chat with vLLM's template fields, which every chat API takes.
@@ -241,16 +271,17 @@ impl Writer for ChatWriter {
     }
 
     fn open(&mut self, head: &Head) -> Vec<Event> {
+        let samples = 0..self.n;
         let opening = |index| {
             let mut choice = self.choice(index, &[], None);
             choice["delta"] = json!({"role": "assistant", "content": self.echo});
-            let mut chunk = self.choices.chunk(head, choice, Counts { prompt: self.prompt_tokens, ..Counts::default() });
+            let mut chunk = self.choices.chunk(head, index, choice, Counts { prompt: self.prompt_tokens, ..Counts::default() });
             if self.choices.return_token_ids {
                 chunk["prompt_token_ids"] = self.choices.prompt(0).into();
             }
             Event::data(&chunk)
         };
-        (0..self.n).map(opening).collect()
+        samples.map(opening).collect()
     }
 
     fn token(&mut self, head: &Head, index: usize, token: Token) -> Vec<Event> {
@@ -258,13 +289,13 @@ impl Writer for ChatWriter {
         let delta = self.fields(head, index, token.deltas.iter());
         // Every token has a chunk, so that clients can time them.
         choice["delta"] = if delta == json!({}) { json!({"content": ""}) } else { delta };
-        vec![Event::data(&self.choices.chunk(head, choice, token.counts))]
+        vec![Event::data(&self.choices.chunk(head, index, choice, token.counts))]
     }
 
     fn end(&mut self, head: &Head, index: usize, end: End) -> Vec<Event> {
         let mut choice = self.choice(index, &[], Some(&end));
         choice["delta"] = self.fields(head, index, end.deltas.iter());
-        self.choices.last_chunk(head, choice, end)
+        self.choices.last_chunk(head, index, choice, end)
     }
 
     fn close(&mut self, head: &Head, total: Counts) -> (Option<Event>, Option<Event>) {

@@ -20,6 +20,8 @@ pub(super) struct Choices {
     n: usize,
     /// Empty unless the response repeats something of them.
     prompts: Vec<Vec<TokenId>>,
+    /// For each prompt, the cached tokens of its first sample so far. The other samples hit what that one has just computed.
+    cached_tokens: Vec<u32>,
 }
 
 impl Choices {
@@ -40,6 +42,7 @@ impl Choices {
             names: Names::read(context, fields)?,
             n: generation.n,
             prompts: if repeats { generation.prompts.clone() } else { Vec::new() },
+            cached_tokens: vec![0; generation.prompts.len()],
         })
     }
 
@@ -89,8 +92,13 @@ impl Choices {
         body
     }
 
-    /// With `include_usage`, every chunk before the last has a null usage, or its choice's so far.
-    pub(super) fn chunk(&self, head: &Head, choice: Value, counts: Counts) -> Value {
+    /// With `include_usage`, every chunk before the last has a null usage, or that of the choice with this `index` so far.
+    pub(super) fn chunk(&mut self, head: &Head, index: usize, choice: Value, mut counts: Counts) -> Value {
+        let prompt = self.prompt_index(index);
+        if index.is_multiple_of(self.n) {
+            self.cached_tokens[prompt] = counts.cached;
+        }
+        counts.cached = self.cached_tokens[prompt];
         let mut chunk = self.wrap(head, vec![choice]);
         if self.include_usage {
             chunk["usage"] = if self.continuous_usage { usage(counts) } else { Value::Null };
@@ -98,8 +106,8 @@ impl Choices {
         chunk
     }
 
-    pub(super) fn last_chunk(&self, head: &Head, choice: Value, end: End) -> Vec<Event> {
-        let mut chunk = self.chunk(head, choice, end.counts);
+    pub(super) fn last_chunk(&mut self, head: &Head, index: usize, choice: Value, end: End) -> Vec<Event> {
+        let mut chunk = self.chunk(head, index, choice, end.counts);
         if let Some(timings) = end.timings {
             chunk["millrace"] = timings;
         }

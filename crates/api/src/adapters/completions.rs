@@ -98,13 +98,15 @@ impl Writer for CompletionWriter {
         self.choices.body(head, choices.collect(), &answers, total)
     }
 
-    fn token(&mut self, head: &Head, choice: usize, token: Token) -> Vec<Event> {
+    fn token(&mut self, head: &Head, index: usize, token: Token) -> Vec<Event> {
         let counts = token.counts;
-        vec![Event::data(&self.choices.chunk(head, self.choice(choice, &[token], None), counts))]
+        let choice = self.choice(index, &[token], None);
+        vec![Event::data(&self.choices.chunk(head, index, choice, counts))]
     }
 
-    fn end(&mut self, head: &Head, choice: usize, end: End) -> Vec<Event> {
-        self.choices.last_chunk(head, self.choice(choice, &[], Some(&end)), end)
+    fn end(&mut self, head: &Head, index: usize, end: End) -> Vec<Event> {
+        let choice = self.choice(index, &[], Some(&end));
+        self.choices.last_chunk(head, index, choice, end)
     }
 
     fn close(&mut self, head: &Head, total: Counts) -> (Option<Event>, Option<Event>) {

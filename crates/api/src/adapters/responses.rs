@@ -2,6 +2,8 @@
 //! the ids of earlier responses and items by now (`stored`).
 
 mod output;
+mod reasoning;
+mod refusals;
 mod settings;
 pub mod stored;
 mod tools;
@@ -9,7 +11,7 @@ mod tools;
 use serde_json::{Value, json};
 
 use super::Event;
-use super::chat::{choose_tools, joined_name, keep_reasoning, set_effort, with_template_fields};
+use super::chat::{choose_tools, guidance, joined_name, with_template_fields};
 use super::logprobs::{self, Names, TextLogprobs};
 use crate::chat::Chat;
 use crate::error::ApiError;
@@ -21,7 +23,6 @@ use output::{ResponseWriter, Shape};
 pub(super) use tools::is_hosted;
 use tools::{Targets, Toolbox};
 
-const NO_CONVERSATIONS: &str = "use `previous_response_id`, or send the whole history in `input`";
 const STATELESS: &str = "this server stores no responses, so set `store: false` and send the whole history in `input`";
 
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
@@ -31,12 +32,14 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
     let limit = if prewarm { Some(1) } else { fields.integer("max_output_tokens")? };
     let top = top_logprobs(fields)?;
     let dialect = Dialect { max_tokens: limit.map(|tokens| (tokens, "max_output_tokens")), logprobs: top, ..Dialect::default() };
+    let reasoning = reasoning::report(context, fields, &chat);
     let prompts = prompts(context, fields, Encoding::read(context.checkpoint(), fields, "input")?, chat)?;
+    refusals::check_compaction(fields, prompts.tokens[0].len())?;
     let mut generation = Generation::read(context, fields, prompts, dialect)?;
     let compared = options.map_or(Ok(None), |options| options.string("comparison_response_id"))?;
     generation.extras.compared = compared.map(super::diagnostics::response_number);
     let shape = Shape {
-        settings: settings::read(fields, &generation)?,
+        settings: settings::read(fields, &generation, reasoning)?,
         marked: generation.retained_tokens(context, 0),
         targets,
         logprobs: top.map(|_| Names::read(context, fields)).transpose()?.map(TextLogprobs::new),
@@ -60,7 +63,7 @@ fn prompts(context: &Context, fields: Fields, encoding: Encoding, chat: Chat) ->
         None | Some("disabled") => Prompts::chat(context, encoding, chat),
         Some("auto") => {
             let output_tokens = fields.integer("max_output_tokens")?.and_then(|tokens| tokens.try_into().ok());
-            truncation::fit(context, encoding, &chat, output_tokens.unwrap_or(usize::MAX))
+            truncation::fit(context, encoding, &chat, output_tokens)
         }
         Some(_) => Err(fields.invalid("truncation", "must be auto or disabled")),
     }
@@ -68,24 +71,18 @@ fn prompts(context: &Context, fields: Fields, encoding: Encoding, chat: Chat) ->
 
 fn chat(fields: Fields) -> Result<(Chat, Targets), ApiError> {
     fields.refuse(&["previous_response_id"]).map_err(stateless)?;
-    fields
-        .refuse(&["conversation"])
-        .map_err(|error| ApiError { message: format!("{}: {NO_CONVERSATIONS}", error.message), ..error })?;
-    fields.refuse(&["background", "prompt", "moderation"])?;
+    refusals::check(fields)?;
     let mut toolbox = Toolbox::read(fields)?;
     let mut chat = with_template_fields(fields, messages(fields, &mut toolbox)?.into())?;
     chat.tools = toolbox.functions;
     choose_tools(fields, &mut chat)?;
-    let format = fields.object("text")?.map_or(Ok(None), |text| text.object("format"))?;
+    let text = fields.object("text")?;
+    let format = text.map_or(Ok(None), |text| text.object("format"))?;
     chat.constraint = constraint(fields, format.map(|format| (format, "text")))?;
-    if let Some(reasoning) = fields.object("reasoning")? {
-        set_effort(&mut chat, reasoning.string("effort")?);
-        match reasoning.string("context")? {
-            None | Some("auto") => {}
-            Some(turns @ ("all_turns" | "current_turn")) => keep_reasoning(&mut chat, turns == "all_turns"),
-            Some(_) => return Err(reasoning.invalid("context", "must be auto, current_turn or all_turns")),
-        }
+    if let Some(text) = text {
+        guidance::add(&mut chat, text, format)?;
     }
+    reasoning::apply(fields, &mut chat)?;
     Ok((chat, toolbox.targets))
 }
 
@@ -105,7 +102,7 @@ pub(super) fn error_event(mut body: Value, sequence_number: u64) -> Event {
 }
 
 fn stateless(error: ApiError) -> ApiError {
-    ApiError { message: format!("{}: {STATELESS}", error.message), ..error }
+    refusals::with_advice(error, STATELESS)
 }
 
 /// The instructions and the input as chat messages. Tools that the input adds go into `toolbox`.
@@ -132,6 +129,9 @@ fn convert(item: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) -> Re
     let result = |content: Value| {
         Ok::<_, ApiError>(json!({"role": "tool", "tool_call_id": item.required("call_id", Fields::string)?, "content": content}))
     };
+    if item.get("caller").is_some_and(|caller| caller["type"] == "program") {
+        return Err(item.unsupported("caller", "of type program"));
+    }
     match item_type(item)? {
         "message" => message(item, messages)?,
         // What another of Codex's agents says.
@@ -147,8 +147,8 @@ fn convert(item: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) -> Re
             let text: Vec<&str> = item.list(source)?.iter().filter_map(|part| part["text"].as_str()).collect();
             assistant(messages, &["content", "tool_calls", "reasoning_content"])["reasoning_content"] = text.join("\n").into();
         }
-        // A session that began at OpenAI. The item holds no result; the message after it does.
-        "web_search_call" => {}
+        // A session that began at OpenAI. Unless the client asked for `results`, only the next message holds what was found.
+        "web_search_call" => item.refuse(&["results"])?,
         "item_reference" => return Err(stateless(item.unsupported("type", "item_reference"))),
         other => return Err(item.unsupported("type", format!("{other:.40}"))),
     }

@@ -2,9 +2,10 @@
 //! image token in that text becomes the span of one tile.
 
 use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_checkpoint::vision::{ImageLayout, Vision, split_at_image};
+use millrace_checkpoint::vision::{ImageLayout, Processor, Vision, split_at_image};
 use millrace_core::ids::TokenId;
 use millrace_core::message::{PromptImage, PromptImages, Retain};
 use serde_json::json;
@@ -14,10 +15,14 @@ use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::images::{Description, described};
 
+/// Pixels of an image with `detail: "low"`, as in OpenAI's API.
+const LOW_DETAIL_PIXELS_MAX: u64 = 512 * 512;
+
 /// The images of a request that has some.
 pub(super) struct Images<'a> {
     vision: &'a Vision,
-    list: Vec<(Description, ImageLayout)>,
+    /// By the index in their marks.
+    list: BTreeMap<usize, (Description, ImageLayout)>,
     salt: &'a str,
 }
 
@@ -29,7 +34,24 @@ pub(super) struct Written<'a> {
 }
 
 impl<'a> Images<'a> {
-    pub(super) fn read(checkpoint: &'a Checkpoint, fields: Fields<'a>) -> Result<Option<Self>, ApiError> {
+    /// The request's images but for the `dropped` ones.
+    pub(super) fn read(
+        checkpoint: &'a Checkpoint,
+        fields: Fields<'a>,
+        dropped: &BTreeSet<usize>,
+    ) -> Result<Option<Self>, ApiError> {
+        let Some(mut images) = Self::all(checkpoint, fields)? else { return Ok(None) };
+        images.list.retain(|index, _| !dropped.contains(index));
+        check_tokens(images.list.values().map(|(_, layout)| tokens_of(layout)).sum(), checkpoint.config.max_positions)?;
+        Ok((!images.list.is_empty()).then_some(images))
+    }
+
+    pub(super) fn tokens_of_each(checkpoint: &'a Checkpoint, fields: Fields<'a>) -> Result<Vec<usize>, ApiError> {
+        let Some(images) = Self::all(checkpoint, fields)? else { return Ok(Vec::new()) };
+        Ok(images.list.values().map(|(_, layout)| tokens_of(layout)).collect())
+    }
+
+    fn all(checkpoint: &'a Checkpoint, fields: Fields<'a>) -> Result<Option<Self>, ApiError> {
         let described = described(fields)?;
         let Some(first) = described.first() else { return Ok(None) };
         let Ok(Some(vision)) = checkpoint.vision() else { return Err(first.place.error("is not taken by this model")) };
@@ -42,17 +64,17 @@ impl<'a> Images<'a> {
             None => default,
         };
         check_media_io(fields)?;
-        let lay_out = |image: Description| {
+        let lay_out = |(index, image): (usize, Description)| {
+            let processor = if image.place.is_low_detail { with_low_detail(processor) } else { processor };
             if let Some([width, height]) = vision.downsized(processor, image.size).filter(|_| image.place.keeps_size) {
                 let [own_width, own_height] = image.size;
                 let problem = format!("is {own_width}x{own_height}, and oversized_image is error; at most {width}x{height} fits");
                 return Err(image.place.error(problem));
             }
             let layout = vision.layout(processor, image.size).map_err(|problem| image.place.error(problem))?;
-            Ok((image, layout))
+            Ok((index, (image, layout)))
         };
-        let list: Vec<_> = described.into_iter().map(lay_out).collect::<Result<_, _>>()?;
-        check_tokens(&list, checkpoint.config.max_positions)?;
+        let list = described.into_iter().enumerate().map(lay_out).collect::<Result<_, _>>()?;
         Ok(Some(Self { vision, list, salt: fields.string("cache_salt")?.unwrap_or_default() }))
     }
 
@@ -66,7 +88,9 @@ impl<'a> Images<'a> {
         };
         while let Some((before, index, rest)) = split_at_image(prompt) {
             push(before.strip_suffix(&placeholder).unwrap_or(before), None);
-            list.get(index).into_iter().for_each(|(_, layout)| push(&layout.text, Some(index)));
+            if let Some((_, layout)) = list.get(&index) {
+                push(&layout.text, Some(index));
+            }
             prompt = rest;
         }
         push(prompt, None);
@@ -104,9 +128,12 @@ impl<'a> Images<'a> {
 
     /// Each image must be in the prompt exactly once.
     fn check(&self, written: &Written, image_tokens: usize) -> Result<(), ApiError> {
-        let mut counts = vec![0; self.list.len()];
-        written.owners.iter().flatten().for_each(|index| counts[*index] += 1);
-        for ((image, layout), count) in self.list.iter().zip(counts) {
+        let mut counts = BTreeMap::<usize, usize>::new();
+        for index in written.owners.iter().flatten() {
+            *counts.entry(*index).or_default() += 1;
+        }
+        for (index, (image, layout)) in &self.list {
+            let count = counts.get(index).copied().unwrap_or(0);
             if count == 0 {
                 return Err(image.place.error("would be lost: the model's chat template leaves out that part of the chat"));
             }
@@ -118,12 +145,27 @@ impl<'a> Images<'a> {
     }
 
     fn image(&self, index: usize) -> PromptImage {
-        let (Description { file, file_bytes, .. }, ImageLayout { geometry, .. }) = &self.list[index];
+        let (Description { file, file_bytes, .. }, ImageLayout { geometry, .. }) = &self.list[&index];
         let mut image = PromptImage::default();
         image.digest = self.vision.digest(file, geometry, self.salt.as_bytes());
         (image.file, image.file_bytes, image.geometry) = (*file, *file_bytes, geometry.clone());
         image
     }
+}
+
+/// One tile in place of several, or fewer pixels. A model that takes images of one size has nothing to lower.
+fn with_low_detail(mut processor: Processor) -> Processor {
+    if let Processor::Tiles { split, .. } = &mut processor {
+        *split = false;
+    }
+    if let Processor::Area { min_pixels, max_pixels, .. } = &mut processor {
+        *max_pixels = LOW_DETAIL_PIXELS_MAX.min(*max_pixels).max(*min_pixels);
+    }
+    processor
+}
+
+fn tokens_of(layout: &ImageLayout) -> usize {
+    layout.tiles * layout.geometry.tile_tokens() as usize
 }
 
 /// vLLM's options for loading media. Only their defaults are implemented, and those of other media have nothing to apply to.
@@ -139,8 +181,7 @@ fn check_media_io(fields: Fields) -> Result<(), ApiError> {
 }
 
 /// A few bytes can ask for millions of image tokens, so those far beyond the context are refused before they are written.
-fn check_tokens(list: &[(Description, ImageLayout)], context: usize) -> Result<(), ApiError> {
-    let tokens: usize = list.iter().map(|(_, layout)| layout.tiles * layout.geometry.tile_tokens() as usize).sum();
+fn check_tokens(tokens: usize, context: usize) -> Result<(), ApiError> {
     if tokens <= context.max(COUNTED_TOKENS_MAX) {
         return Ok(());
     }

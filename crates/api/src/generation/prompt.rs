@@ -1,5 +1,6 @@
 //! Turns text, token ids or a chat into prompt tokens. Text far beyond the context is refused before it is tokenized whole.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, Special, TextCodec, TokenCache};
@@ -135,6 +136,11 @@ impl<'a> Encoding<'a> {
         codec(self.checkpoint, self.field)
     }
 
+    /// The tokens of each of the request's images.
+    pub(super) fn image_tokens(self) -> Result<Vec<usize>, ApiError> {
+        Images::tokens_of_each(self.checkpoint, self.fields)
+    }
+
     pub(crate) fn truncates(self) -> bool {
         self.truncation.is_some()
     }
@@ -161,7 +167,12 @@ impl<'a> Encoding<'a> {
             self.refuse_oversized(codec, text)?;
             return Ok(if self.add_special_tokens { cached.encode(text)? } else { cached.encode_bare(text)? });
         };
-        let added = if self.add_special_tokens { codec.added_around() } else { Default::default() };
+        let mut added = Default::default();
+        if self.add_special_tokens {
+            // The added tokens may lie beyond the model's vocabulary, which only `encode` checks.
+            codec.encode("")?;
+            added = codec.added_around();
+        }
         Ok(truncation.apply(added, &cached.encode_bare(truncation.shortened(codec, text)?)?))
     }
 
@@ -237,14 +248,20 @@ impl Prompts {
     }
 
     /// The prompt of a chat. Its tools, messages and parts may carry `cache_control`.
-    pub(crate) fn chat(context: &Context, encoding: Encoding, mut chat: Chat) -> Result<Self, ApiError> {
+    pub(crate) fn chat(context: &Context, encoding: Encoding, chat: Chat) -> Result<Self, ApiError> {
+        Self::shortened_chat(context, encoding, chat, &BTreeSet::new())
+    }
+
+    /// The prompt of a chat that has lost messages, and with them the request's images that have these indices.
+    pub(super) fn shortened_chat(
+        context: &Context,
+        encoding: Encoding,
+        mut chat: Chat,
+        dropped_images: &BTreeSet<usize>,
+    ) -> Result<Self, ApiError> {
         let codec = &encoding.codec()?.for_chats();
         encoding.refuse_oversized_chat(&chat)?;
-        for (name, default) in &encoding.checkpoint.request_defaults.template_kwargs {
-            if chat.template_kwargs.get(name).is_none_or(Value::is_null) {
-                chat.template_kwargs.insert(name.clone(), default.clone());
-            }
-        }
+        add_default_kwargs(encoding.checkpoint, &mut chat);
         caching::drop_billing_header(&mut chat);
         let breakpoints = caching::take_breakpoints(&mut chat)?;
         let outline = Some(Arc::new(outline::of(&chat)));
@@ -257,7 +274,7 @@ impl Prompts {
             return Err(ApiError::invalid(encoding.field, message));
         }
         let plan = chat.plan(codec, context.overrides).map_err(blame)?;
-        let images = Images::read(encoding.checkpoint, encoding.fields)?;
+        let images = Images::read(encoding.checkpoint, encoding.fields, dropped_images)?;
         let written = Images::write(images.as_ref(), &plan.prompt);
         let mut tokens = encoding.cached(context).encode(codec, &written.text)?;
         if tokens.is_empty() {
@@ -279,6 +296,15 @@ impl Prompts {
             images,
             outline,
         })
+    }
+}
+
+/// Gives a chat the operator's template variables, except for those that it sets itself.
+pub(crate) fn add_default_kwargs(checkpoint: &Checkpoint, chat: &mut Chat) {
+    for (name, default) in &checkpoint.request_defaults.template_kwargs {
+        if chat.template_kwargs.get(name).is_none_or(Value::is_null) {
+            chat.template_kwargs.insert(name.clone(), default.clone());
+        }
     }
 }
 

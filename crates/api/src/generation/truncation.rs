@@ -1,7 +1,10 @@
-//! `truncation: "auto"`: leaves out the oldest messages of a chat that does not fit.
+//! `truncation: "auto"`: leaves out the oldest messages of a chat that does not fit, with their images.
 //!
 //! They go in steps of about a quarter of the context. The following turns then begin alike, and hit the cache.
 
+use std::collections::BTreeSet;
+
+use millrace_checkpoint::vision::split_at_image;
 use serde_json::Value;
 
 use super::Context;
@@ -10,45 +13,125 @@ use crate::chat::Chat;
 use crate::error::ApiError;
 
 const STEPS_PER_CONTEXT: usize = 4;
-/// Each try renders and tokenizes the chat.
-const TRIES_MAX: usize = 8;
-/// Of the oldest text, from which the bytes of a token are estimated.
-const SAMPLE_BYTES: usize = 8 << 10;
+/// A chat that has to be cut anyway leaves one part in so many of the context to an answer without a limit.
+const ANSWERS_PER_CONTEXT: usize = 16;
+/// Characters of the oldest text, from which the bytes of a token are estimated.
+const SAMPLE_CHARACTERS: usize = 8 << 10;
 
-/// The prompt of as much of the chat as leaves room for `output_tokens`, or for a quarter of the context if that is less.
-pub(crate) fn fit(context: &Context, encoding: Encoding, chat: &Chat, output_tokens: usize) -> Result<Prompts, ApiError> {
-    let window = context.checkpoint().config.max_positions.min(context.rules.tokens_max).min(context.pool_tokens);
-    let tokens_max = window - output_tokens.min(window / STEPS_PER_CONTEXT).max(1).min(window);
-    let messages = chat.messages.as_array().map_or(&[][..], Vec::as_slice);
-    let systems = messages.iter().take_while(|message| matches!(message["role"].as_str(), Some("system" | "developer"))).count();
-    let (head, rest) = messages.split_at(systems);
-    let texts: Vec<String> = rest.iter().map(Value::to_string).collect();
-    let sample: String = texts.iter().flat_map(|text| text.chars()).take(SAMPLE_BYTES.min(window)).collect();
-    let step_bytes = (window / STEPS_PER_CONTEXT * sample.len() / encoding.codec()?.encode_bare(&sample)?.len().max(1)).max(1);
-    let all_steps = texts.iter().map(String::len).sum::<usize>() / step_bytes;
-
-    let mut steps = 0;
-    for tries in 1.. {
-        let cut =
-            if tries < TRIES_MAX { first_kept(rest, &texts, steps * step_bytes) } else { first_kept(rest, &texts, usize::MAX) };
-        // Templates begin with a user's message, which is also an agent's task.
-        let task = rest[..cut].iter().rfind(|message| message["role"] == "user").filter(|_| rest[cut]["role"] != "user");
-        let messages = head.iter().chain(task).chain(&rest[cut..]).cloned().collect();
-        let prompts = Prompts::chat(context, encoding, Chat { messages, ..chat.clone() });
-        let fits =
-            prompts.as_ref().map_or_else(|error| error.code != "context_length_exceeded", |own| own.tokens[0].len() <= tokens_max);
-        if fits || cut == first_kept(rest, &texts, usize::MAX) {
-            return prompts;
-        }
-        steps = (steps + 1).max(all_steps.saturating_sub(STEPS_PER_CONTEXT + 2));
+/// The prompt of as much of the chat as leaves room for `output_tokens`. A limit for which no cut makes room counts as none, and
+/// is lowered later. Renders the chat once if it fits, and else O(log steps) times.
+pub(crate) fn fit(context: &Context, encoding: Encoding, chat: &Chat, output_tokens: Option<usize>) -> Result<Prompts, ApiError> {
+    let checkpoint = context.checkpoint();
+    let window = checkpoint.config.max_positions.min(context.rules.tokens_max).min(context.pool_tokens);
+    let output_max = checkpoint.request_defaults.new_tokens_max.map_or(usize::MAX, |tokens| tokens as usize);
+    let output_tokens = output_tokens.map(|tokens| tokens.min(output_max));
+    // An error that no cut can cure ends the search, as a prompt that fits does.
+    let fits = |prompts: &Result<Prompts, ApiError>, answer_tokens: usize| match prompts {
+        Ok(prompts) => prompts.tokens[0].len().saturating_add(answer_tokens) <= window,
+        Err(error) => error.code != "context_length_exceeded",
+    };
+    let whole = Prompts::chat(context, encoding, chat.clone());
+    if fits(&whole, output_tokens.unwrap_or(1)) {
+        return whole;
     }
-    unreachable!("the last try keeps only the newest messages")
+    let history = History::new(chat);
+    let Some(last_cut) = history.cuts().last().filter(|cut| *cut > 0) else { return whole };
+    let mut best = history.prompts(context, encoding, last_cut);
+    let answer_tokens = match output_tokens {
+        Some(tokens) if fits(&best, tokens) => tokens,
+        _ if fits(&whole, 1) => return whole,
+        _ => window.div_ceil(ANSWERS_PER_CONTEXT),
+    };
+    if !fits(&best, answer_tokens) {
+        return best;
+    }
+    let steps = history.steps(encoding, window, window.saturating_sub(answer_tokens))?;
+    let mut untried = &steps[..steps.partition_point(|cut| *cut < last_cut)];
+    while !untried.is_empty() {
+        let middle = untried.len() / 2;
+        let prompts = history.prompts(context, encoding, untried[middle]);
+        if fits(&prompts, answer_tokens) {
+            best = prompts;
+            untried = &untried[..middle];
+        } else {
+            untried = &untried[middle + 1..];
+        }
+    }
+    best
 }
 
-/// The first message after `dropped_bytes`, or the last one. A tool's result stays with its call.
-fn first_kept(messages: &[Value], texts: &[String], dropped_bytes: usize) -> usize {
-    let starts = texts.iter().scan(0, |bytes, text| Some(std::mem::replace(bytes, *bytes + text.len())));
-    let mut cuts = starts.enumerate().filter(|(at, _)| *at == 0 || messages[*at]["role"] != "tool");
-    let last = cuts.clone().last();
-    cuts.find(|(_, start)| *start >= dropped_bytes).or(last).map_or(0, |(at, _)| at)
+/// A chat's messages. A cut is the index in `rest` of the first message that is kept.
+struct History<'a> {
+    chat: &'a Chat,
+    /// The leading system messages, which always stay.
+    systems: &'a [Value],
+    rest: &'a [Value],
+}
+
+impl<'a> History<'a> {
+    fn new(chat: &'a Chat) -> Self {
+        let messages = chat.messages.as_array().map_or(&[][..], Vec::as_slice);
+        let count = messages.iter().take_while(|message| matches!(message["role"].as_str(), Some("system" | "developer"))).count();
+        Self { chat, systems: &messages[..count], rest: &messages[count..] }
+    }
+
+    /// All possible cuts. A tool's result stays with its call.
+    fn cuts(&self) -> impl Iterator<Item = usize> {
+        (0..self.rest.len()).filter(|at| self.rest[*at]["role"] != "tool")
+    }
+
+    /// The first cut after each step. The places of steps depend only on older messages, so they stay as the chat grows.
+    fn steps(&self, encoding: Encoding, window: usize, prompt_tokens_max: usize) -> Result<Vec<usize>, ApiError> {
+        let mut step_tokens = window.div_ceil(STEPS_PER_CONTEXT).max(1);
+        while step_tokens > 1 && step_tokens > prompt_tokens_max / 2 {
+            step_tokens /= 2;
+        }
+        let starts = self.estimated_starts(encoding, window)?;
+        let mut steps = Vec::new();
+        let mut last_step = 0;
+        for cut in self.cuts() {
+            if starts[cut] / step_tokens > last_step {
+                last_step = starts[cut] / step_tokens;
+                steps.push(cut);
+            }
+        }
+        Ok(steps)
+    }
+
+    /// For each message of `rest`, about how many tokens the earlier ones have.
+    fn estimated_starts(&self, encoding: Encoding, window: usize) -> Result<Vec<usize>, ApiError> {
+        let texts: Vec<String> = self.rest.iter().map(Value::to_string).collect();
+        let sample: String = texts.iter().flat_map(|text| text.chars()).take(SAMPLE_CHARACTERS.min(window)).collect();
+        let sample_tokens = encoding.codec()?.encode_bare(&sample)?.len();
+        let image_tokens = encoding.image_tokens()?;
+        let mut starts = Vec::new();
+        let mut tokens = 0;
+        for (message, text) in self.rest.iter().zip(&texts) {
+            starts.push(tokens);
+            tokens += text.len() * sample_tokens / sample.len().max(1);
+            tokens += images_of(message).into_iter().filter_map(|index| image_tokens.get(index)).sum::<usize>();
+        }
+        Ok(starts)
+    }
+
+    fn prompts(&self, context: &Context, encoding: Encoding, cut: usize) -> Result<Prompts, ApiError> {
+        let (dropped, kept) = self.rest.split_at(cut);
+        let mut messages = self.systems.to_vec();
+        if kept[0]["role"] != "user" {
+            // Templates begin with a user's message, which is also an agent's task.
+            messages.extend(dropped.iter().rfind(|message| message["role"] == "user").cloned());
+        }
+        messages.extend_from_slice(kept);
+        let mut dropped_images: BTreeSet<usize> = dropped.iter().flat_map(images_of).collect();
+        for index in messages.iter().flat_map(images_of) {
+            dropped_images.remove(&index);
+        }
+        Prompts::shortened_chat(context, encoding, self.chat.with_messages(messages.into()), &dropped_images)
+    }
+}
+
+/// The indices of a message's images. The mark of each is a part of its own.
+fn images_of(message: &Value) -> Vec<usize> {
+    let parts = message["content"].as_array().into_iter().flatten();
+    parts.filter_map(|part| split_at_image(part["text"].as_str()?)).map(|(_, index, _)| index).collect()
 }

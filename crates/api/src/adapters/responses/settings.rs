@@ -7,11 +7,10 @@ use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::generation::Generation;
 
-pub(super) fn read(fields: Fields, generation: &Generation) -> Result<Value, ApiError> {
+pub(super) fn read(fields: Fields, generation: &Generation, reasoning: Value) -> Result<Value, ApiError> {
     // Through text, so that 0.7 is not widened to 0.699999988.
     let number = |value: f32| value.to_string().parse::<f64>().ok();
     let logits = &generation.extras.options.logits;
-    let reasoning = fields.get("reasoning").map(|given| filled(given, json!({"effort": null, "summary": null})));
     Ok(json!({
         "background": false,
         "frequency_penalty": number(logits.frequency_penalty),
@@ -59,7 +58,7 @@ fn tool(given: &Value) -> Value {
 }
 
 /// `defaults` with the fields of `given` that are not null.
-fn filled(given: &Value, mut defaults: Value) -> Value {
+pub(super) fn filled(given: &Value, mut defaults: Value) -> Value {
     let fields = given.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     fields.for_each(|(name, value)| defaults[name] = value.clone());
     defaults

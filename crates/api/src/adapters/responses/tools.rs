@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 
+use millrace_checkpoint::python_json;
 use serde_json::{Value, json};
 
 use crate::adapters::chat::{joined_name, tool_announcement};
@@ -71,9 +72,12 @@ impl Toolbox {
     /// Hosted tools are left out. Without any other tool the request is refused, because its answer would ignore what it asks for.
     pub(super) fn read(fields: Fields) -> Result<Self, ApiError> {
         let mut toolbox = Self::default();
+        // Without a search that the client runs, nothing could load a deferred tool later.
+        let defers = fields.list("tools")?.iter().any(is_client_search);
         for tool in fields.list("tools")? {
-            let converted = convert(Fields::within("tools", tool)?)?;
-            converted.into_iter().for_each(|(function, target)| toolbox.push(function, target));
+            for (function, target) in convert(Fields::within("tools", tool)?, defers)? {
+                toolbox.push(function, target);
+            }
         }
         match fields.list("tools")?.iter().find(|tool| is_hosted(tool)).filter(|_| toolbox.functions.is_empty()) {
             Some(tool) => {
@@ -89,7 +93,7 @@ impl Toolbox {
     pub(super) fn add(&mut self, item: Fields) -> Result<String, ApiError> {
         let mut texts = Vec::new();
         for tool in item.list("tools")? {
-            for (mut function, target) in convert(Fields::within("input", tool)?)? {
+            for (mut function, target) in convert(Fields::within("input", tool)?, false)? {
                 texts.push(tool_announcement(&function));
                 if !self.targets.0.contains_key(called_name(&function)) {
                     function[UNLISTED] = true.into();
@@ -107,8 +111,11 @@ impl Toolbox {
 }
 
 pub(in crate::adapters) fn is_hosted(tool: &Value) -> bool {
-    let is_own_search = tool["type"] == SEARCH && tool["execution"] == "client";
-    !is_own_search && tool["type"].as_str().is_some_and(|kind| HOSTED.iter().any(|hosted| kind.starts_with(hosted)))
+    !is_client_search(tool) && tool["type"].as_str().is_some_and(|kind| HOSTED.iter().any(|hosted| kind.starts_with(hosted)))
+}
+
+fn is_client_search(tool: &Value) -> bool {
+    tool["type"] == SEARCH && tool["execution"] == "client"
 }
 
 /// The text of a custom tool's call. Arguments that are not one string are passed on whole, so that none is lost.
@@ -124,12 +131,13 @@ fn called_name(function: &Value) -> &str {
     function["function"]["name"].as_str().unwrap_or_default()
 }
 
-fn convert(tool: Fields) -> Result<Vec<(Value, Target)>, ApiError> {
+/// If it `defers`, the prompt's list leaves out the tools that have `defer_loading`.
+fn convert(tool: Fields, defers: bool) -> Result<Vec<(Value, Target)>, ApiError> {
     match tool.required("type", Fields::string)? {
-        "namespace" => namespace(tool),
-        SEARCH if tool.string("execution")? == Some("client") => Ok(vec![function(tool, ToolKind::Search, None)?]),
+        "namespace" => namespace(tool, defers),
+        SEARCH if tool.string("execution")? == Some("client") => Ok(vec![function(tool, ToolKind::Search, None, false)?]),
         kind if HOSTED.iter().any(|hosted| kind.starts_with(hosted)) => Ok(Vec::new()),
-        _ => Ok(vec![function(tool, kind(tool)?, None)?]),
+        _ => Ok(vec![function(tool, kind(tool)?, None, defers)?]),
     }
 }
 
@@ -141,27 +149,37 @@ fn kind(tool: Fields) -> Result<ToolKind, ApiError> {
     }
 }
 
-fn namespace(group: Fields) -> Result<Vec<(Value, Target)>, ApiError> {
+fn namespace(group: Fields, defers: bool) -> Result<Vec<(Value, Target)>, ApiError> {
     let name = group.required("name", Fields::string)?;
     if !is_name(name) {
         return Err(group.invalid("name", "of a namespace must be 1 to 128 letters, digits, `_`, `-`, `.` or `/`"));
     }
     let member = |tool: &Value| {
         let tool = Fields::within("tools", tool)?;
-        function(tool, kind(tool)?, Some(name))
+        function(tool, kind(tool)?, Some(name), defers)
     };
     let mut members = group.list("tools")?.iter().map(member).collect::<Result<Vec<_>, _>>()?;
     // Once is enough for the model, and it may be long.
-    if let Some(((first, _), about)) = members.first_mut().zip(group.string("description")?.filter(|about| !about.is_empty())) {
+    let first_listed = members.iter_mut().find(|(function, _)| function[UNLISTED] != true);
+    if let Some(((first, _), about)) = first_listed.zip(group.string("description")?.filter(|about| !about.is_empty())) {
         describe(&mut first["function"], &format!("About all {name} tools: {about}"));
     }
     Ok(members)
 }
 
-fn function(tool: Fields, kind: ToolKind, namespace: Option<&str>) -> Result<(Value, Target), ApiError> {
+fn function(tool: Fields, kind: ToolKind, namespace: Option<&str>, defers: bool) -> Result<(Value, Target), ApiError> {
+    if tool.strings("allowed_callers")?.is_some_and(|callers| !callers.iter().any(|caller| caller == "direct")) {
+        return Err(tool.unsupported("allowed_callers", "without direct"));
+    }
     let name = if kind == ToolKind::Search { SEARCH } else { tool.required("name", Fields::string)? };
     let mut function = json!({"name": joined_name(namespace, name)});
     tool.string("description")?.into_iter().for_each(|text| function["description"] = text.into());
+    if let Some(schema) = tool.get("output_schema") {
+        describe(&mut function, &format!("Its result follows this JSON schema: {}", python_json(schema)));
+    }
+    if tool.flag("async")? {
+        describe(&mut function, "Its result may arrive later, and you can go on without it until then.");
+    }
     if kind == ToolKind::Custom {
         function["parameters"] = json!({"type": "object", "properties": {"input": input_schema(tool)?}, "required": ["input"]});
     } else {
@@ -170,7 +188,11 @@ fn function(tool: Fields, kind: ToolKind, namespace: Option<&str>) -> Result<(Va
         }
     }
     let target = Target { kind, name: name.into(), namespace: namespace.map(str::to_owned) };
-    Ok((json!({"type": "function", "function": function}), target))
+    let mut entry = json!({"type": "function", "function": function});
+    if tool.flag("defer_loading")? && defers {
+        entry[UNLISTED] = true.into();
+    }
+    Ok((entry, target))
 }
 
 /// A custom tool's grammar is shown to the model. It cannot be enforced inside a JSON string.
