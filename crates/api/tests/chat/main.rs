@@ -10,6 +10,7 @@ mod embeddings;
 mod families;
 mod fitting;
 mod limits;
+mod openai_fields;
 mod prefixes;
 mod prompts;
 mod scores;
