@@ -223,6 +223,7 @@ fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value
             let (mut bytes, _held) = turns.read(&headers, body, gateway.image_bytes_max()).await?;
             let _history = match api {
                 Api::Responses => gateway.take_history(&caller, &turns, &mut bytes, 0).await?,
+                Api::Messages => gateway.take_thread(&caller, &turns, &mut bytes, 0).await?,
                 _ => Stateful::default(),
             };
             let images = gateway.take_images(Asker { api, caller: &caller, turns: &turns }, &mut bytes, 0).await?;
@@ -336,8 +337,13 @@ impl Gateway {
         let (mut bytes, held) = read;
         let state = match api {
             Api::Responses => self.take_history(&caller, &turns, &mut bytes, resume_bytes).await?,
+            Api::Messages => self.take_thread(&caller, &turns, &mut bytes, resume_bytes).await?,
             _ => Stateful::default(),
         };
+        // A stream that has begun goes on, and its last event says if it was not stored.
+        if resume_bytes == 0 {
+            state.check_capacity()?;
+        }
         let images = self.take_images(Asker { api, caller: &caller, turns: &turns }, &mut bytes, resume_bytes).await?;
         let described = images.clone();
         let (gateway, asker, required, size) = (self.clone(), caller.clone(), models::required_fingerprint(headers)?, bytes.len());

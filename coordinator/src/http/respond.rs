@@ -13,7 +13,6 @@ use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, Peekable, Stream, StreamExt};
-use millrace_api::adapters::stored::Finished;
 use millrace_api::adapters::{Answer, Api, Event, Head, Writer};
 use millrace_api::generation::RESPONSE_SCORES_MAX;
 use millrace_api::transcript::{Counts, End, Token};
@@ -105,8 +104,8 @@ impl Reply {
         let (id, keeper) = (self.head.id, self.keeper.take());
         let whole = move || self.writer.whole(&self.head, answers, self.total);
         let Some(keeper) = keeper else { return write(&turns, (items, work), move || Json(whole()).into_response()).await };
-        let finished = write(&turns, (items, work), move || Finished::new(whole())).await?;
-        Ok(keeper.keep_whole(id, finished).await)
+        let finished = write(&turns, (items, work), move || keeper.with_body(whole())).await?;
+        Ok(finished.keep(id).await)
     }
 
     async fn streamed(mut self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
@@ -186,7 +185,7 @@ impl Reply {
         let end = self.ended(choice, end, stats);
         let mut events = self.writer.end(&self.head, choice, end);
         if let Some((keeper, last)) = self.keeper.take().zip(events.last_mut()) {
-            keeper.keep_streamed(self.head.id, last).await;
+            keeper.keep_streamed(self.head.id, self.writer.as_mut(), last).await;
         }
         self.group(Some(Note::End { choice, timed: self.timings }), events)
     }

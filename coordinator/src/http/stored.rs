@@ -1,6 +1,7 @@
 //! Stored responses in the gateway. Before the adapter reads a request, its `previous_response_id` and item references become input
 //! items; before the last event is sent, the response is written. Nodes and the Raft log know nothing of it.
 //!
+//! `threads` does the same for Anthropic's threads.
 //! `objects` is the directory or bucket, `record` the format of one response, `store` reads and writes those, `cache` keeps the chains
 //! that are in use, `quota` counts each tenant's bytes, and `sweep` removes what has expired or lost its tenant.
 
@@ -12,6 +13,7 @@ mod store;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod threads;
 
 use std::sync::Arc;
 
@@ -21,9 +23,10 @@ use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use serde_json::Value;
 
 use millrace_api::adapters::stored::{self, Finished, Item, Page, Request, ResponseId};
-use millrace_api::adapters::{Event, Writer};
+use millrace_api::adapters::{Event, Writer, thread};
 use millrace_api::body::BODY_BYTES_MAX;
 use millrace_control::types::DEFAULT_TENANT;
 
@@ -45,12 +48,23 @@ pub(super) struct Stateful {
 }
 
 /// Stores the response to one request.
-pub(super) struct Keeper {
+pub(super) enum Keeper {
+    Response(Slot, Vec<Item>),
+    Thread(Slot, thread::Turn),
+}
+
+/// Where a record is to be written.
+pub(super) struct Slot {
     /// An error while the cluster has no default tenant yet.
     access: Result<Access, ApiError>,
     links: Option<Links>,
-    input: Vec<Item>,
     metrics: Arc<Metrics>,
+}
+
+/// A response that is not streamed, ready to be stored and sent.
+pub(super) enum Whole {
+    Response(Slot, Vec<Item>, Finished),
+    Thread(Slot, Finished, Value),
 }
 
 impl Stateful {
@@ -61,24 +75,54 @@ impl Stateful {
 }
 
 impl Keeper {
+    /// Serializes what is stored of a response's body. O(its size).
+    pub(super) fn with_body(self, body: Value) -> Whole {
+        match self {
+            Self::Response(slot, input) => Whole::Response(slot, input, Finished::new(body)),
+            Self::Thread(slot, turn) => Whole::Thread(slot, turn.finish(&body["content"]), body),
+        }
+    }
+
+    /// Stores what `writer` has streamed. If that fails, the `last` event says so.
+    pub(super) async fn keep_streamed(self, id: u128, writer: &mut dyn Writer, last: &mut Event) {
+        match self {
+            Self::Response(slot, input) => {
+                let finished = Finished::of_event(last);
+                if let Err(reason) = slot.fill(id, input, finished.clone()).await {
+                    *last = finished.unstored_event(last, &reason);
+                }
+            }
+            Self::Thread(slot, turn) => {
+                let finished = turn.finish(&writer.take_content());
+                if let Err(reason) = slot.fill(id, Vec::new(), finished).await {
+                    *last = thread::unstored_event(&reason);
+                }
+            }
+        }
+    }
+}
+
+impl Whole {
     /// Returns the response's body, which says whether it was stored.
-    pub(super) async fn keep_whole(self, id: u128, finished: Finished) -> Response {
-        match self.keep(id, &finished).await {
-            Ok(()) => json_response(finished.json),
-            Err(reason) => Json(finished.unstored(&reason)).into_response(),
+    pub(super) async fn keep(self, id: u128) -> Response {
+        match self {
+            Self::Response(slot, input, finished) => match slot.fill(id, input, finished.clone()).await {
+                Ok(()) => json_response(finished.json),
+                Err(reason) => Json(finished.unstored(&reason)).into_response(),
+            },
+            Self::Thread(slot, finished, mut message) => {
+                if let Err(reason) = slot.fill(id, Vec::new(), finished).await {
+                    thread::mark_unstored(&mut message, &reason);
+                }
+                Json(message).into_response()
+            }
         }
     }
+}
 
-    /// The same for the last event of a stream.
-    pub(super) async fn keep_streamed(self, id: u128, last: &mut Event) {
-        let finished = Finished::of_event(last);
-        if let Err(reason) = self.keep(id, &finished).await {
-            *last = finished.unstored_event(last, &reason);
-        }
-    }
-
-    async fn keep(self, id: u128, finished: &Finished) -> Result<(), ApiError> {
-        let Self { access, links, input, metrics } = self;
+impl Slot {
+    async fn fill(self, id: u128, input: Vec<Item>, finished: Finished) -> Result<(), ApiError> {
+        let Self { access, links, metrics } = self;
         let id = ResponseId(id);
         let kept = async { access?.put(id, links.unwrap_or_else(|| Links::first(id)), input, finished).await }.await;
         metrics.response_stored(kept.as_ref().map_or_else(|error| error.code, |()| "ok"));
@@ -108,11 +152,8 @@ impl Gateway {
             let access = access.as_ref().map_err(Clone::clone)?;
             let history;
             (history, links) = resolve(access, &mut request).await?;
-            let (size, bytes_max) = (request.body_bytes(&history), BODY_BYTES_MAX + self.image_bytes_max());
-            if size > bytes_max {
-                let message = format!("the request and its stored history have {size} bytes; the limit is {bytes_max}");
-                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", message));
-            }
+            let size = request.body_bytes(&history);
+            self.check_whole_size(size)?;
             let join = move || {
                 let mut whole = resume.to_vec();
                 whole.reserve_exact(size + 16);
@@ -123,7 +164,18 @@ impl Gateway {
             (*bytes, request) = turns.run(Work::Files(size), join).await?;
         }
         let Request { store, previous, items: input, .. } = request;
-        Ok(Stateful { previous, keeper: store.then(|| Keeper { access, links, input, metrics: self.metrics.clone() }) })
+        let slot = Slot { access, links, metrics: self.metrics.clone() };
+        Ok(Stateful { previous, keeper: store.then_some(Keeper::Response(slot, input)) })
+    }
+
+    /// A request with its history has the limit of any other body.
+    fn check_whole_size(&self, size: usize) -> Result<(), ApiError> {
+        let bytes_max = BODY_BYTES_MAX + self.image_bytes_max();
+        if size <= bytes_max {
+            return Ok(());
+        }
+        let message = format!("the request and its stored history have {size} bytes; the limit is {bytes_max}");
+        Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", message))
     }
 
     fn access(&self, store: &Arc<Store>, caller: &Client) -> Result<Access, ApiError> {

@@ -23,7 +23,7 @@ use crate::generation::{Accepted, Context, GrammarCheck};
 use crate::transcript::{Counts, End, Token};
 
 pub use embeddings::{Embeddings, ScoreRequest, ScoreRoute, Scorer};
-pub use messages::count_tokens;
+pub use messages::{count_tokens, thread};
 pub use responses::{count_input_tokens, stored};
 pub use tokenize::{detokenize, tokenize, tokenizer_info};
 
@@ -175,6 +175,11 @@ pub trait Writer: Send {
 
     /// Says whether the response will be stored, and which one it continues. Comes before all other calls.
     fn set_state(&mut self, _is_stored: bool, _previous: Option<stored::ResponseId>) {}
+
+    /// After the end of a Messages stream that is stored: the content blocks that it has sent.
+    fn take_content(&mut self) -> Value {
+        Value::Null
+    }
 
     /// Gives the comparison that [`Extras::compared`](millrace_control::types::Extras::compared) asked for, before the first token.
     fn set_diagnosis(&mut self, _diagnosis: Diagnosis) {}

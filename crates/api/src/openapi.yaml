@@ -296,7 +296,14 @@ components:
             required: [type, error]
             properties:
               type: {const: error}
-              error: {type: object, required: [type, message], properties: {type: {type: string}, message: {type: string}, code: {type: string}}}
+              error:
+                type: object
+                required: [type, message]
+                properties:
+                  type: {type: string}
+                  message: {type: string}
+                  code: {type: string}
+                  details: {type: object, properties: {error_code: {enum: [thread_not_found, thread_unsupported_request]}}}
   schemas:
     Count: {type: integer, minimum: 0}
     TokenIds: {type: array, items: {$ref: "#/components/schemas/Count"}}
@@ -811,6 +818,7 @@ components:
         name: {$ref: "#/components/schemas/Name"}
         description: {type: string}
         input_schema: {type: object}
+        input_examples: {type: array, items: {type: object}, description: Appended to the description}
         defer_loading: {type: boolean, description: The model gets the tool where a message refers to it}
         cache_control: {$ref: "#/components/schemas/CacheControl"}
     ToolResult:
@@ -855,6 +863,8 @@ components:
             required: [role, content]
             properties:
               role: {enum: [user, assistant, system]}
+              clear_at: {enum: [next_user_message, never], description: When the model stops seeing the text of a system message}
+              output_config: {type: object, properties: {effort: {type: string}}, description: A system message overrides the effort of the request}
               content:
                 anyOf:
                   - type: string
@@ -873,12 +883,23 @@ components:
         thinking:
           type: object
           required: [type]
-          properties: {type: {enum: [enabled, adaptive, disabled]}, budget_tokens: {$ref: "#/components/schemas/Count"}}
+          properties: {type: {enum: [enabled, adaptive, disabled, between_tools]}, budget_tokens: {$ref: "#/components/schemas/Count"}}
         output_config:
           type: object
           properties:
             effort: {type: string}
             format: {type: object, required: [type, schema], properties: {type: {const: json_schema}, schema: {type: object}}}
+        context_management:
+          type: object
+          properties:
+            edits:
+              type: array
+              items: {type: object, required: [type], properties: {type: {enum: [clear_thinking_20251015, clear_tool_uses_20250919]}}}
+        thread:
+          description: Keeps the conversation in the response store
+          anyOf:
+            - {type: object, required: [type], properties: {type: {const: create}}}
+            - {type: object, required: [type, previous_message_id], properties: {type: {const: continue}, previous_message_id: {type: string}}}
         chat_template_kwargs: {type: object}
     MessageRequest:
       allOf:
@@ -905,6 +926,8 @@ components:
               type: object
               required: [type]
               properties: {type: {type: string}, cache_missed_input_tokens: {$ref: "#/components/schemas/Count"}}
+        context_management: {type: object, required: [applied_edits], properties: {applied_edits: {type: array, items: {type: object}}}}
+        millrace_store_error: {type: object, required: [code, message], description: Why the turn of a thread was not stored}
         content: {type: array, items: {$ref: "#/components/schemas/Block"}}
         stop_reason: {enum: [end_turn, max_tokens, model_context_window_exceeded, stop_sequence, tool_use]}
         stop_sequence: {type: [string, "null"]}

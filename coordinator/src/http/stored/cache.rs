@@ -12,7 +12,7 @@ use millrace_core::identity::Owner;
 use tokio::time::Instant;
 
 use super::objects::Written;
-use super::record::Turn;
+use super::record::{Kind, Turn};
 
 /// How long an entry is trusted.
 pub(super) const LIFETIME: Duration = Duration::from_secs(6 * 3600);
@@ -24,7 +24,7 @@ const TURN_BYTES_MAX: usize = 1 << 20;
 const ENTRY_BYTES: usize = 768;
 
 /// With the id of an item, the entry's turn has that item alone.
-pub(super) type Key = (Owner, ResponseId, Option<String>);
+pub(super) type Key = (Owner, ResponseId, Option<String>, Kind);
 
 #[derive(Clone)]
 pub(super) struct Entry {

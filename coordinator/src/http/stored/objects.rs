@@ -35,6 +35,8 @@ const RETRIES_MAX: usize = 2;
 const PROBE_INTERVAL: Duration = Duration::from_secs(20);
 /// A failure is reported for this long, unless a response is written meanwhile.
 const FAULT_MEMORY: Duration = Duration::from_secs(60);
+/// The code of [`unavailable`].
+pub(super) const UNAVAILABLE: &str = "store_unavailable";
 const TIMED_OUT: &str = "the store did not answer in time";
 /// Calls that have not returned, also after their timeout. Each may block a thread on a file system that hangs.
 const CALLS_MAX: usize = 128;
@@ -75,7 +77,7 @@ impl Fault {
 
 /// What clients are told. The cause names paths and hosts, so it is only logged.
 pub(super) fn unavailable() -> ApiError {
-    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", "the response store is unavailable");
+    let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE, "the response store is unavailable");
     ApiError { retry_after_s: Some(1), ..error }
 }
 
@@ -145,11 +147,14 @@ impl Objects {
         })
     }
 
+    /// Fails while the probes cannot write.
+    pub(super) fn check_writable(&self) -> Result<(), ApiError> {
+        if self.is_down.load(Relaxed) { Err(unavailable()) } else { Ok(()) }
+    }
+
     /// Waits for `turn` to write. The calls ahead may all hang, so it fails after a call's timeout, or at once if the store is down.
     pub(super) async fn await_turn<T>(&self, turn: impl Future<Output = T>) -> Result<T, ApiError> {
-        if self.is_down.load(Relaxed) {
-            return Err(unavailable());
-        }
+        self.check_writable()?;
         tokio::time::timeout(TIMEOUT, turn).await.map_err(|_| unavailable())
     }
 

@@ -68,14 +68,21 @@ impl Quotas {
         Self { quota_bytes, interval, tenants: HashMap::new() }
     }
 
-    /// Counts an object that is about to be written. The error is the quota that it would exceed.
-    pub(super) fn reserve(&mut self, now: Instant, tenant: Owner, bytes: u64) -> Result<(), u64> {
+    /// Whether an object would fit. The error is the quota that it would exceed.
+    pub(super) fn check(&mut self, now: Instant, tenant: Owner, bytes: u64) -> Result<(), u64> {
         let usage = self.tenants.entry(tenant).or_default();
         usage.was_seen = true;
         if usage.bytes + cost(bytes) > self.quota_bytes {
             (usage.was_refused, usage.last_refusal) = (true, Some((now, cost(bytes))));
             return Err(self.quota_bytes);
         }
+        Ok(())
+    }
+
+    /// Counts an object that is about to be written, if it passes [`Self::check`].
+    pub(super) fn reserve(&mut self, now: Instant, tenant: Owner, bytes: u64) -> Result<(), u64> {
+        self.check(now, tenant, bytes)?;
+        let usage = self.tenants.entry(tenant).or_default();
         usage.bytes += cost(bytes);
         usage.written_bytes += cost(bytes);
         Ok(())

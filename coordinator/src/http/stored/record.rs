@@ -5,6 +5,9 @@
 //!
 //! The response's large `tools` and `instructions` are objects of their own, named by their hashes. The record has `null` in their
 //! place, so a release that knows no such objects can still continue its chain.
+//!
+//! A thread's turn has the same format. Its output items are the request's messages and the reply, and its last line has the thread's
+//! `system` and `tools`. So a release that knows no threads sweeps them correctly.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -19,6 +22,15 @@ const PLACEHOLDER: &[u8] = b"null";
 const EARLIER_MAX: usize = 32;
 /// Responses of one chain.
 pub(super) const CHAIN_MAX: usize = 8192;
+/// The code of [`unreadable`].
+pub(super) const UNREADABLE: &str = "stored_response_unreadable";
+
+/// The API that a record belongs to. Each has its own keys, so neither can read the other's records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Kind {
+    Response,
+    Thread,
+}
 
 /// A response's place in its chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,5 +200,5 @@ fn header(line: Option<Bytes>) -> Result<Header, ApiError> {
 }
 
 pub(super) fn unreadable(problem: &str) -> ApiError {
-    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "stored_response_unreadable", format!("a stored response {problem}"))
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, UNREADABLE, format!("a stored response {problem}"))
 }

@@ -2,11 +2,12 @@
 //!
 //! | Key under `v1/CLUSTER/` | Content |
 //! |---|---|
-//! | `TENANT/resp_ID` | A record |
+//! | `TENANT/resp_ID` | The record of a response |
+//! | `TENANT/msg_ID` | The record of a thread's turn. The keys below spell its root as `resp_ROOT` too. |
 //! | `TENANT/deleted/resp_ROOT/resp_ID` | The empty tombstone of a record in the chain that begins with `ROOT` |
 //! | `TENANT/deleted/resp_0` | Empty. The tenant's responses were pruned, which leaves no other tombstones. |
 //! | `TENANT/used/resp_ROOT` | Empty, and written with each further response of that chain. No record of the chain expires before it. |
-//! | `TENANT/shared/HASH` | The `tools` or `instructions` of any number of records, written with each |
+//! | `TENANT/shared/HASH` | The `tools`, `instructions` or `system` of any number of records, written with each |
 //! | `probe` | Shows whether writes and deletions succeed |
 //!
 //! `TENANT` is derived from the tenant's secret, so a new tenant of the same name finds nothing. `CLUSTER` is the default tenant's, so
@@ -22,6 +23,7 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use millrace_api::adapters::Api;
 use millrace_api::adapters::stored::{Finished, Item, ResponseId};
 use millrace_api::response_store::ResponseStoreArgs;
 use millrace_core::identity::Owner;
@@ -34,7 +36,7 @@ use tokio::time::Instant;
 use super::cache::{Cache, Entry, Key};
 use super::objects::{Fault, Objects, Written};
 use super::quota::Quotas;
-use super::record::{self, CHAIN_MAX, Encoded, Links, Record, Turn};
+use super::record::{self, CHAIN_MAX, Encoded, Kind, Links, Record, Turn};
 use crate::http::error::ApiError;
 use crate::http::parsing::{Turns, Work};
 use crate::state::SharedCluster;
@@ -78,6 +80,7 @@ pub(crate) struct Space {
 pub(super) struct Access {
     store: Arc<Store>,
     space: Space,
+    kind: Kind,
     pub(super) turns: Arc<Turns>,
     allowance: Arc<Allowance>,
 }
@@ -154,13 +157,14 @@ pub(super) fn cluster_folder(cluster: Owner) -> Path {
     format!("v1/{:016x}", cluster.0).into()
 }
 
+fn over_quota(quota_bytes: u64) -> ApiError {
+    let message = format!("the tenant's stored responses would exceed its quota of {quota_bytes} bytes");
+    ApiError::new(StatusCode::TOO_MANY_REQUESTS, "store_quota_exceeded", message)
+}
+
 impl Space {
     pub(super) fn folder(self) -> Path {
         format!("{}/{:016x}", cluster_folder(self.cluster), self.tenant.0).into()
-    }
-
-    fn record(self, id: ResponseId) -> Path {
-        self.below(id)
     }
 
     pub(super) fn below(self, name: impl std::fmt::Display) -> Path {
@@ -187,7 +191,18 @@ impl AsRef<[u8]> for Counted {
 
 impl Access {
     pub(super) fn new(store: Arc<Store>, space: Space, turns: Arc<Turns>) -> Self {
-        Self { store, space, allowance: Arc::new(Allowance { memory: turns.hold(), read_bytes: 0.into() }), turns }
+        let allowance = Arc::new(Allowance { memory: turns.hold(), read_bytes: 0.into() });
+        Self { store, space, kind: Kind::Response, allowance, turns }
+    }
+
+    pub(super) fn of_kind(self, kind: Kind) -> Self {
+        Self { kind, ..self }
+    }
+
+    /// Fails if the store is known not to take a record of this size.
+    pub(super) fn check_capacity(&self, bytes: usize) -> Result<(), ApiError> {
+        self.store.objects.check_writable()?;
+        self.store.quotas.lock().check(std::time::Instant::now(), self.space.tenant, bytes as u64).map_err(over_quota)
     }
 
     /// Counts memory that the request keeps.
@@ -199,8 +214,9 @@ impl Access {
         Bytes::from_owner(Counted { bytes, _allowance: self.allowance })
     }
 
-    pub(super) async fn put(&self, id: ResponseId, links: Links, input: Vec<Item>, finished: &Finished) -> Result<(), ApiError> {
-        let (size, finished, root) = (record::size(&input, finished), finished.clone(), links.root);
+    pub(super) async fn put(&self, id: ResponseId, links: Links, input: Vec<Item>, finished: Finished) -> Result<(), ApiError> {
+        let size = record::size(&input, &finished);
+        let root = links.root;
         self.hold(size)?;
         let encoded = self.turns.run(Work::Files(size), move || record::encode(id, links, &input, &finished)).await?;
         let (objects, size) = (&self.store.objects, encoded.record.len() as u64);
@@ -211,7 +227,7 @@ impl Access {
         // The record comes last, so it never names what is missing.
         let put = async {
             try_join_all(shared.chain(used).map(|(path, bytes)| objects.put(path, bytes))).await?;
-            objects.put(self.space.record(id), encoded.record).await
+            objects.put(self.path(id), encoded.record).await
         };
         put.await.inspect(|()| objects.note_stored()).inspect_err(|_| self.store.quotas.lock().release(self.space.tenant, size))
     }
@@ -219,10 +235,14 @@ impl Access {
     fn reserve(&self, Encoded { record, shared }: &Encoded) -> Result<(), ApiError> {
         let (mut quotas, now, tenant) = (self.store.quotas.lock(), std::time::Instant::now(), self.space.tenant);
         let reserved = shared.iter().try_for_each(|(hash, value)| quotas.reserve_shared(now, tenant, hash, value.len() as u64));
-        reserved.and_then(|()| quotas.reserve(now, tenant, record.len() as u64)).map_err(|quota| {
-            let message = format!("the tenant's stored responses would exceed its quota of {quota} bytes");
-            ApiError::new(StatusCode::TOO_MANY_REQUESTS, "store_quota_exceeded", message)
-        })
+        reserved.and_then(|()| quotas.reserve(now, tenant, record.len() as u64)).map_err(over_quota)
+    }
+
+    fn path(&self, id: ResponseId) -> Path {
+        match self.kind {
+            Kind::Response => self.space.below(id),
+            Kind::Thread => self.space.below(Api::Messages.response_id(id.0)),
+        }
     }
 
     /// Always asks the store.
@@ -241,7 +261,7 @@ impl Access {
 
     /// Input or output items that stored responses have named; `None` for one that is gone.
     pub(super) async fn items(&self, ids: Vec<String>) -> Result<Vec<Option<Bytes>>, ApiError> {
-        let key = |id: &String| Some((self.space.tenant, ResponseId::of_item(id)?, Some(id.clone())));
+        let key = |id: &String| Some((self.space.tenant, ResponseId::of_item(id)?, Some(id.clone()), self.kind));
         let keys: Vec<Option<Key>> = ids.iter().map(key).collect();
         let cached: Vec<Option<Entry>> = keys.iter().map(|key| self.store.cached(key.as_ref()?)).collect();
         let deleted = if cached.iter().any(Option::is_some) { self.deleted(TOMBSTONES.into()).await? } else { HashMap::new() };
@@ -282,8 +302,10 @@ impl Access {
     /// The items of the responses before the one with these links. If one is gone, it is named, and the items begin after it.
     pub(super) async fn history(&self, links: &Links) -> Result<(Vec<Bytes>, Option<ResponseId>), ApiError> {
         let (mut newest_first, mut gap, mut earlier) = (Vec::new(), None, links.earlier.clone());
+        // No route deletes a thread's turn.
+        let may_have_tombstones = !earlier.is_empty() && self.kind == Kind::Response;
         let deleted =
-            if earlier.is_empty() { HashMap::new() } else { self.deleted(format!("{TOMBSTONES}/{}", links.root)).await? };
+            if may_have_tombstones { self.deleted(format!("{TOMBSTONES}/{}", links.root)).await? } else { HashMap::new() };
         while !earlier.is_empty() && gap.is_none() {
             if newest_first.len() >= CHAIN_MAX {
                 return Err(record::unreadable("is in a chain without a beginning"));
@@ -307,7 +329,7 @@ impl Access {
             if let Ok(tombstone) = tombstone {
                 self.store.bury(self.space.below(tombstone)).await?;
             }
-            self.store.objects.delete(self.space.record(id)).await
+            self.store.objects.delete(self.path(id)).await
         };
         self.store.objects.in_turn(self.turns.fetch(), delete).await?;
         self.store.quotas.lock().release(self.space.tenant, meta.size);
@@ -325,13 +347,13 @@ impl Access {
 
     /// A turn before a response that has not expired, which keeps it alive.
     async fn turn(&self, id: ResponseId, is_deleted: bool) -> Result<Option<Arc<Turn>>, ApiError> {
-        let key = (self.space.tenant, id, None);
+        let key = (self.space.tenant, id, None, self.kind);
         if let Some(Entry { turn, .. }) = self.store.cached(&key).filter(|_| !is_deleted) {
             self.allowance.read(turn.bytes())?;
             return Ok(Some(turn));
         }
         let read = Instant::now();
-        let Some((meta, bytes)) = self.get(self.space.record(id), None).await? else { return Ok(None) };
+        let Some((meta, bytes)) = self.get(self.path(id), None).await? else { return Ok(None) };
         let turn = record::decode(&bytes)?.turn;
         if !Cache::takes(&turn) {
             return Ok(Some(Arc::new(turn)));
@@ -344,7 +366,7 @@ impl Access {
     /// A record that has expired is absent, whether it has been swept or not.
     async fn read(&self, id: ResponseId, bytes_max: Option<u64>) -> Result<Option<(ObjectMeta, Bytes)>, ApiError> {
         let is_young = |(meta, _): &(ObjectMeta, Bytes)| !Written::of(meta).is_older(self.store.ttl);
-        let found = self.get(self.space.record(id), bytes_max).await?;
+        let found = self.get(self.path(id), bytes_max).await?;
         let Some((_, bytes)) = found.as_ref().filter(|found| !is_young(found)) else { return Ok(found) };
         let Ok(header) = record::header_of(bytes) else { return Ok(None) };
         let used = self.get(self.space.below(format!("{USES}/{}", header.links.root)), None).await?;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Parser;
 use futures_util::FutureExt;
 use millrace_api::adapters::stored::{Finished, Request, ResponseId};
+use millrace_api::adapters::{Api, thread};
 use millrace_api::response_store::ResponseStoreArgs;
 use millrace_core::identity::Owner;
 use object_store::aws::AmazonS3Builder;
@@ -15,9 +16,10 @@ use serde_json::{Value, json};
 
 use super::objects::check_credentials;
 use super::quota::{Counted, Quotas, Standing};
-use super::record::Links;
+use super::record::{Kind, Links};
 use super::resolve;
 use super::store::{Access, Space, Store};
+use super::threads::{self, Resolved};
 use crate::http::error::ApiError;
 use crate::http::parsing::Parsing;
 
@@ -63,7 +65,7 @@ async fn answer(access: Access, id: u128, body: Value) -> Result<Vec<String>, Ap
     request.body(&history, &mut whole);
     let output = json!({"role": "assistant", "content": [{"text": format!("a{id}")}], "id": format!("msg_{id:032x}00000000")});
     let links = links.unwrap_or(Links::first(ResponseId(id)));
-    access.put(ResponseId(id), links, request.items, &Finished::new(json!({"output": [output], "tools": body["tools"]}))).await?;
+    access.put(ResponseId(id), links, request.items, Finished::new(json!({"output": [output], "tools": body["tools"]}))).await?;
     let whole: Value = serde_json::from_slice(&whole).unwrap();
     Ok(whole["input"].as_array().unwrap().iter().map(|item| item["content"][0]["text"].as_str().unwrap().into()).collect())
 }
@@ -301,4 +303,67 @@ async fn one_timeout_covers_a_read_and_its_wait_for_a_turn() {
     let _hanging: Vec<_> = std::iter::from_fn(|| access.turns.fetch().now_or_never()).collect();
     assert_eq!(access.record(ResponseId(1)).await.err().unwrap().code, "store_unavailable");
     assert_eq!(store.fault().unwrap().state, "hanging");
+}
+
+/// Stores turn `id` of a thread, and returns the body that the adapter would get.
+async fn thread_turn(access: Access, id: u128, previous: Option<u128>) -> Result<Value, ApiError> {
+    let mut body = json!({"messages": [{"role": "user", "content": format!("q{id}")}], "thread": {"type": "create"}});
+    match previous {
+        Some(previous) => body["thread"] = json!({"type": "continue", "previous_message_id": Api::Messages.response_id(previous)}),
+        None => body["system"] = "x".repeat(50_000).into(),
+    }
+    let access = access.of_kind(Kind::Thread);
+    let request = thread::Request::read(body.as_object().unwrap().clone())?.unwrap();
+    let Resolved { request, history, links } = threads::resolve(&access, request).await?;
+    let mut whole = Vec::new();
+    request.body(&history, &mut whole);
+    let links = links.unwrap_or(Links::first(ResponseId(id)));
+    access.put(ResponseId(id), links, Vec::new(), request.turn.finish(&json!(format!("a{id}")))).await?;
+    Ok(serde_json::from_slice(&whole).unwrap())
+}
+
+fn contents(body: &Value) -> Vec<&str> {
+    body["messages"].as_array().unwrap().iter().map(|message| message["content"].as_str().unwrap()).collect()
+}
+
+#[tokio::test]
+async fn a_thread_grows_in_proportion_to_its_turns_and_branches_anywhere() {
+    let shared = Shared::new();
+    let gateways = [shared.gateway(&[]), shared.gateway(&[])];
+    let mut want = Vec::new();
+    for id in 1..=70 {
+        want.push(format!("q{id}"));
+        let body = thread_turn(access(&gateways[id as usize % 2], TENANT), id, (id > 1).then_some(id - 1)).await.unwrap();
+        assert_eq!(contents(&body), want);
+        assert_eq!(body["system"], "x".repeat(50_000));
+        want.push(format!("a{id}"));
+    }
+    assert_eq!(gateways[0].inspect(SPACE, None).await.unwrap()["bytes"], 70 * 4096 + 50_002);
+    let branch = thread_turn(access(&shared.gateway(&[]), TENANT), 100, Some(2)).await.unwrap();
+    assert_eq!(contents(&branch), ["q1", "a1", "q2", "a2", "q100"]);
+}
+
+#[tokio::test]
+async fn a_thread_is_found_only_as_a_thread_of_its_tenant_until_it_expires_or_is_damaged() {
+    let shared = Shared::new();
+    let store = shared.gateway(&[]);
+    let code = async |tenant, previous| thread_turn(access(&store, tenant), 99, Some(previous)).await.unwrap_err().code;
+    turn(&store, 1).await.unwrap();
+    turn(&store, 2).await.unwrap();
+    turn(&store, 3).await.unwrap();
+    assert_eq!(code(TENANT, 1).await, "thread_not_found", "a response");
+    thread_turn(access(&store, TENANT), 1, None).await.unwrap();
+    for id in 4..=5 {
+        shared.pass(20 * DAY);
+        store.inspect(SPACE, None).await.unwrap();
+        let body = thread_turn(access(&store, TENANT), id, Some(if id == 4 { 1 } else { 4 })).await.unwrap();
+        assert_eq!(contents(&body)[..2], ["q1", "a1"], "response 1 is cached under the same number");
+    }
+    assert!(retrieve(&store, 5).await.is_none() && !access(&store, TENANT).delete(ResponseId(5)).await.unwrap());
+    assert_eq!(code(Owner(3), 5).await, "thread_not_found");
+    std::fs::write(shared.file(TENANT, 5).with_file_name(Api::Messages.response_id(5)), "damaged").unwrap();
+    assert_eq!(code(TENANT, 5).await, "thread_not_found");
+    shared.pass(31 * DAY);
+    assert_eq!(code(TENANT, 4).await, "thread_not_found");
+    assert_eq!(store.inspect(SPACE, None).await.unwrap()["bytes"], 0);
 }

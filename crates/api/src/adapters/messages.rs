@@ -1,6 +1,8 @@
 //! Anthropic's `POST /v1/messages` and `POST /v1/messages/count_tokens`: requests and errors. `output` writes the response.
 
+mod edits;
 mod output;
+pub mod thread;
 mod tools;
 
 use axum::http::StatusCode;
@@ -13,18 +15,27 @@ use crate::fields::{Fields, Object};
 use crate::generation::prompt::{Encoding, Prompts};
 use crate::generation::sampling::{Dialect, constraint};
 use crate::generation::{Accepted, Context, Generation};
+use edits::Edits;
 use tools::Toolbox;
 
 /// Claude Code adds such blocks to tool results. They begin no new turn.
 const REMINDER: &str = "<system-reminder>";
 
+/// A request's prompt, after the edits of its `context_management`.
+struct Edited {
+    prompts: Prompts,
+    /// If tool results were cleared: the tokens that this saved, and what the response says of it.
+    cleared: Option<(usize, Value)>,
+}
+
 pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
+    fields.refuse(&["compaction"])?;
     // 0 only fills the cache: one token is sampled and left out.
     let asked = fields.required("max_tokens", Fields::integer)?;
     let max_tokens = Some((if asked == 0 { 1 } else { asked }, "max_tokens"));
     // Agents send a large fixed `max_tokens`, whatever the model.
     let dialect = Dialect { max_tokens, max_tokens_clamped: true, stop_field: Some("stop_sequences"), ..Dialect::default() };
-    let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?, chat(context, fields)?)?;
+    let Edited { prompts, cleared } = edited(context, fields, prompts)?;
     let (tokens, window) = (prompts.tokens[0].len(), window(context));
     if tokens >= window {
         // Claude Code reads the two numbers to learn how much to compact.
@@ -38,6 +49,7 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
     generation.extras.compared = previous.map(super::diagnostics::response_number);
     let mut writer = output::MessageWriter::new(context, &generation);
     (writer.is_prewarm, writer.diagnostics) = (asked == 0, diagnostics.map(|_| Value::Null));
+    writer.context_management = cleared.map(|(_, report)| report);
     Ok((generation, Box::new(writer)))
 }
 
@@ -51,10 +63,46 @@ fn window(context: &Context) -> usize {
 /// # Errors
 /// Names the field.
 pub fn count_tokens(context: &Context, body: &Object) -> Result<Value, ApiError> {
-    let fields = Fields::new(body);
-    let prompts =
-        Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?.for_counting(), chat(context, fields)?)?;
-    Ok(json!({"input_tokens": prompts.tokens[0].len()}))
+    let Edited { prompts, cleared } = edited(context, Fields::new(body), counted_prompts)?;
+    let tokens = prompts.tokens[0].len();
+    let mut count = json!({"input_tokens": tokens});
+    if let Some((cleared_tokens, _)) = cleared {
+        count["context_management"] = json!({"original_input_tokens": tokens + cleared_tokens});
+    }
+    Ok(count)
+}
+
+fn prompts(context: &Context, fields: Fields) -> Result<Prompts, ApiError> {
+    Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?, chat(context, fields)?)
+}
+
+/// [`prompts`], also for text beyond a small context.
+fn counted_prompts(context: &Context, fields: Fields) -> Result<Prompts, ApiError> {
+    Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?.for_counting(), chat(context, fields)?)
+}
+
+/// Applies `clear_tool_uses`. `encode` makes the prompt of the body that it leaves.
+fn edited(
+    context: &Context,
+    fields: Fields,
+    encode: fn(&Context, Fields) -> Result<Prompts, ApiError>,
+) -> Result<Edited, ApiError> {
+    let Some(edit) = Edits::read(fields)?.tool_uses else { return Ok(Edited { prompts: encode(context, fields)?, cleared: None }) };
+    let whole = match counted_prompts(context, fields) {
+        Err(error) if error.code != "context_length_exceeded" => return Err(error),
+        whole => whole,
+    };
+    // A history that is too long to be counted is beyond every threshold.
+    let whole_tokens = whole.as_ref().map_or(usize::MAX, |whole| whole.tokens[0].len());
+    let Some(cleared) = edit.apply(fields, whole_tokens)? else { return Ok(Edited { prompts: whole?, cleared: None }) };
+    let prompts = encode(context, Fields::new(&cleared.body))?;
+    let tokens = prompts.tokens[0].len();
+    if whole_tokens.saturating_sub(tokens) < edit.cleared_tokens_min {
+        return Ok(Edited { prompts: whole?, cleared: None });
+    }
+    let known_tokens = if whole.is_ok() { whole_tokens } else { window(context) };
+    let cleared_tokens = known_tokens.saturating_sub(tokens);
+    Ok(Edited { prompts, cleared: Some((cleared_tokens, cleared.report(cleared_tokens))) })
 }
 
 pub(super) fn error(error: &ApiError) -> Value {
@@ -70,11 +118,15 @@ pub(super) fn error(error: &ApiError) -> Value {
     };
     // Agents compact their history when they read these words.
     let lead = if error.code == "context_length_exceeded" { "prompt is too long: " } else { "" };
-    json!({"type": "error", "error": {"type": kind, "message": format!("{lead}{}", error.message), "code": error.code}})
+    let mut body = json!({"type": kind, "message": format!("{lead}{}", error.message), "code": error.code});
+    if matches!(error.code, thread::NOT_FOUND | thread::UNSUPPORTED) {
+        body["details"] = json!({"error_code": error.code});
+    }
+    json!({"type": "error", "error": body})
 }
 
 fn chat(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
-    fields.refuse(&["mcp_servers", "container"])?;
+    refuse_unsupported(fields)?;
     fields.required("messages", Fields::value)?;
     if fields.list("messages")?.is_empty() {
         return Err(fields.invalid("messages", "must not be empty"));
@@ -85,12 +137,18 @@ fn chat(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
         parts.retain(|part| !part["text"].as_str().is_some_and(str::is_empty));
         messages.extend((!parts.is_empty()).then(|| json!({"role": "system", "content": parts})));
     }
-    let (kept_turns, mut has_reasoning) = (kept_turns(fields)?, false);
+    let (kept_turns, mut has_reasoning) = (Edits::read(fields)?.kept_turns, false);
     // Such a template drops all reasoning before a user's message.
     let joins_any_text = kept_turns.is_some() && !can_keep_reasoning(context);
-    for message in fields.list("messages")? {
+    let last_user = fields.list("messages")?.iter().rposition(|message| message["role"] == "user");
+    for (index, message) in fields.list("messages")?.iter().enumerate() {
         let before = messages.len();
-        convert(Fields::within("messages", message)?, &mut toolbox, &mut messages)?;
+        let message = Fields::within("messages", message)?;
+        if message.string("role")? == Some("system") {
+            messages.extend(system_message(message, last_user > Some(index), &mut toolbox)?);
+        } else {
+            convert(message, &mut toolbox, &mut messages)?;
+        }
         has_reasoning |= messages.last().is_some_and(|last| last.get("reasoning_content").is_some());
         if has_reasoning && messages.len() > before + 1 {
             join_text_to_result(&mut messages, joins_any_text);
@@ -111,31 +169,70 @@ fn chat(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
     choose_tools(fields, &mut chat)?;
     chat.tools = toolbox.into_tools(if let ToolChoice::Named(name) = &chat.tool_choice { Some(name) } else { None });
     if let Some(thinking) = fields.object("thinking")? {
-        chat.template_kwargs.entry("enable_thinking").or_insert((thinking.required("type", Fields::string)? != "disabled").into());
+        let is_off = matches!(thinking.required("type", Fields::string)?, "disabled" | "between_tools");
+        chat.template_kwargs.entry("enable_thinking").or_insert((!is_off).into());
     }
     let mut format = fields.object("output_format")?.map(|format| (format, "output_format"));
     if let Some(config) = fields.object("output_config")? {
         format = config.object("format")?.map(|format| (format, "output_config")).or(format);
-        set_effort(&mut chat, config.string("effort")?);
     }
+    set_effort(&mut chat, effort(fields)?);
     chat.constraint = constraint(fields, format)?;
     Ok(chat)
 }
 
-/// The turns whose reasoning `context_management` asks to keep.
-fn kept_turns(fields: Fields) -> Result<Option<usize>, ApiError> {
-    let edits = fields.object("context_management")?.map_or(Ok(&[][..]), |management| management.list("edits"))?;
-    let edit = edits.iter().find(|edit| edit["type"].as_str().is_some_and(|kind| kind.starts_with("clear_thinking")));
-    match edit.map(|edit| &edit["keep"]).filter(|keep| !keep.is_null()) {
-        None => Ok(None),
-        Some(keep) if keep == "all" || keep["type"] == "all" => Ok(Some(usize::MAX)),
-        Some(keep) => {
-            let turns = keep["value"].as_u64().filter(|turns| *turns > 0 && keep["type"] == "thinking_turns");
-            turns
-                .map(|turns| Some(turns as usize))
-                .ok_or_else(|| fields.invalid("context_management", "must keep all, or thinking_turns with a value above 0"))
+/// Refuses the fields outside messages and tools that need something which only Anthropic's servers have.
+fn refuse_unsupported(fields: Fields) -> Result<(), ApiError> {
+    // A gateway with a store has replaced the field with its history.
+    if fields.get("thread").is_some() {
+        return Err(thread::unsupported("this server has no response store"));
+    }
+    fields.refuse(&["mcp_servers", "container"])?;
+    if let Some(config) = fields.object("output_config")? {
+        config.refuse(&["task_budget"])?;
+    }
+    if let Some(resumption) = fields.object("resumption")? {
+        resumption.refuse(&["token"])?;
+    }
+    Ok(())
+}
+
+/// The effort of the last system message that sets one, or else the request's.
+fn effort(fields: Fields<'_>) -> Result<Option<&str>, ApiError> {
+    let mut holders = vec![fields];
+    for message in fields.list("messages")?.iter().filter(|message| message["role"] == "system") {
+        holders.push(Fields::within("messages", message)?);
+    }
+    let mut effort = None;
+    for holder in holders {
+        if let Some(config) = holder.object("output_config")? {
+            effort = config.string("effort")?.or(effort);
         }
     }
+    Ok(effort)
+}
+
+/// A system message within the history in chat form, unless the model sees nothing of it. `clear_at` hides only its text, so its
+/// changes of tools stay in force.
+fn system_message(message: Fields, has_later_user: bool, toolbox: &mut Toolbox) -> Result<Option<Value>, ApiError> {
+    let is_cleared = match message.string("clear_at")? {
+        None | Some("never") => false,
+        Some("next_user_message") => has_later_user,
+        Some(_) => return Err(message.invalid("clear_at", "must be next_user_message or never")),
+    };
+    let mut parts = Vec::new();
+    match message.get("content") {
+        None if message.get("output_config").is_none() => return Err(message.invalid("content", "is required")),
+        None => {}
+        Some(Value::Array(blocks)) => {
+            for block in blocks.iter().filter(|block| !is_cleared || block["type"] != "text") {
+                parts.push(text_part(Fields::within("messages", block)?, toolbox)?);
+            }
+        }
+        Some(Value::String(_)) if is_cleared => {}
+        Some(content) => parts = text_parts("messages", content, toolbox)?,
+    }
+    Ok((!parts.is_empty()).then(|| json!({"role": "system", "content": parts})))
 }
 
 /// A turn is all that the assistant does between two messages of the user.
@@ -160,10 +257,10 @@ fn join_text_to_result(messages: &mut Vec<Value>, joins_any_text: bool) {
     result["content"] = own.filter_map(|mut parts| parts.as_array_mut().map(std::mem::take)).flatten().collect();
 }
 
-/// Appends a message in chat form. Each tool result becomes a message of its own, before the text beside it.
+/// Appends a message of the user or the assistant in chat form. Each tool result becomes a message of its own, before the text beside it.
 fn convert(message: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) -> Result<(), ApiError> {
     let role = message.required("role", Fields::string)?;
-    if !matches!(role, "user" | "assistant" | "system") {
+    if !matches!(role, "user" | "assistant") {
         return Err(message.invalid("role", "must be user, assistant or system"));
     }
     let content = message.required("content", Fields::value)?;
@@ -176,6 +273,10 @@ fn convert(message: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) ->
         let block = Fields::within("messages", block)?;
         match block.required("type", Fields::string)? {
             "tool_use" => {
+                block.refuse(&["toolset_name"])?;
+                if block.get("caller").is_some_and(|caller| caller["type"] != "direct") {
+                    return Err(block.unsupported("caller", "other than direct"));
+                }
                 let arguments = block.get("input").map_or_else(|| "{}".into(), Value::to_string);
                 let function = json!({"name": block.required("name", Fields::string)?, "arguments": arguments});
                 calls.push(json!({"id": block.required("id", Fields::string)?, "type": "function", "function": function}));
@@ -202,6 +303,7 @@ fn convert(message: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) ->
 }
 
 fn tool_result(block: Fields, toolbox: &mut Toolbox) -> Result<Value, ApiError> {
+    block.refuse(&["toolset_name"])?;
     let mut parts = block.get("content").map(|content| text_parts("messages", content, toolbox)).transpose()?.unwrap_or_default();
     // Templates have no field for the state of a call.
     let state = match block.string("status")? {
@@ -232,18 +334,50 @@ fn text_parts(param: &'static str, content: &Value, toolbox: &mut Toolbox) -> Re
 fn text_part(block: Fields, toolbox: &mut Toolbox) -> Result<Value, ApiError> {
     let text = match (block.required("type", Fields::string)?, block.get("source")) {
         ("text", _) => block.required("text", Fields::string)?.to_owned(),
-        ("document", Some(source)) if source["type"] == "text" => {
-            block.required("source", Fields::object)?.required("data", Fields::string)?.to_owned()
-        }
+        ("document", Some(source)) if source["type"] == "text" || source["type"] == "content" => document(block)?,
         ("tool_reference" | "tool_addition" | "tool_removal", _) => toolbox.change(block)?,
         (other, _) => return Err(not_text(block, other)),
     };
     Ok(with_cache_control(json!({"type": "text", "text": text}), block))
 }
 
+/// The text of a document, below its title and context.
+fn document(block: Fields) -> Result<String, ApiError> {
+    if let Some(citations) = block.object("citations")?
+        && citations.flag("enabled")?
+    {
+        return Err(block.unsupported("citations", ""));
+    }
+    let mut lines = Vec::new();
+    for (name, label) in [("title", "Title"), ("context", "Context")] {
+        if let Some(text) = block.string(name)?.filter(|text| !text.is_empty()) {
+            lines.push(format!("{label}: {text}"));
+        }
+    }
+    let source = block.required("source", Fields::object)?;
+    if source.string("type")? == Some("text") {
+        lines.push(source.required("data", Fields::string)?.into());
+    } else if let Value::String(text) = source.required("content", Fields::value)? {
+        lines.push(text.clone());
+    } else {
+        for part in source.list("content")? {
+            let part = Fields::within("messages", part)?;
+            match part.required("type", Fields::string)? {
+                "text" => lines.push(part.required("text", Fields::string)?.into()),
+                other => return Err(part.unsupported("type", format!("{other:.40} in a document"))),
+            }
+        }
+    }
+    Ok(lines.join("\n"))
+}
+
 /// On Anthropic's words for a bad image or PDF, Claude Code takes it out of the history. On others, it sends it again with every turn.
 fn not_text(block: Fields, kind: &str) -> ApiError {
-    let error = block.unsupported("type", format!("{kind:.40} (only text is served)"));
+    let source = match block.get("source").and_then(|source| source["type"].as_str()) {
+        Some(source) if kind == "document" => format!(" with a {source:.40} source"),
+        _ => String::new(),
+    };
+    let error = block.unsupported("type", format!("{kind:.48}{source} (only text is served)"));
     let lead = match kind {
         "image" => "Could not process image: ",
         "document" => "Could not process PDF: ",

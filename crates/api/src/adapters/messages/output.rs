@@ -4,6 +4,7 @@ use millrace_control::history::Diagnosis;
 use serde_json::{Value, json};
 
 use crate::adapters::parts::{Kind, Part, classify};
+use crate::adapters::stored::ResponseId;
 use crate::adapters::{Answer, Api, Event, Head, Writer};
 use crate::chat::Delta;
 use crate::generation::{Context, Generation};
@@ -19,20 +20,34 @@ pub(super) struct MessageWriter {
     marked_long: u32,
     /// Most tokens of the prompt and the output together.
     window: usize,
-    /// The stream's open block, without its text.
+    /// The stream's open block. It has its text only if the message is stored.
     open: Option<Part>,
     /// Blocks that the stream has begun.
     blocks: usize,
+    /// The blocks that the stream has ended, if the message is stored.
+    content: Option<Vec<Value>>,
     /// The request only fills the cache, so its one token is left out.
     pub(super) is_prewarm: bool,
     /// The field of that name, if the request asks for it.
     pub(super) diagnostics: Option<Value>,
+    /// The field of that name, if an edit has cleared something.
+    pub(super) context_management: Option<Value>,
 }
 
 impl MessageWriter {
     pub(super) fn new(context: &Context, generation: &Generation) -> Self {
         let [marked, marked_long] = [0, LONG_S].map(|seconds| generation.retained_tokens(context, seconds));
-        Self { marked, marked_long, window: super::window(context), open: None, blocks: 0, is_prewarm: false, diagnostics: None }
+        Self {
+            marked,
+            marked_long,
+            window: super::window(context),
+            open: None,
+            blocks: 0,
+            content: None,
+            is_prewarm: false,
+            diagnostics: None,
+            context_management: None,
+        }
     }
 
     /// The three input counts add up to the prompt. Cache creation is what was computed up to the last breakpoint.
@@ -75,6 +90,11 @@ impl MessageWriter {
             if let Some(kind) = begins {
                 self.begin_block(head, kind, events);
             }
+            if self.content.is_some()
+                && let Some(part) = &mut self.open
+            {
+                part.text.push_str(&text);
+            }
             let delta = match self.open.as_ref().map(|part| &part.kind) {
                 _ if text.is_empty() => continue,
                 Some(Kind::Call(_)) => json!({"type": "input_json_delta", "partial_json": text}),
@@ -97,14 +117,26 @@ impl MessageWriter {
     fn end_block(&mut self, head: &Head, events: &mut Vec<Value>) {
         let Some(part) = self.open.take() else { return };
         let index = self.blocks - 1;
-        if let Some(signature) = block(head, index, &part).get("signature") {
+        let block = block(head, index, &part);
+        if let Some(signature) = block.get("signature") {
             events.push(json!({"type": "content_block_delta", "index": index, "delta": {"type": "signature_delta", "signature": signature}}));
         }
         events.push(json!({"type": "content_block_stop", "index": index}));
+        if let Some(content) = &mut self.content {
+            content.push(block);
+        }
     }
 }
 
 impl Writer for MessageWriter {
+    fn set_state(&mut self, is_stored: bool, _: Option<ResponseId>) {
+        self.content = is_stored.then(Vec::new);
+    }
+
+    fn take_content(&mut self) -> Value {
+        self.content.take().into()
+    }
+
     fn set_diagnosis(&mut self, diagnosis: Diagnosis) {
         self.diagnostics = Some(crate::adapters::diagnostics::of_message(diagnosis));
     }
@@ -118,6 +150,9 @@ impl Writer for MessageWriter {
         let content = parts.iter().enumerate().filter(|_| !self.is_prewarm).map(|(index, part)| block(head, index, part)).collect();
         let mut message = self.message(head, content, Some(&answer.end.finish), total);
         answer.end.timings.into_iter().for_each(|timings| message["millrace"] = timings);
+        if let Some(edits) = self.context_management.take() {
+            message["context_management"] = edits;
+        }
         message
     }
 
@@ -142,6 +177,9 @@ impl Writer for MessageWriter {
         let delta = json!({"stop_reason": reason, "stop_sequence": sequence});
         let mut last = json!({"type": "message_delta", "delta": delta, "usage": self.usage(end.counts)});
         end.timings.into_iter().for_each(|timings| last["millrace"] = timings);
+        if let Some(edits) = self.context_management.take() {
+            last["context_management"] = edits;
+        }
         events.extend([last, json!({"type": "message_stop"})]);
         events.iter().map(Event::typed).collect()
     }

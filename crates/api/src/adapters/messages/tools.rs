@@ -36,11 +36,12 @@ impl Toolbox {
         for tool in fields.list("tools")?.iter().filter(|tool| !is_search(tool)) {
             let tool = Fields::within("tools", tool)?;
             let listed = !tool.flag("defer_loading")? || searched;
+            let function = function(tool)?;
             let name = tool.required("name", Fields::string)?;
             if toolbox.places.insert(name.into(), toolbox.tools.len()).is_some() {
                 return Err(tool.invalid("name", format!("`{name:.128}` is there twice")));
             }
-            toolbox.tools.push(Entry { tool: function(tool)?, listed, known: listed, removed: false });
+            toolbox.tools.push(Entry { tool: function, listed, known: listed, removed: false });
         }
         Ok(toolbox)
     }
@@ -114,9 +115,19 @@ fn function(tool: Fields) -> Result<Value, ApiError> {
     if let Some(kind) = tool.string("type")?.filter(|kind| *kind != "custom") {
         return Err(tool.unsupported("type", format!("{kind:.40}")));
     }
+    if tool.strings("allowed_callers")?.is_some_and(|callers| !callers.iter().any(|caller| caller == "direct")) {
+        return Err(tool.unsupported("allowed_callers", "without direct"));
+    }
     let mut function = json!({"name": tool.required("name", Fields::string)?});
     for (from, to) in [("description", "description"), ("input_schema", "parameters"), ("strict", "strict")] {
         tool.get(from).into_iter().for_each(|value| function[to] = value.clone());
+    }
+    // Templates have no field for examples.
+    let examples = tool.list("input_examples")?;
+    if !examples.is_empty() {
+        let mut lines: Vec<String> = tool.string("description")?.map(str::to_owned).into_iter().collect();
+        lines.extend(examples.iter().map(|example| format!("Example input: {example}")));
+        function["description"] = lines.join("\n").into();
     }
     Ok(with_cache_control(json!({"type": "function", "function": function}), tool))
 }
