@@ -7,7 +7,6 @@ pub mod sse;
 
 use std::future::pending;
 use std::io::{self, IsTerminal, Write};
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -20,10 +19,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::editor::{Editor, Input};
 use self::sse::{Chunks, EVENT_BYTES_MAX};
+use crate::api_address::client_for;
 use crate::exit::Exit;
 use crate::local::{Endpoint, Secret};
 use crate::output::write_out;
-use crate::running;
+use crate::servers::{Access, LocalServer};
 
 const DEFAULT_URL: &str = "http://localhost:8000";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,11 +34,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(900);
 #[command(after_help = "Example:\n  millctl chat\n  millctl chat --url http://10.0.0.1:8000/v1 -q 'Why is the sky blue?'")]
 pub struct ChatArgs {
     /// The server, with or without /v1 [default: the newest local cluster, or http://localhost:8000]
-    #[arg(long, value_parser = parse_url)]
+    #[arg(long, value_parser = parse_url, conflicts_with = "port")]
     url: Option<Url>,
-    /// The directory of a local cluster, in place of --url
-    #[arg(long, env = "MILLRACE_DIR")]
-    dir: Option<PathBuf>,
+    #[command(flatten)]
+    server: LocalServer,
     /// The model [default: the server's first]
     #[arg(long, visible_alias = "model", value_name = "NAME")]
     model_name: Option<String>,
@@ -119,12 +118,15 @@ struct Server {
 
 impl Server {
     fn of(args: &ChatArgs) -> Result<Self> {
-        let dir = args.dir.clone().or_else(running::newest).filter(|_| args.url.is_none());
+        let dir = if args.url.is_none() { args.server.resolve(Access::Read)? } else { None };
         let local = dir.map(|dir| Endpoint::of(&dir)).transpose()?;
-        let url = args.url.as_ref().map(Url::as_str).or(local.as_ref().map(|local| local.url.as_str())).unwrap_or(DEFAULT_URL);
+        let (url, client) = match (&args.url, &local) {
+            (Some(url), _) => (url.to_string(), client_for(url.as_str())?),
+            (None, Some(local)) => (local.api.local_url(), local.api.client()?),
+            (None, None) => (DEFAULT_URL.to_owned(), Client::builder().no_proxy()),
+        };
         let base = format!("{}/v1", url.trim_end_matches('/').trim_end_matches("/v1"));
-        let client = Client::builder().connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
-        let client = if args.url.is_some() { client } else { client.no_proxy() };
+        let client = client.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
         let key = args.api_key.clone().map(|key| key.0).or(local.and_then(|local| local.key));
         Ok(Self { client: client.build()?, base, key: key.or_else(|| std::env::var("OPENAI_API_KEY").ok()) })
     }

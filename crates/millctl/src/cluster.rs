@@ -28,7 +28,7 @@ pub(super) async fn run(command: Cluster) -> Result<()> {
     let question = async |line: &mut Line| {
         let mut status = line.ask(&json!({"q": "status"})).await?;
         // The door of a local cluster is in front of the replicas, who do not know it.
-        status["http"] = json!(line.reach.http.map(|http| format!("http://{http}")));
+        status["http"] = json!(line.reach.http.as_ref().map(ToString::to_string));
         Ok(status)
     };
     read::<Status>(&ask.show_of(question, page).await?)?.verdict(check)

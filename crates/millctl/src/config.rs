@@ -8,9 +8,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::Subcommand;
+use millrace_net::telemetry::tell;
 use serde_json::{Value, json};
 
+use super::context::Reach;
 use super::exit::Exit;
+use super::local::port_guard;
 use super::output::{Ask, Change, Line};
 use super::table::{Column, Page, Tone, cell, column, list, text, wide};
 
@@ -60,7 +63,12 @@ pub(super) async fn run(command: Config) -> Result<()> {
                 wanted.insert(key, value);
             }
             let query = json!({"q": "config", "op": "set", "set": wanted, "if_version": if_version, "dry_run": change.dry_run});
-            let done = Line::with(&change.which, async |line| line.ask(&query).await).await?;
+            let set = async |line: &mut Line| {
+                let done = line.ask(&query).await?;
+                record_auth(&line.reach, &done);
+                Ok(done)
+            };
+            let done = Line::with(&change.which, set).await?;
             change.shape.print(&done, &changes(&done))
         }
         Config::Diff { file, ask } => {
@@ -69,6 +77,17 @@ pub(super) async fn run(command: Config) -> Result<()> {
             let question = async |line: &mut Line| Ok(difference(&line.ask(&get).await?, file.as_ref()));
             ask.show_of(question, changes).await.map(drop)
         }
+    }
+}
+
+/// Records a change of `auth.required` for the next start at once. The server would too, but it may be killed before it notices.
+fn record_auth(reach: &Reach, done: &Value) {
+    let Some(change) = list(&done["changes"]).iter().find(|change| change["key"] == "auth.required") else { return };
+    if done["dry_run"] != true
+        && let Some((dir, api)) = reach.dir.as_ref().zip(reach.http.as_ref())
+        && let Err(error) = port_guard::record_setting(dir, api.address, change["new"] == true)
+    {
+        tell(&format!("note: cannot record auth.required for the next start: {error:#}"));
     }
 }
 

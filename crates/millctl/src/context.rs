@@ -1,13 +1,13 @@
 //! Which cluster a command is about.
 //!
-//! In this order: `--dir`, `--context`, `MILLRACE_DIR`, `MILLCTL_CONTEXT`, the context in use, the newest local cluster that runs. A context
+//! In this order: `--port`, `--dir`, `--context`, `MILLRACE_DIR`, `MILLCTL_CONTEXT`, the context in use, a local cluster that runs. A context
 //! is where a cluster's replicas listen and the operator's certificate for it; all of them are in one file below
 //! `$XDG_CONFIG_HOME`. Keys stay where they are: the file holds paths.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -18,9 +18,11 @@ use millrace_net::dial::Dialer;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::api_address::ApiAddress;
 use super::cluster_file::{ClusterFile, CoordinatorEntry, load, save};
 use super::exit::Exit;
 use super::running;
+use super::servers::{self, Access};
 
 /// The version of the file's shape; another is refused.
 const VERSION: u32 = 1;
@@ -32,12 +34,22 @@ const CONTEXTS_MAX: usize = 1024;
 /// The flags that say which cluster is meant.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Which {
-    /// The directory of a local cluster; else MILLRACE_DIR
+    /// The directory of a local cluster, or its name in `millctl state list`; else MILLRACE_DIR
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// The name of a context; else MILLCTL_CONTEXT, the current context, or the newest running local cluster
+    /// The name of a context; else MILLCTL_CONTEXT, the current context, or the local cluster that runs
     #[arg(long, conflicts_with = "dir")]
     pub context: Option<String>,
+    /// The API port of a server on this machine
+    #[arg(long, conflicts_with_all = ["dir", "context"])]
+    pub port: Option<u16>,
+}
+
+// The same flags, for a command that must not guess among several servers.
+#[derive(Args, Clone, Debug)]
+pub struct WhichToChange {
+    #[command(flatten)]
+    which: Which,
 }
 
 /// Where one replica listens: `NAME=HOST:PORT`, or `HOST:PORT` when any name will do.
@@ -89,7 +101,9 @@ pub struct Reach {
     pub certs: PathBuf,
     pub doors: Vec<Door>,
     /// Where clients of a local cluster are served.
-    pub http: Option<SocketAddr>,
+    pub http: Option<ApiAddress>,
+    /// The directory of a local cluster.
+    pub dir: Option<PathBuf>,
 }
 
 impl Reach {
@@ -99,7 +113,8 @@ impl Reach {
         Self {
             certs: dir.join(&file.admin_certs),
             doors: file.coordinators.iter().filter(|c| !c.removed).map(door).collect(),
-            http: file.http,
+            http: ApiAddress::of(dir, file),
+            dir: Some(dir.to_owned()),
         }
     }
 
@@ -108,29 +123,49 @@ impl Reach {
     }
 }
 
-impl Which {
-    pub fn resolve(&self) -> Result<Reach> {
-        let env = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        if let Some(dir) = &self.dir {
-            return Reach::folder(dir);
-        }
-        if let Some(name) = &self.context {
-            return named(name);
-        }
-        if let Some(dir) = env("MILLRACE_DIR") {
-            return Reach::folder(Path::new(&dir));
-        }
-        if let Some(name) = env("MILLCTL_CONTEXT") {
-            return named(&name.to_string_lossy());
-        }
-        let used = config_file().map(|path| Contexts::load(&path)).transpose()?.and_then(|contexts| contexts.current);
-        named(used.as_deref().unwrap_or(LOCAL))
+/// Flags that name a cluster.
+pub trait Resolve {
+    fn resolve(&self) -> Result<Reach>;
+}
+
+impl Resolve for Which {
+    fn resolve(&self) -> Result<Reach> {
+        self.resolve_for(Access::Read)
     }
 }
 
-fn named(name: &str) -> Result<Reach> {
+impl Resolve for WhichToChange {
+    fn resolve(&self) -> Result<Reach> {
+        self.which.resolve_for(Access::Change)
+    }
+}
+
+impl Which {
+    fn resolve_for(&self, access: Access) -> Result<Reach> {
+        let env = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+        if let Some(port) = self.port {
+            return Reach::folder(&servers::at_port(port)?);
+        }
+        if let Some(dir) = &self.dir {
+            return Reach::folder(&servers::dir_of(dir)?);
+        }
+        if let Some(name) = &self.context {
+            return named(name, access);
+        }
+        if let Some(dir) = env("MILLRACE_DIR") {
+            return Reach::folder(&servers::dir_of(Path::new(&dir))?);
+        }
+        if let Some(name) = env("MILLCTL_CONTEXT") {
+            return named(&name.to_string_lossy(), access);
+        }
+        let used = config_file().map(|path| Contexts::load(&path)).transpose()?.and_then(|contexts| contexts.current);
+        named(used.as_deref().unwrap_or(LOCAL), access)
+    }
+}
+
+fn named(name: &str, access: Access) -> Result<Reach> {
     if name == LOCAL {
-        let dir = running::newest().ok_or_else(|| {
+        let dir = servers::unnamed(access)?.ok_or_else(|| {
             if let Some(node) = crate::local::join::describe() {
                 return Exit::NotFound.hinted(node, "run this command on the first machine, or name a cluster with --context");
             }
@@ -140,10 +175,15 @@ fn named(name: &str) -> Result<Reach> {
         return Reach::folder(&dir);
     }
     let contexts = Contexts::load(&must_config_file()?)?;
+    if contexts.get(name).is_err()
+        && let Some(dir) = servers::named(name)?
+    {
+        return Reach::folder(&dir);
+    }
     let context = contexts.get(name)?;
     let doors = context.coordinators.iter().map(|door| door.parse()).collect::<Result<_, String>>();
     let doors = doors.map_err(|error| Exit::Usage.error(format!("context {name}: {error}")))?;
-    Ok(Reach { certs: context.certs.clone(), doors, http: None })
+    Ok(Reach { certs: context.certs.clone(), doors, http: None, dir: None })
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -262,7 +302,7 @@ mod tests {
     #[test]
     fn a_named_folder_is_a_cluster_if_it_holds_one() {
         let dir = tempfile::tempdir().unwrap();
-        let which = Which { dir: Some(dir.path().to_owned()), context: None };
+        let which = Which { dir: Some(dir.path().to_owned()), ..Which::default() };
         assert_eq!(Exit::of(&which.resolve().unwrap_err()), Exit::NotFound);
         sample().save(dir.path()).unwrap();
         let reach = which.resolve().unwrap();

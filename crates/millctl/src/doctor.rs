@@ -22,9 +22,10 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use self::checks::{Check, Verdict, diagnose};
+use super::api_address::ApiAddress;
 use super::ask::{AskError, Asker};
 use super::cluster::{Member, Status, unknown};
-use super::context::{Door, Reach, Which};
+use super::context::{Door, Reach, Resolve, Which};
 use super::exit::Exit;
 use super::front::{HttpClient, http_client, is_ready};
 use super::output::Shape;
@@ -81,7 +82,7 @@ struct Findings {
     /// The certificate of each node that should be alive, or why it showed none.
     nodes: BTreeMap<String, Result<Leaf, String>>,
     /// A local cluster's door: where, and whether it is open.
-    front: Option<(SocketAddr, Result<(), String>)>,
+    front: Option<(ApiAddress, Result<(), String>)>,
 }
 
 fn page(checks: &[Check]) -> Page {
@@ -162,8 +163,8 @@ async fn look(reach: &Reach) -> Result<Findings> {
     replicas.extend(join_all(missed.into_iter().map(|door| look_at(reach, door, &client))).await);
     let status = best(&replicas);
     let gone = without_gone(&mut replicas, status.as_ref());
-    let front = match reach.http {
-        Some(http) => Some((http, is_ready(&client, http, LOOK_WAIT_MAX).await.flatten())),
+    let front = match &reach.http {
+        Some(http) => Some((http.clone(), probe_proxy(http).await.map_err(|error| format!("{error:#}")))),
         None => None,
     };
     let mut asker = Asker::to(reach)?;
@@ -171,6 +172,13 @@ async fn look(reach: &Reach) -> Result<Findings> {
     let nodes = node_leaves(&asker, status.as_ref()).await;
     asker.close().await;
     Ok(Findings { now: SystemTime::now(), own, replicas, gone, status, cache, nodes, front })
+}
+
+async fn probe_proxy(api: &ApiAddress) -> Result<()> {
+    let client = api.client()?.timeout(LOOK_WAIT_MAX).build()?;
+    let response = client.get(format!("{}/readyz", api.local_url())).send().await.map_err(reqwest::Error::without_url)?;
+    anyhow::ensure!(response.status().is_success(), "answers {}", response.status());
+    Ok(())
 }
 
 /// Takes out the silent ones that a quorum does not count as members.

@@ -12,6 +12,7 @@
 #[macro_use(eprint, eprintln, print, println)]
 extern crate anstream;
 
+mod api_address;
 pub mod ask;
 mod cache;
 mod certs;
@@ -24,11 +25,13 @@ mod context;
 mod contexts;
 mod dates;
 mod demo;
+mod dir_lock;
 mod docs;
 mod doctor;
 mod download;
 pub mod exit;
 mod gpu_check;
+mod host;
 mod local;
 mod lora;
 mod members;
@@ -40,7 +43,9 @@ mod requests;
 mod route;
 mod running;
 pub mod saved;
+mod servers;
 mod snapshot;
+mod state;
 mod status;
 mod table;
 mod tenants;
@@ -118,6 +123,9 @@ enum Command {
     /// Run a cluster on this machine
     #[command(subcommand)]
     Local(LocalCommand),
+    /// List and remove the state that `serve` and `join` keep
+    #[command(subcommand)]
+    State(state::State),
     /// Show the cluster's status
     #[command(subcommand)]
     Cluster(cluster::Cluster),
@@ -207,6 +215,7 @@ fn run(cli: Cli) -> Result<()> {
             Command::Local(LocalCommand::Up(args)) => local::up(args).await,
             Command::Local(LocalCommand::Status(args)) => local::status(args),
             Command::Local(LocalCommand::Down(args)) => local::down(args).await,
+            Command::State(command) => state::run(command).await,
             Command::Cluster(command) => cluster::run(command).await,
             Command::Members(command) => members::run(command).await,
             Command::Nodes(command) => nodes::run(command).await,

@@ -30,7 +30,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::ask::Asker;
-use super::context::{Reach, Which};
+use super::context::{Reach, Resolve, Which, WhichToChange};
 use super::exit::Exit;
 use super::table::Page;
 
@@ -87,7 +87,7 @@ pub struct Ask {
 #[derive(Args, Clone, Debug)]
 pub struct Change {
     #[command(flatten)]
-    pub(super) which: Which,
+    pub(super) which: WhichToChange,
     #[command(flatten)]
     pub(super) shape: Shape,
     /// Print what would be done, and change nothing
@@ -123,7 +123,7 @@ pub struct Line {
 
 impl Line {
     /// Does `work` over a line to the cluster, and says goodbye. Connects to nobody before something is asked.
-    pub async fn with<T>(which: &Which, work: impl AsyncFnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    pub async fn with<T>(which: &impl Resolve, work: impl AsyncFnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let reach = which.resolve()?;
         let mut line = Self { asker: Asker::to(&reach)?, reach, fresh: false };
         let done = work(&mut line).await;

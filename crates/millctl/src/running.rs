@@ -3,16 +3,14 @@
 //! Each running `local up` keeps one file in the user's state folder that names its folder; whether it still runs is told by the lock
 //! that it holds in that folder, which the system lets go of whatever ends it. A second cluster does not hide the first for good.
 
-use std::fs::{self, File, TryLockError};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 
-use super::exit::Exit;
+use super::dir_lock;
 
-/// The lock's name in a cluster's folder.
-pub const LOCK: &str = "lock";
 /// Notes looked at; more than this many clusters at a time are not expected.
 const NOTES_MAX: usize = 1024;
 
@@ -42,56 +40,57 @@ pub fn own_dir(name: &str) -> Option<PathBuf> {
     user_dir("XDG_STATE_HOME", ".local/state").map(|base| base.join("millrace").join(name))
 }
 
+/// All directories beside those of [`own_dir`], sorted.
+pub fn own_dirs() -> Vec<PathBuf> {
+    let entries = own_dir("").and_then(|root| fs::read_dir(root).ok()).into_iter().flatten().flatten();
+    let mut dirs: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    dirs.sort();
+    dirs
+}
+
 /// Notes that the cluster in `dir` runs.
 pub fn note(state: &Path, dir: &Path) -> Result<Note> {
     fs::create_dir_all(state).with_context(|| state.display().to_string())?;
-    let path = state.join(std::process::id().to_string());
+    // Machines that share a home directory may have equal process ids.
+    let path = state.join(format!("{}-{:08x}", std::process::id(), rand::random::<u32>()));
     fs::write(&path, dir.as_os_str().as_encoded_bytes()).with_context(|| path.display().to_string())?;
     Ok(Note(path))
 }
 
-/// Takes the lock of a cluster's folder; it lasts as long as the file.
-pub fn lock(dir: &Path) -> Result<File> {
-    let path = dir.join(LOCK);
-    let file = File::options().create(true).truncate(false).write(true).open(&path).with_context(|| path.display().to_string())?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(Exit::Conflict.error(format!("a cluster runs in {} already", dir.display()))),
-        Err(TryLockError::Error(error)) => Err(error).with_context(|| path.display().to_string()),
-    }
-}
-
-/// Whether a process runs the cluster in `dir`.
+/// Whether a process runs the cluster in `dir`, on any machine.
 pub fn runs(dir: &Path) -> bool {
-    let file = File::options().write(true).open(dir.join(LOCK));
-    file.is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    dir_lock::holder(dir).is_some_and(|holder| holder.is_running)
 }
 
-/// The folders of the clusters that run, newest first. Notes of clusters that do not are removed.
+/// The folders of the clusters that run on this machine, newest first. Notes of clusters that run nowhere are removed.
 pub fn all(state: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(state).into_iter().flatten();
     let mut found: Vec<(SystemTime, PathBuf)> = Vec::new();
     for entry in entries.filter_map(|entry| entry.ok()).take(NOTES_MAX) {
         let (note, written) = (entry.path(), entry.metadata().and_then(|data| data.modified()));
         let (Ok(dir), Ok(written)) = (fs::read_to_string(&note).map(PathBuf::from), written) else { continue };
-        if runs(&dir) {
-            found.push((written, dir));
-        } else {
-            let _ = fs::remove_file(&note);
+        match dir_lock::holder(&dir) {
+            Some(holder) if holder.is_here && holder.is_running => found.push((written, dir)),
+            Some(_) => {}
+            None => drop(fs::remove_file(&note)),
         }
     }
     found.sort();
-    found.into_iter().rev().map(|(_, dir)| dir).collect()
-}
-
-/// The folder of the newest cluster that runs.
-pub fn newest() -> Option<PathBuf> {
-    state_dir().and_then(|state| all(&state).into_iter().next())
+    let mut dirs = Vec::new();
+    for (_, dir) in found.into_iter().rev() {
+        // A killed start leaves a second note for its directory.
+        if !dirs.contains(&dir) {
+            dirs.push(dir);
+        }
+    }
+    dirs
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dir_lock::DirLock;
+    use crate::exit::Exit;
 
     #[test]
     fn only_clusters_that_run_are_found_and_the_lock_is_exclusive() {
@@ -99,13 +98,13 @@ mod tests {
         let (state, dir) = (scratch.path().join("state"), scratch.path().join("c"));
         fs::create_dir(&dir).unwrap();
         assert!(all(&state).is_empty());
-        let held = lock(&dir).unwrap();
-        assert_eq!(Exit::of(&lock(&dir).unwrap_err()), Exit::Conflict);
+        let held = DirLock::take(&dir).unwrap();
+        assert_eq!(Exit::of(&DirLock::take(&dir).unwrap_err()), Exit::Conflict);
         let noted = note(&state, &dir).unwrap();
         assert_eq!(all(&state), std::slice::from_ref(&dir));
         drop(held);
         assert!(all(&state).is_empty(), "it stopped without a word");
         assert!(!noted.0.exists(), "and its note is removed");
-        lock(&dir).unwrap();
+        DirLock::take(&dir).unwrap();
     }
 }

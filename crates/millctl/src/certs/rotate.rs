@@ -17,7 +17,7 @@ use super::{Certificate, RotateArgs, folders, print};
 use crate::ask::Asker;
 use crate::cluster::Status;
 use crate::cluster_file::{ClusterFile, FILE};
-use crate::context::{Reach, Which};
+use crate::context::{Reach, Resolve, Which};
 use crate::dates::days_left;
 use crate::exit::Exit;
 use crate::table::{Column, Tone, cell, column, text};
@@ -79,7 +79,7 @@ fn choose(args: &RotateArgs) -> Result<Vec<Certificate>> {
 /// The cluster whose certificates these are.
 fn reach(args: &RotateArgs) -> Result<Reach> {
     if args.context.is_some() {
-        return Which { dir: None, context: args.context.clone() }.resolve();
+        return Which { context: args.context.clone(), ..Which::default() }.resolve();
     }
     let dir = args.dir.canonicalize().with_context(|| args.dir.display().to_string())?;
     match dir.parent().filter(|parent| parent.join(FILE).exists()) {

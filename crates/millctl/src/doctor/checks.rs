@@ -361,7 +361,7 @@ fn gateways(findings: &Findings) -> Vec<Check> {
         }
     }
     if let Some((http, Err(error))) = &findings.front {
-        topic.bad(format_args!("the local proxy http://{http}: {error}"), "`millctl local status` tells whether the cluster runs");
+        topic.bad(format_args!("the local proxy {http}: {error}"), "`millctl local status` tells whether the cluster runs");
     }
     routing::check(&mut topic, findings);
     let open = findings.replicas.iter().filter(|replica| matches!(replica.http, Some(Ok(())))).count();

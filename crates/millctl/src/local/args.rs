@@ -100,7 +100,7 @@ pub struct UpArgs {
     /// Directory for certificates, logs and state [default: a temporary one; with --listen, one under $XDG_STATE_HOME]
     #[arg(long, help_heading = "Cluster")]
     pub dir: Option<PathBuf>,
-    /// Delete tenants, keys, settings, stored responses and the disk cache on exit
+    /// Start with empty state, and delete it on exit; kept state is neither used nor deleted
     #[arg(long, conflicts_with = "dir", help_heading = "Cluster")]
     pub temporary_state: bool,
     /// Whether the default directory outlasts the process.

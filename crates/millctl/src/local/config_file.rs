@@ -48,6 +48,7 @@ pub fn config_path(words: &[OsString]) -> Option<String> {
 /// Adds the flags that `words` lacks.
 fn expand(words: &mut Vec<OsString>, path: &str) -> Result<Expansion> {
     let text = millrace_files::text::read(Path::new(path)).context("--config")?;
+    ensure!(!text.trim().is_empty(), "--config {path}: the file is empty; write `{{}}` into it if it should set nothing");
     let config: Option<Map<String, Value>> =
         yaml_serde::from_str(&mark_quoted(text)).with_context(|| format!("--config {path}"))?;
     let names_model = words.get(2).is_some_and(|word| !word.as_encoded_bytes().starts_with(b"-"));
@@ -56,6 +57,9 @@ fn expand(words: &mut Vec<OsString>, path: &str) -> Result<Expansion> {
     ensure!(given.iter().filter(|name| *name == "config").count() == 1, "--config takes one file");
     let (cli, mut added, mut expansion) = (Cli::command(), Vec::new(), Expansion::default());
     let serve = cli.find_subcommand("serve").context("there is no serve command")?;
+    if config.as_ref().is_none_or(Map::is_empty) {
+        expansion.notes.push(format!("--config {path} sets nothing"));
+    }
     for (key, value) in config.unwrap_or_default() {
         let name = flag_of(&key);
         if !(given.contains(&name) || name == "model" && names_model) {

@@ -8,11 +8,13 @@ use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
+use crate::api_address::ApiAddress;
 use crate::cluster_file::ClusterFile;
 use crate::exit::Exit;
 use crate::output::{Shape, Wait};
-use crate::running;
+use crate::servers::{Access, LocalServer};
 use crate::table::{Column, Page, column, wide};
+use crate::{dir_lock, running};
 
 /// Time that a cluster may take to stop.
 const DOWN_WAIT: Duration = Duration::from_secs(60);
@@ -25,11 +27,10 @@ pub struct StatusArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Example:\n  millctl local down --dir /tmp/cluster")]
+#[command(after_help = "Example:\n  millctl local down --port 8000\n  millctl local down --dir /tmp/cluster")]
 pub struct DownArgs {
-    /// The cluster's directory [default: that of the newest running local cluster]
-    #[arg(long, env = "MILLRACE_DIR")]
-    dir: Option<PathBuf>,
+    #[command(flatten)]
+    server: LocalServer,
     /// Print what would be stopped, and stop nothing
     #[arg(long)]
     dry_run: bool,
@@ -49,7 +50,7 @@ pub fn status(args: StatusArgs) -> Result<()> {
     let dirs = running::state_dir().map(|state| running::all(&state)).unwrap_or_default();
     let running = |dir: PathBuf| {
         let file = ClusterFile::load(&dir).ok()?;
-        let http = file.http.map(|http| format!("http://{http}"));
+        let http = ApiAddress::of(&dir, &file).map(|api| api.to_string());
         let (coordinators, nodes) = (file.coordinators.iter().filter(|entry| !entry.removed).count(), file.nodes.len());
         Some(json!({
             "dir": dir, "pid": file.pid, "http": http, "model": file.model, "coordinators": coordinators, "nodes": nodes,
@@ -62,7 +63,11 @@ pub fn status(args: StatusArgs) -> Result<()> {
 /// Asks a local cluster to stop, as its terminal would, and waits until it has.
 pub async fn down(args: DownArgs) -> Result<()> {
     let none = || Exit::NotFound.hinted("no local cluster runs", "`millctl local status` lists those that do");
-    let dir = args.dir.clone().or_else(running::newest).ok_or_else(none)?;
+    let dir = args.server.resolve(Access::Change)?.ok_or_else(none)?;
+    if let Some(holder) = dir_lock::holder(&dir).filter(|holder| !holder.is_here) {
+        let message = format!("the cluster in {} was started on the host {}", dir.display(), holder.host);
+        return Err(Exit::Conflict.hinted(message, "run this command there"));
+    }
     let pid = ClusterFile::load(&dir)?.pid;
     // The lock tells for sure that somebody runs it: a number in a file may have gone to another process.
     let pid =

@@ -28,12 +28,15 @@ use super::args::{parse_address, parse_host};
 use super::crew::Crew;
 use super::keys::Secret;
 use super::loading::{Loading, TICK};
+use super::logs::log_tail;
 use super::node_args::{NodeArgs, flag};
-use super::process::{STARTS_MAX, Spec, State, log_tail};
-use super::{announce, binaries, orphans, place, watch_for_stop};
+use super::process::{STARTS_MAX, Spec, State};
+use super::{announce, binaries, orphans, place, state_dir, watch_for_stop};
 use crate::cluster_file::{load, save};
+use crate::dir_lock::DirLock;
 use crate::exit::Exit;
 use crate::front::{http_client, is_ready};
+use crate::host::Host;
 use crate::running;
 
 const DEFAULT_PORT: u16 = 7400;
@@ -113,7 +116,7 @@ fn with_port(host: &str) -> String {
 /// Runs a node until a signal.
 pub async fn run(mut args: JoinArgs) -> Result<()> {
     let bin = binaries()?;
-    let (dir, _lock) = open_dir(args.dir.clone().or_else(|| running::own_dir("node"))).await?;
+    let (dir, _lock) = open_dir(args.dir.clone().or_else(|| state_dir::of_this_machine("node"))).await?;
     let membership = enroll(&args, &dir).await?;
     let name = &membership.welcome.name;
     tell(&format!("{name} is a node of the cluster at {}; its log is {}", membership.address, place::log(&dir, name).display()));
@@ -130,7 +133,7 @@ fn zone_of(args: &JoinArgs) -> Option<String> {
 
 /// What this machine is, if it has joined a cluster from the default directory.
 pub fn describe() -> Option<String> {
-    let dir = running::own_dir("node")?;
+    let dir = state_dir::of_this_machine("node")?;
     let Membership { address, welcome: Welcome { name, .. }, .. } = load(&dir.join(FILE), VERSION).ok()?;
     let state = if running::runs(&dir) { "is running" } else { "is stopped; `millctl join` starts it" };
     Some(format!(
@@ -140,15 +143,18 @@ pub fn describe() -> Option<String> {
 }
 
 /// Makes and locks a node's directory.
-pub(super) async fn open_dir(dir: Option<PathBuf>) -> Result<(PathBuf, std::fs::File)> {
+pub(super) async fn open_dir(dir: Option<PathBuf>) -> Result<(PathBuf, DirLock)> {
     let dir = dir.ok_or_else(|| Exit::Usage.error("HOME is not set; give --dir"))?;
     std::fs::create_dir_all(dir.join("logs")).with_context(|| dir.display().to_string())?;
     let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
-    let lock = running::lock(&dir).map_err(|error| match Exit::of(&error) {
-        Exit::Conflict => Exit::Conflict.hinted(format!("a node runs in {} already", dir.display()), "give another --dir"),
+    let lock = DirLock::take(&dir).map_err(|error| match Exit::of(&error) {
+        Exit::Conflict if running::runs(&dir) => {
+            Exit::Conflict.hinted(format!("a node runs in {} already", dir.display()), "give another --dir")
+        }
         _ => error,
     })?;
     orphans::wait(&dir, || orphans::find(&dir)).await?;
+    Host::this().record_in(&dir)?;
     Ok((dir, lock))
 }
 

@@ -30,6 +30,9 @@ pub struct KeyArgs {
     /// Keys (one per line) that open the live page at /ui from any address
     #[arg(long, value_name = "FILE")]
     admin_key_file: Option<PathBuf>,
+    /// Start without API keys although the last server on this port required them
+    #[arg(long)]
+    pub allow_unauthenticated: bool,
 }
 
 /// Text that is never printed by accident. Parsing accepts anything, because clap repeats a value that it refuses.

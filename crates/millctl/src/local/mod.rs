@@ -14,21 +14,25 @@ mod hosts;
 pub mod join;
 mod keys;
 mod loading;
+mod logs;
 mod model;
 mod node_args;
-mod orphans;
+mod obstacles;
+pub mod orphans;
 mod place;
+pub mod port_guard;
 mod process;
+mod restored;
 pub mod serve;
 mod specs;
 mod state_dir;
 pub mod summaries;
 mod watcher;
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use millrace_api::probes::HealthServer;
@@ -47,15 +51,19 @@ use self::crew::Crew;
 use self::join::token::{DEFAULT_TTL, Tokens};
 pub use self::keys::Secret;
 use self::loading::{Loading, TICK};
+use self::logs::log_tail;
 pub use self::model::HubArgs;
 use self::model::Settings;
 use self::node_args::NodeArgs;
 pub use self::place::{Place, was_told_of};
+use self::port_guard::{Guard, History};
+use self::process::binary;
 pub use self::process::{Order, State};
-use self::process::{binary, log_tail};
+use self::restored::Restored;
 use self::specs::Specs;
 pub use self::watcher::View;
 use self::watcher::{Watcher, missing};
+use super::api_address::{ApiAddress, browsable};
 use super::cluster_file::ClusterFile;
 use super::exit::Exit;
 use super::front;
@@ -63,6 +71,8 @@ use super::running;
 
 /// Time that open answers have when the door closes.
 const FRONT_WAIT_MAX: Duration = Duration::from_secs(1);
+/// When all processes have run for this long and the cluster is not ready, the user is told why.
+const STALL_MAX: Duration = Duration::from_secs(5);
 
 /// Where progress is told, one line at a time.
 pub type Say = Arc<dyn Fn(&str) + Send + Sync>;
@@ -123,7 +133,8 @@ async fn check_before_download(args: &UpArgs) -> Result<()> {
         Server::new(&args.tls(), true).await?;
         // It is not kept: during a download, clients should be refused and not left waiting.
         bind_api(args).await?;
-        state_dir::check(args)?;
+        let dir = args.dir.clone().or_else(|| state_dir::default_of(args));
+        History::read(args.address()).check(args, dir.as_deref())?;
     }
     Ok(())
 }
@@ -160,11 +171,6 @@ fn watch_for_stop(args: &NodeArgs) -> Result<Shutdown> {
     Ok(shutdown)
 }
 
-/// Only a visit over loopback needs no admin key.
-fn browsable(http: SocketAddr) -> SocketAddr {
-    if http.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, http.port()).into() } else { http }
-}
-
 /// The one line on standard output. Nobody may be reading it.
 fn announce(what: &str) {
     use std::io::Write;
@@ -174,15 +180,15 @@ fn announce(what: &str) {
 
 /// How a client on this machine reaches a local cluster.
 pub struct Endpoint {
-    pub url: String,
+    pub api: ApiAddress,
     pub key: Option<String>,
 }
 
 impl Endpoint {
     pub fn of(dir: &Path) -> Result<Self> {
-        let http = ClusterFile::load(dir)?.http.filter(|_| running::runs(dir));
-        let http = http.ok_or_else(|| Exit::NotFound.error(format!("no cluster is running in {}", dir.display())))?;
-        Ok(Self { url: format!("http://{}", browsable(http)), key: keys::stored(dir) })
+        let api = ApiAddress::of(dir, &ClusterFile::load(dir)?).filter(|_| running::runs(dir));
+        let api = api.ok_or_else(|| Exit::NotFound.error(format!("no cluster is running in {}", dir.display())))?;
+        Ok(Self { api, key: keys::stored(dir) })
     }
 }
 
@@ -210,6 +216,11 @@ pub struct Local {
     /// What the cluster says of itself.
     pub view: watch::Receiver<View>,
     is_temporary: bool,
+    /// The flag that names this server in a command.
+    selector: String,
+    guard: Option<Guard>,
+    /// `None` once it is reported.
+    restored: Option<Restored>,
     settings: Settings,
     crew: Arc<Crew>,
     watching: JoinHandle<Place>,
@@ -227,6 +238,9 @@ impl Local {
         let place = Place::open(args, http).await?;
         let (dir, specs) = (place.dir.clone(), Specs::new(args.clone(), settings.clone(), bin, &place)?);
         let is_temporary = place.temporary;
+        let selector = format!("--port {}", http.port());
+        let guard = place.guard.clone();
+        let restored = (!is_temporary).then(|| Restored::new(args, &place, selector.clone()));
         let (processes, crew) = (specs.all(&place)?, Arc::new(Crew::new(say.clone())));
         let (stop_watching, stop_front) = (Shutdown::new(), Shutdown::new());
         let (watcher, view, gateways) = Watcher::new(place, specs, &crew)?;
@@ -235,7 +249,22 @@ impl Local {
         args.hosts.instructions(&dir).iter().for_each(|line| say(line));
         processes.into_iter().for_each(|spec| crew.start(spec));
         let watching = tokio::spawn(watcher.run(stop_watching.clone()));
-        Ok(Self { http, dir, is_temporary, settings, crew, view, watching, stop_watching, front, stop_front, say })
+        Ok(Self {
+            http,
+            dir,
+            is_temporary,
+            selector,
+            guard,
+            restored,
+            settings,
+            crew,
+            view,
+            watching,
+            stop_watching,
+            front,
+            stop_front,
+            say,
+        })
     }
 
     /// Waits until the cluster serves, says so, and lets machines join that get the `model` from there. Returns only with an error.
@@ -284,10 +313,17 @@ impl Local {
         let (mut told, mut loading) = (Vec::new(), Loading::new(self.say.clone()));
         let deadline = tokio::time::sleep(wait);
         tokio::pin!(deadline);
+        let mut loaded_at = None;
+        let mut explained = Vec::new();
         loop {
             let (states, seen) = (board.borrow_and_update().clone(), view.borrow_and_update().clone());
             if let Some(failed) = states.iter().find(|state| state.failed.is_some()) {
                 return Err(self.gave_up(failed));
+            }
+            match (&self.guard, seen.auth_required) {
+                (Some(guard), Some(false)) => return Err(guard.setting_is_lost()),
+                (_, Some(true)) => self.guard = None,
+                _ => {}
             }
             for state in states.iter().filter(|state| seen.has(state)) {
                 if !told.contains(&state.name) {
@@ -298,7 +334,24 @@ impl Local {
             }
             let missing = missing(&states, &seen);
             if missing.is_empty() {
+                self.report_restored(&seen).await;
                 return Ok(());
+            }
+            if states.iter().all(|state| state.serves || state.dismissed) {
+                loaded_at.get_or_insert_with(Instant::now);
+            }
+            let mut reasons = obstacles::kept(&states, &seen, &self.selector);
+            if !reasons.is_empty() {
+                self.report_restored(&seen).await;
+            } else if explained.is_empty() && loaded_at.is_some_and(|at| at.elapsed() > STALL_MAX) {
+                reasons = obstacles::all(&states, &seen, &self.selector);
+            }
+            for reason in reasons {
+                if !explained.contains(&reason) {
+                    loading.clear();
+                    (self.say)(&format!("not ready: {reason}"));
+                    explained.push(reason);
+                }
             }
             loading.show(&states);
             tokio::select! {
@@ -310,6 +363,14 @@ impl Local {
         }
     }
 
+    async fn report_restored(&mut self, view: &View) {
+        let Some(restored) = self.restored.take() else { return };
+        let lines = restored.settle(view).await;
+        for line in lines.unwrap_or_else(|error| vec![format!("note: cannot list what was restored: {error:#}")]) {
+            (self.say)(&line);
+        }
+    }
+
     fn gave_up(&self, state: &State) -> anyhow::Error {
         let why = state.failed.as_deref().unwrap_or_default();
         Exit::Failed.error(format!("{} {why}; the end of its log:{}", state.name, self.tail(&state.name)))
@@ -317,7 +378,12 @@ impl Local {
 
     fn too_slow(&self, missing: &[String], wait: Duration) -> anyhow::Error {
         let tails: String = missing.iter().map(|name| format!("\n  {name}:{}", self.tail(name))).collect();
-        Exit::Timeout.error(format!("not ready after {} s: {}{tails}", wait.as_secs(), missing.join(", ")))
+        let message = format!("not ready after {} s: {}{tails}", wait.as_secs(), missing.join(", "));
+        let states = self.states();
+        if states.iter().any(|state| state.starts == 1 && !state.serves && !state.dismissed) {
+            return Exit::Timeout.hinted(message, "a process is still loading; raise --wait");
+        }
+        Exit::Timeout.hinted(message, obstacles::all(&states, &self.view.borrow(), &self.selector).join("; "))
     }
 
     fn tail(&self, name: &str) -> String {

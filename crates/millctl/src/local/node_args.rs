@@ -235,6 +235,10 @@ impl NodeArgs {
         flags.into_iter().flatten().chain(self.lora_modules.iter().map(adapter)).collect()
     }
 
+    pub const fn has_disk_cache(&self) -> bool {
+        self.kv_disk_size.is_some()
+    }
+
     /// The disk tier of the node `name`.
     fn disk(&self, dir: &Path, name: &str) -> Vec<String> {
         let Some(size) = self.kv_disk_size else { return Vec::new() };

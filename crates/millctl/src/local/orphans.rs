@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use millrace_core::node::DRAIN_MAX_US;
 use millrace_net::telemetry::tell;
 
+use crate::dir_lock::DirLock;
 use crate::exit::Exit;
 use crate::running;
 
@@ -63,9 +64,12 @@ pub fn mark(dir: &Path, is_temporary: bool) -> Result<()> {
     marked.with_context(|| path.display().to_string())
 }
 
+pub fn is_temporary(dir: &Path) -> bool {
+    dir.join(TEMPORARY_MARK).exists()
+}
+
 /// Removes this user's temporary directories in `parent` whose launcher is gone, once their processes have ended.
 pub async fn sweep(parent: &Path) {
-    let is_marked = |dir: &Path| dir.join(TEMPORARY_MARK).exists();
     // `DirEntry::metadata` follows no link.
     let is_own = |entry: &fs::DirEntry| {
         entry.file_name().as_bytes().starts_with(TEMPORARY_PREFIX.as_bytes())
@@ -74,12 +78,12 @@ pub async fn sweep(parent: &Path) {
     let own = fs::read_dir(parent).into_iter().flatten().flatten().filter(is_own);
     let own: Vec<PathBuf> = own.filter_map(|entry| entry.path().canonicalize().ok()).collect();
     for dir in own {
-        if is_marked(&dir)
+        if is_temporary(&dir)
             && !running::runs(&dir)
             && wait(&dir, || find(&dir)).await.is_ok()
-            && let Ok(_lock) = running::lock(&dir)
+            && let Ok(_lock) = DirLock::take(&dir)
             // A start with `--dir` may have taken it meanwhile.
-            && is_marked(&dir)
+            && is_temporary(&dir)
             && let Err(error) = fs::remove_dir_all(&dir)
         {
             tell(&format!("note: cannot remove {}, which a killed start left: {error}", dir.display()));
@@ -108,7 +112,7 @@ mod tests {
         let [killed, running, adopted] = [(); 3].map(|()| left_in(scratch.path()));
         let linked = left_in(elsewhere.path());
         std::os::unix::fs::symlink(&linked, temporary_dir(scratch.path())).unwrap();
-        let _lock = running::lock(&running).unwrap();
+        let _lock = DirLock::take(&running).unwrap();
         mark(&adopted, false).unwrap();
         sweep(scratch.path()).await;
         assert_eq!([killed, running, adopted, linked].map(|dir| dir.exists()), [false, true, true, true]);

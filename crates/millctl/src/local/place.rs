@@ -3,7 +3,7 @@
 //! `lock`, `cluster.json`, `certs/` (authority; one folder for each process, `admin` among them), `logs/NAME.log`, `NAME/` (a
 //! replica's log). A second start in the same folder finds all of it, and the replicas that were taken in and out since.
 
-use std::fs::{self, File};
+use std::fs;
 use std::iter;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
@@ -12,10 +12,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use millrace_core::message::Role;
 use millrace_net::pki::Authority;
+use millrace_net::telemetry::tell;
 
+use super::port_guard::{Guard, History};
 use super::{UpArgs, keys, names, orphans, state_dir};
+use crate::api_address::ApiAddress;
 use crate::cluster_file::{ClusterFile, CoordinatorEntry, FILE, NodeEntry, VERSION};
+use crate::dir_lock::DirLock;
 use crate::exit::Exit;
+use crate::host::Host;
 use crate::{certs, running};
 
 /// Where coordinators listen: below the ports that systems give to sockets which ask for any (Linux: from 32,768 on), so that none of those is given a
@@ -25,6 +30,9 @@ const QUIET_PORTS: Range<u16> = 16_384..32_768;
 const DRAWN_PORTS_MAX: usize = 32;
 /// The operator's name in its certificate.
 const ADMIN: &str = "admin";
+/// The file that a coordinator locks in its directory.
+const LOG_LOCK: &str = "lock";
+const LOCAL_LOCK_PREFIX: &str = "millrace-lock-";
 
 /// What is different from what the folder knew.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -42,15 +50,22 @@ pub struct Place {
     pub dir: PathBuf,
     pub file: ClusterFile,
     pub temporary: bool,
+    /// The model of the last start in this folder.
+    pub former_model: Option<PathBuf>,
+    /// Set while the port may only be served once `auth.required` is confirmed.
+    pub guard: Option<Guard>,
     /// The address of `--listen`.
     ip: Option<IpAddr>,
-    _lock: File,
+    lock: DirLock,
     _note: Option<running::Note>,
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
         keys::remove(&self.dir);
+        for entry in &self.file.coordinators {
+            remove_lock_link(&self.dir.join(&entry.name));
+        }
         if self.temporary {
             let _ = fs::remove_dir_all(&self.dir);
         } else {
@@ -71,18 +86,49 @@ impl Place {
         };
         fs::create_dir_all(dir.join("logs")).with_context(|| dir.display().to_string())?;
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
-        let lock = claim.map_or_else(|| running::lock(&dir), |claim| Ok(claim.lock))?;
+        let lock = claim.map_or_else(|| DirLock::take(&dir), |claim| Ok(claim.lock))?;
         orphans::mark(&dir, temporary)?;
         orphans::sweep(&std::env::temp_dir()).await;
         let former = dir.join(FILE).exists().then(|| ClusterFile::load(&dir)).transpose()?;
         if let Some(former) = &former {
             orphans::wait(&dir, || former.pids().find(|pid| was_told_of(&dir, *pid))).await?;
         }
+        let history = History::read(args.address());
+        let guard = history.check(args, Some(&dir))?;
+        let former_model = former.as_ref().map(|former| former.model.clone());
         let file = describe(args, &dir, former, http)?;
         make_certs(&dir, &file)?;
+        ApiAddress::record_tls(&dir, args.tls_cert.as_deref())?;
         file.save(&dir)?;
+        history.record(args, &dir);
+        let host = Host::this();
+        if let Some(last) = Host::last_in(&dir).filter(|last| last.name != host.name) {
+            tell(&format!("note: {} was last used on the host {}", dir.display(), last.name));
+        }
+        host.record_in(&dir)?;
         let note = running::state_dir().and_then(|state| running::note(&state, &dir).ok());
-        Ok(Self { dir, file, temporary, ip: args.listen.map(|listen| listen.ip()), _lock: lock, _note: note })
+        let ip = args.listen.map(|listen| listen.ip());
+        let place = Self { dir, file, temporary, former_model, guard, ip, lock, _note: note };
+        for entry in place.file.coordinators.iter().filter(|entry| !entry.removed) {
+            place.prepare_log_lock(entry)?;
+        }
+        Ok(place)
+    }
+
+    /// A coordinator needs `flock` for its Raft log. Without it, the lock file becomes a link to a local one; [`DirLock`] excludes other
+    /// machines.
+    fn prepare_log_lock(&self, entry: &CoordinatorEntry) -> Result<()> {
+        let log_dir = self.dir.join(&entry.name);
+        remove_lock_link(&log_dir);
+        if self.lock.has_flock() {
+            return Ok(());
+        }
+        let link = log_dir.join(LOG_LOCK);
+        let local = std::env::temp_dir().join(format!("{LOCAL_LOCK_PREFIX}{:016x}", rand::random::<u64>()));
+        fs::create_dir_all(&log_dir).with_context(|| log_dir.display().to_string())?;
+        fs::File::create_new(&local).with_context(|| local.display().to_string())?;
+        let _ = fs::remove_file(&link);
+        std::os::unix::fs::symlink(&local, &link).with_context(|| link.display().to_string())
     }
 
     /// Takes note of who the members are; `members` is empty where that is not known. A new one is ours when it listens on this machine
@@ -109,8 +155,20 @@ impl Place {
     }
 
     pub fn issue(&self, entry: &CoordinatorEntry) -> Result<()> {
+        self.prepare_log_lock(entry)?;
         let certs = self.dir.join("certs");
         certs::issue(&Authority::load(&certs)?, &certs, Role::Coordinator, &entry.name).map(drop)
+    }
+}
+
+/// Undoes [`Place::prepare_log_lock`].
+fn remove_lock_link(log_dir: &Path) {
+    let link = log_dir.join(LOG_LOCK);
+    if let Ok(local) = fs::read_link(&link)
+        && local.file_name().is_some_and(|name| name.to_string_lossy().starts_with(LOCAL_LOCK_PREFIX))
+    {
+        let _ = fs::remove_file(local);
+        let _ = fs::remove_file(link);
     }
 }
 
@@ -126,9 +184,8 @@ fn describe(args: &UpArgs, dir: &Path, former: Option<ClusterFile>, http: Socket
     let (later, known): (Vec<_>, Vec<_>) = known.partition(|entry| entry.joined);
     if former.is_some() && known.len() != founders.len() {
         let (was, is) = (known.len(), founders.len());
-        return Err(
-            Exit::Conflict.error(format!("{} holds a cluster of {was} coordinators, not {is}; use another --dir", dir.display()))
-        );
+        let message = format!("{} holds a cluster of {was} coordinators, not {is}", dir.display());
+        return Err(Exit::Conflict.hinted(message, format!("give --coordinators {was} to keep its state, or another --dir")));
     }
     let fresh = founders.into_iter().zip(1..).skip(known.len());
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));

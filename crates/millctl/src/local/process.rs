@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::join::TOKEN_VARIABLE;
 use super::keys::Secret;
-use super::{Say, place};
+use super::{Say, logs, place};
 
 /// The first wait before a restart; doubles up to [`BACKOFF_MAX`].
 pub const BACKOFF_MIN: Duration = Duration::from_millis(200);
@@ -33,10 +33,6 @@ pub const STOP_WAIT_MAX: Duration = Duration::from_secs(8);
 const STOP_WAIT_EACH: Duration = Duration::from_millis(400);
 /// A node has this long to exit after its `--shutdown-timeout`.
 const EXIT_WAIT: Duration = Duration::from_secs(2);
-/// Lines of a log that are shown when a process fails.
-const LOG_LINES: usize = 15;
-/// Bytes at the end of a log that are searched for them.
-const LOG_BYTES: u64 = 16 << 10;
 
 /// The file name of a process's binary.
 pub const fn binary(kind: Role) -> &'static str {
@@ -179,7 +175,17 @@ impl Keeper {
     }
 
     /// Runs until told to stop.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        // A first start has no log yet.
+        let _ = logs::mark_start(&self.spec.log);
+        let bounded = logs::keep_bounded(self.spec.log.clone());
+        tokio::select! {
+            () = self.keep_running() => {}
+            () = bounded => {}
+        }
+    }
+
+    async fn keep_running(mut self) {
         let mut backoff = BACKOFF_MIN;
         loop {
             let born = Instant::now();
@@ -335,26 +341,11 @@ fn describe(status: std::io::Result<ExitStatus>) -> String {
     }
 }
 
-/// The last lines of a process's log, indented; empty when there are none.
-pub fn log_tail(log: &Path) -> String {
-    use std::io::{Read, Seek, SeekFrom};
-    let read = || {
-        let mut file = File::open(log)?;
-        let from = file.metadata()?.len().saturating_sub(LOG_BYTES);
-        file.seek(SeekFrom::Start(from))?;
-        let mut bytes = Vec::new();
-        file.take(LOG_BYTES).read_to_end(&mut bytes)?;
-        Ok::<_, std::io::Error>(String::from_utf8_lossy(&bytes).into_owned())
-    };
-    let text = read().unwrap_or_default();
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(LOG_LINES)..].iter().map(|line| format!("\n    {line}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use super::logs::log_tail;
     use super::*;
 
     struct Kept {

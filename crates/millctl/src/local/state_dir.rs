@@ -2,21 +2,21 @@
 //!
 //! The name follows the API's address, so that a restart finds the same tenants and keys, and servers at other addresses have their own.
 
-use std::fs::{self, DirBuilder};
+use std::fs::DirBuilder;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use millrace_net::telemetry::tell;
 
 use super::UpArgs;
+use crate::dir_lock::{self, DirLock};
 use crate::exit::Exit;
+use crate::host::Host;
 use crate::running;
 
-/// Holds the API's port while `auth.required` is set.
-const AUTH_MARK: &str = "auth-required";
 /// How long the previous server at this address has to finish stopping.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -24,11 +24,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A cluster's directory and its lock.
 pub struct Claim {
     pub dir: PathBuf,
-    pub lock: fs::File,
+    pub lock: DirLock,
 }
 
 /// The default directory; `None` for a temporary one.
-fn default_of(args: &UpArgs) -> Option<PathBuf> {
+pub fn default_of(args: &UpArgs) -> Option<PathBuf> {
     let address = args.address();
     let name = match args.listen.filter(|listen| listen.port() != 0) {
         _ if args.temporary_state || args.dir.is_some() => return None,
@@ -42,36 +42,39 @@ fn default_of(args: &UpArgs) -> Option<PathBuf> {
         }
         None => return None,
     };
-    running::own_dir(&name)
+    of_this_machine(&name)
 }
 
-/// Refuses to open a port that a stopped cluster in another default directory guarded with keys.
-pub fn check(args: &UpArgs) -> Result<()> {
-    let port = args.address().port();
-    let Some(own) = default_of(args).filter(|own| port != 0 && !own.exists() && !args.keys.are_required()) else { return Ok(()) };
-    let guarded = |dir: &PathBuf| fs::read_to_string(dir.join(AUTH_MARK)).is_ok_and(|held| held == port.to_string());
-    let others = own.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
-    let Some(other) = others.map(|entry| entry.path()).find(|dir| guarded(dir) && !running::runs(dir)) else { return Ok(()) };
-    let message =
-        format!("port {port} required API keys, whose tenants are in {}; these flags would start without them", other.display());
-    Err(Exit::Conflict.hinted(message, "give that directory as --dir to keep them, or another --dir to start afresh"))
-}
-
-/// Records for [`check`] whether the cluster in `dir` requires keys.
-pub fn mark(dir: &Path, port: u16, is_required: bool) -> std::io::Result<()> {
-    let path = dir.join(AUTH_MARK);
-    match (is_required, path.exists()) {
-        (true, _) => fs::write(path, port.to_string()),
-        (false, true) => fs::remove_file(path),
-        (false, false) => Ok(()),
+/// The directory `name`, or `name@HOST` if another machine that shares the home directory holds that.
+///
+/// The one that this host used last comes first. Otherwise any free one is taken, so that a renamed host keeps its keys.
+pub fn of_this_machine(name: &str) -> Option<PathBuf> {
+    let host = Host::this();
+    let mut dirs = running::own_dirs();
+    dirs.retain(|dir| dir.file_name().is_some_and(|found| found.to_string_lossy().split('@').next() == Some(name)));
+    dirs.sort_by_cached_key(|dir| {
+        let last = Host::last_in(dir).unwrap_or_default();
+        (last.name != host.name, last.machine_id != host.machine_id)
+    });
+    if let Some(dir) = dirs.iter().find(|dir| dir_lock::confirmed_holder(dir).is_none_or(|holder| holder.is_here)) {
+        return Some(dir.clone());
     }
+    let numbered = (2..dirs.len() + 2).map(|number| format!("{name}@{}@{number}", host.name));
+    let names = [name.to_owned(), format!("{name}@{}", host.name)].into_iter().chain(numbered);
+    names.filter_map(|name| running::own_dir(&name)).find(|dir| !dirs.contains(dir))
 }
 
 /// Makes and locks the default directory. `None` if the state is temporary, or `--dir` names its place.
 pub async fn claim(args: &UpArgs) -> Result<Option<Claim>> {
-    let Some(first) = default_of(args) else { return Ok(None) };
-    let (mut dir, until) = (first.clone(), Instant::now() + STOP_WAIT_MAX);
-    for attempt in 2u32.. {
+    let takes_any_port = args.address().port() == 0 && args.listen.is_none_or(|listen| listen.port() == 0);
+    let until = Instant::now() + STOP_WAIT_MAX;
+    for attempt in 1u32.. {
+        // Another machine may have taken the directory since the last attempt.
+        let Some(mut dir) = default_of(args) else { break };
+        // Any number of servers can ask for a free port.
+        if takes_any_port && attempt > 1 {
+            dir = format!("{}.{attempt}", dir.display()).into();
+        }
         if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(&dir) {
             // State that may exist is never passed over.
             if args.listen.is_some() || dir.symlink_metadata().is_ok() {
@@ -80,15 +83,15 @@ pub async fn claim(args: &UpArgs) -> Result<Option<Claim>> {
             tell(&format!("note: cannot make {}: {error}", dir.display()));
             break;
         }
-        match running::lock(&dir) {
+        match DirLock::take(&dir) {
             Ok(lock) => return Ok(Some(Claim { dir, lock })),
             Err(error) if Exit::of(&error) != Exit::Conflict || Instant::now() > until => return Err(error),
-            // Any number of servers can ask for a free port.
-            Err(_) if args.address().port() == 0 && args.listen.is_none_or(|listen| listen.port() == 0) => {
-                dir = format!("{}.{attempt}", first.display()).into();
-            }
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) if takes_any_port => continue,
+            Err(error) if attempt == 1 => tell(&format!("{error}; waiting for it to stop")),
+            Err(_) => {}
         }
+        // Two machines that start at once both give up, and must not meet again.
+        tokio::time::sleep(POLL_INTERVAL.mul_f64(rand::random_range(1.0..3.0))).await;
     }
     Ok(None)
 }

@@ -17,11 +17,12 @@ use tokio::time::timeout;
 
 use super::crew::Crew;
 use super::specs::Specs;
-use super::{Place, State, state_dir};
+use super::{Place, State, port_guard};
 use crate::ask::Asker;
 use crate::cluster::{Member, Status};
 use crate::cluster_file::CoordinatorEntry;
 use crate::front::Gateway;
+use crate::status::Node;
 use crate::table::{list, text};
 
 /// Time between two looks while something is missing.
@@ -30,6 +31,8 @@ const LOOK_SOON: Duration = Duration::from_millis(150);
 const LOOK_LATER: Duration = Duration::from_millis(600);
 /// Time for one answer.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Why a gateway that has caught up with the Raft log is not ready.
+const NO_USABLE_NODE: &str = "no usable node";
 
 /// What the cluster says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,6 +52,10 @@ pub struct View {
     pub known: Vec<String>,
     /// Those whose certificates are revoked.
     pub revoked: Vec<String>,
+    /// Nodes that are cordoned or draining.
+    pub cordoned: Vec<String>,
+    /// Why a gateway is not ready.
+    pub not_ready: Option<String>,
     /// `auth.required`, if a quorum vouches for it.
     pub auth_required: Option<bool>,
 }
@@ -71,7 +78,11 @@ impl View {
             Some(CoordinatorEntry::new(member.id, member.name.clone(), address))
         };
         // A cordon outlasts a restart of the cluster, and the node has joined all the same.
-        let joined = status.nodes.iter().filter(|node| node.usable || node.state == "cordoned");
+        let is_cordoned = |node: &Node| node.state == "cordoned" || node.state == "draining";
+        let joined = status.nodes.iter().filter(|node| node.usable || is_cordoned(node));
+        // A replica that still replays its log has old settings.
+        let has_caught_up = |member: &Value| member["not_ready"].is_null() || member["not_ready"] == NO_USABLE_NODE;
+        let current = list(&answer["members"]).iter().filter(|member| status.quorum && has_caught_up(member));
         let vouched = status.members.iter().filter(|_| status.quorum && !status.stale);
         Self {
             leader: status.leader.clone().filter(|_| status.quorum),
@@ -80,11 +91,9 @@ impl View {
             nodes: joined.map(|node| (node.name.clone(), node.pid)).collect(),
             // One that cannot be read makes the others no fewer: nobody is taken for gone then.
             members: vouched.map(seen).collect::<Option<_>>().unwrap_or_default(),
-            auth_required: list(&answer["members"])
-                .iter()
-                .filter(|_| status.quorum)
-                .filter_map(|member| member["auth_required"].as_bool())
-                .max(),
+            auth_required: current.filter_map(|member| member["auth_required"].as_bool()).max(),
+            not_ready: status.members.iter().find_map(|member| member.not_ready.clone()),
+            cordoned: status.nodes.iter().filter(|node| is_cordoned(node)).map(|node| node.name.clone()).collect(),
             known: status.nodes.iter().map(|node| node.name.clone()).collect(),
             revoked: revoked.map(|node| text(&node["name"])).collect(),
             unsettled: unsettled.map(|node| text(&node["name"])).collect(),
@@ -147,18 +156,18 @@ impl Watcher {
             }
             let pause = if missing(&states, &self.view.borrow()).is_empty() { LOOK_LATER } else { LOOK_SOON };
             tokio::select! {
-                            _ = stop.wait() => break,
-                            changed = self.board.changed() => if changed.is_err() { break },
-                            view = async {
-                                tokio::time::sleep(pause).await;
-                                look(&mut self.asker, &states).await
-                            } => {
-                                self.linked = linked(&self.asker, &states);
-                                self.follow(&view.members).await;
-            self.mark(view.auth_required);
-                                self.view.send_if_modified(|old| std::mem::replace(old, view.clone()) != view);
-                            }
-                        }
+                _ = stop.wait() => break,
+                changed = self.board.changed() => if changed.is_err() { break },
+                view = async {
+                    tokio::time::sleep(pause).await;
+                    look(&mut self.asker, &states).await
+                } => {
+                    self.linked = linked(&self.asker, &states);
+                    self.follow(&view.members).await;
+                    self.mark(view.auth_required);
+                    self.view.send_if_modified(|old| std::mem::replace(old, view.clone()) != view);
+                }
+            }
         }
         self.asker.close().await;
         self.place
@@ -179,12 +188,18 @@ impl Watcher {
         }
     }
 
-    fn mark(&self, auth_required: Option<bool>) {
-        let changed = auth_required.filter(|_| auth_required != self.view.borrow().auth_required);
-        if let Some((is_required, http)) = changed.zip(self.place.file.http)
-            && let Err(error) = state_dir::mark(&self.place.dir, http.port(), is_required)
+    fn mark(&mut self, auth_required: Option<bool>) {
+        let Some(is_required) = auth_required else { return };
+        if is_required {
+            self.place.guard = None;
+        }
+        if self.place.guard.is_some() || auth_required == self.view.borrow().auth_required {
+            return;
+        }
+        if let Some(http) = self.place.file.http
+            && let Err(error) = port_guard::record_setting(&self.place.dir, http, is_required)
         {
-            tell(&format!("note: cannot write to {}: {error}", self.place.dir.display()));
+            tell(&format!("note: cannot record auth.required for the next start: {error:#}"));
         }
     }
 
@@ -195,7 +210,8 @@ impl Watcher {
             let leader = view.leader.as_ref() == Some(&state.name);
             state.http.map(|address| Gateway { name: state.name.clone(), address, ready: view.has(state), leader })
         };
-        let gateways: Vec<Gateway> = states.iter().filter_map(gateway).collect();
+        let may_serve = self.place.guard.is_none();
+        let gateways: Vec<Gateway> = if may_serve { states.iter().filter_map(gateway).collect() } else { Vec::new() };
         self.gateways.send_if_modified(|old| std::mem::replace(old, gateways.clone()) != gateways);
         let former = self.place.file.clone();
         let of = |name: &str| states.iter().find(|state| state.name == name);

@@ -6,8 +6,11 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
+use crate::api_address::client_for;
 use crate::exit::Exit;
+use crate::local::Endpoint;
 use crate::output::Shape;
+use crate::servers;
 use crate::table::{Column, Page, column};
 
 const OUTPUT_TOKENS: u64 = 4;
@@ -23,6 +26,9 @@ pub struct TestArgs {
     /// Base URL of the API
     #[arg(long, default_value = "http://127.0.0.1:8080")]
     url: String,
+    /// The API port of a server on this machine, in place of --url
+    #[arg(long, conflicts_with = "url")]
+    port: Option<u16>,
     /// API key
     #[arg(long, env = "MILLRACE_API_KEY", hide_env_values = true)]
     key: Option<String>,
@@ -34,8 +40,12 @@ pub async fn run(args: &TestArgs) -> Result<()> {
     if !args.url.starts_with("http://") && !args.url.starts_with("https://") {
         return Err(Exit::Usage.error(format!("{:?}: expected an http:// or https:// URL", args.url)));
     }
-    let url = format!("{}/v1/completions", args.url.trim_end_matches('/').trim_end_matches("/v1"));
-    let client = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT).build()?;
+    let base = match args.port {
+        Some(port) => Endpoint::of(&servers::at_port(port)?)?.api.local_url(),
+        None => args.url.clone(),
+    };
+    let url = format!("{}/v1/completions", base.trim_end_matches('/').trim_end_matches("/v1"));
+    let client = client_for(&url)?.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT).build()?;
     // Secrets made from files often end in a newline.
     let key = args.key.as_deref().map(str::trim).filter(|key| !key.is_empty());
     let mut rows = Vec::new();

@@ -11,7 +11,7 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use data_encoding::HEXLOWER;
 use millrace_net::pki::Authority;
 use millrace_net::telemetry::tell;
@@ -20,7 +20,7 @@ use serde_json::json;
 use crate::dates::rfc3339;
 use crate::exit::Exit;
 use crate::output::{Shape, write_out};
-use crate::running;
+use crate::servers::{Access, LocalServer};
 use crate::table::{Column, Page, column};
 
 pub const DEFAULT_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -146,13 +146,13 @@ pub enum TokenCommand {
         #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = parse_ttl)]
         ttl: Duration,
         #[command(flatten)]
-        cluster: ClusterDir,
+        cluster: LocalServer,
     },
     /// List the tokens, without their secrets
     #[command(after_help = "Example:\n  millctl token list")]
     List {
         #[command(flatten)]
-        cluster: ClusterDir,
+        cluster: LocalServer,
         #[command(flatten)]
         shape: Shape,
     },
@@ -162,24 +162,15 @@ pub enum TokenCommand {
         /// The token, or its id from `millctl token list`
         token: String,
         #[command(flatten)]
-        cluster: ClusterDir,
+        cluster: LocalServer,
     },
 }
 
-#[derive(Args, Debug)]
-pub struct ClusterDir {
-    /// The cluster's directory [default: that of the newest local cluster]
-    #[arg(long, env = "MILLRACE_DIR")]
-    dir: Option<PathBuf>,
-}
-
-impl ClusterDir {
-    fn tokens(self) -> Result<Tokens> {
-        let none =
-            || Exit::NotFound.hinted("no local cluster is running", "run this on the machine that runs `millctl serve --listen`");
-        let dir = self.dir.or_else(running::newest).ok_or_else(none)?;
-        crate::cluster_file::ClusterFile::load(&dir).map(|_| Tokens(dir))
-    }
+fn tokens_of(server: &LocalServer, access: Access) -> Result<Tokens> {
+    let none =
+        || Exit::NotFound.hinted("no local cluster is running", "run this on the machine that runs `millctl serve --listen`");
+    let dir = server.resolve(access)?.ok_or_else(none)?;
+    crate::cluster_file::ClusterFile::load(&dir).map(|_| Tokens(dir))
 }
 
 const COLUMNS: &[Column] = &[column("ID", "id"), column("EXPIRES", "expires"), column("STATE", "state")];
@@ -187,7 +178,7 @@ const COLUMNS: &[Column] = &[column("ID", "id"), column("EXPIRES", "expires"), c
 pub fn run(command: TokenCommand) -> Result<()> {
     match command {
         TokenCommand::Create { ttl, cluster } => {
-            let (command, expires) = cluster.tokens()?.invite(ttl)?;
+            let (command, expires) = tokens_of(&cluster, Access::Change)?.invite(ttl)?;
             tell(&format!("valid until {expires}, for any number of machines:"));
             write_out(&format!("{command}\n")).map(drop)
         }
@@ -195,11 +186,11 @@ pub fn run(command: TokenCommand) -> Result<()> {
             let state = |expires| if SystemTime::now() < expires { "valid" } else { "expired" };
             let row =
                 |(path, expires): (PathBuf, _)| json!({"id": id(&path), "expires": rfc3339(expires), "state": state(expires)});
-            let answer = json!({"tokens": cluster.tokens()?.all().into_iter().map(row).collect::<Vec<_>>()});
+            let answer = json!({"tokens": tokens_of(&cluster, Access::Read)?.all().into_iter().map(row).collect::<Vec<_>>()});
             shape.print(&answer, &Page::new().objects("token", "id", COLUMNS, &answer["tokens"]))
         }
         TokenCommand::Delete { token, cluster } => {
-            let tokens = cluster.tokens()?;
+            let tokens = tokens_of(&cluster, Access::Change)?;
             let wanted = token.parse::<Token>().map_or(token, |token| id(&tokens.file(&token.secret)));
             let found = tokens.all().into_iter().find(|(path, _)| id(path) == wanted);
             let (path, _) = found.ok_or_else(|| Exit::NotFound.hinted("no such token", "`millctl token list` shows the ids"))?;

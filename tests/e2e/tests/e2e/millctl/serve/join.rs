@@ -29,17 +29,21 @@ async fn a_machine_joins_from_another_network_namespace() {
     assert!(join(&first, &second, "10.77.0.1").await.starts_with("10.77.0.2:"));
 }
 
-/// A process that holds a new network namespace until it is dropped.
-async fn namespace() -> Child {
+/// A process that holds new network and UTS namespaces until it is dropped.
+pub(super) async fn namespace() -> Child {
     let mut command = Command::new("unshare");
-    command.args(["--net", "sh", "-c", "echo ready; read _"]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+    command
+        .args(["--net", "--uts", "sh", "-c", "echo ready; read _"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true);
     let mut holder = command.spawn().expect("unshare is installed");
     let line = BufReader::new(holder.stdout.take().unwrap()).lines().next_line().await.unwrap();
     assert_eq!(line.as_deref(), Some("ready"), "no network namespace can be made here");
     holder
 }
 
-async fn ip(machine: &Machine, line: &str) {
+pub(super) async fn ip(machine: &Machine, line: &str) {
     assert!(machine.command("ip".as_ref(), line).status().await.unwrap().success(), "ip {line}");
 }
 

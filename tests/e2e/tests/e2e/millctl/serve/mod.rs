@@ -4,12 +4,19 @@ mod flags;
 mod help;
 mod join;
 mod killed;
+mod ports;
+mod restored;
+mod several;
+mod shared_home;
 mod state;
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 
 use millrace_e2e::WAIT_MAX;
+use millrace_e2e::http;
 use millrace_e2e::launch::{Launch, Process};
 use millrace_e2e::process::{Ended, binary};
 use tempfile::TempDir;
@@ -17,16 +24,20 @@ use tokio::process::Command;
 
 use crate::fixtures::{files, tiny_chat_model};
 
+const SERVE: &str = "serve org/tiny@v2 --served-model-name m --chat-template chat.jinja --checksum-engine 0";
+
 /// A user's home on a machine, which may have a network namespace of its own.
 struct Machine {
-    home: TempDir,
+    home: Arc<TempDir>,
     /// A process in the namespace.
     namespace: Option<u32>,
+    /// A library that its programs preload.
+    preload: Option<PathBuf>,
 }
 
 impl Machine {
     fn new(namespace: Option<u32>) -> Self {
-        Self { home: tempfile::tempdir().unwrap(), namespace }
+        Self { home: Arc::new(tempfile::tempdir().unwrap()), namespace, preload: None }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -36,11 +47,12 @@ impl Machine {
     fn command(&self, program: &Path, line: &str) -> Command {
         let mut command = Command::new(self.namespace.map_or(program, |_| Path::new("nsenter")));
         if let Some(pid) = self.namespace {
-            command.args(["--net", "--target", &pid.to_string()]).arg(program);
+            command.args(["--net", "--uts", "--target", &pid.to_string()]).arg(program);
         }
         command.args(line.split_whitespace()).current_dir(self.home.path()).stdin(Stdio::null()).kill_on_drop(true);
         command.env_clear().envs(std::env::vars().filter(|(name, _)| ["PATH", "LD_LIBRARY_PATH"].contains(&name.as_str())));
         command.env("HOME", self.home.path()).env("HF_HUB_OFFLINE", "1").env("CUDA_VISIBLE_DEVICES", "");
+        command.envs(self.preload.iter().map(|library| ("LD_PRELOAD", library)));
         command
     }
 
@@ -87,6 +99,14 @@ struct Running {
 }
 
 impl Running {
+    fn address(&self) -> SocketAddr {
+        self.ready.split_once("://").unwrap().1.parse().unwrap()
+    }
+
+    async fn status_without_key(&self) -> u16 {
+        http::send(self.address(), "GET", "/v1/models", "").await.unwrap().status
+    }
+
     async fn stop(mut self) {
         self.process.stop("TERM").await.ok();
     }

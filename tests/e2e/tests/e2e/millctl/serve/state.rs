@@ -1,6 +1,6 @@
 //! What `serve` keeps across a restart, what stops a start before any download, and a node on two hosts.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 
 use millrace_e2e::http::{self, bearer};
@@ -9,17 +9,7 @@ use millrace_e2e::process::{address, binary, home};
 use millrace_e2e::{WAIT_MAX, eventually, prompt, tiny_model, turns};
 use serde_json::json;
 
-use super::{Machine, Running, give_model};
-
-const SERVE: &str = "serve org/tiny@v2 --served-model-name m --chat-template chat.jinja --checksum-engine 0";
-
-fn at(server: &Running) -> SocketAddr {
-    server.ready.strip_prefix("http://").unwrap().parse().unwrap()
-}
-
-async fn status_without_key(server: &Running) -> u16 {
-    http::send(at(server), "GET", "/v1/models", "").await.unwrap().status
-}
+use super::{Machine, SERVE, give_model};
 
 #[tokio::test]
 async fn a_restart_keeps_tenants_settings_and_responses_and_another_server_has_its_own() {
@@ -42,19 +32,19 @@ async fn a_restart_keeps_tenants_settings_and_responses_and_another_server_has_i
     machine.fails(&format!("{line} --coordinators 3"), 6, "required API keys").await;
     // Another model, at that.
     let server = machine.start("millctl", &format!("{line} --dtype f32")).await;
-    assert_eq!(status_without_key(&server).await, 401);
+    assert_eq!(server.status_without_key().await, 401);
     let path = format!("/v1/responses/{}", stored["id"].as_str().unwrap());
     assert_eq!(http::get_with(http, &path, key).await.unwrap().ok(), stored);
     let any_port = format!("{SERVE} --http 127.0.0.1:0");
     let others = tokio::join!(machine.start("millctl", &any_port), machine.start("millctl", &any_port));
     for other in [others.0, others.1] {
-        assert_eq!(status_without_key(&other).await, 200);
+        assert_eq!(other.status_without_key().await, 200);
         other.stop().await;
     }
     server.stop().await;
 
-    let server = machine.start("millctl", &format!("{line} --temporary-state")).await;
-    assert!(status_without_key(&server).await == 200 && server.said.contains("end with this process"));
+    let server = machine.start("millctl", &format!("{line} --temporary-state --allow-unauthenticated")).await;
+    assert!(server.status_without_key().await == 200 && server.said.contains("end with this process"));
     server.stop().await;
 }
 
@@ -64,6 +54,7 @@ async fn a_start_that_cannot_succeed_or_would_be_open_says_so_once_before_any_do
     let (machine, taken) = (Machine::new(None), TcpListener::bind("127.0.0.1:0").unwrap());
     std::fs::write(machine.path("empty"), "\n").unwrap();
     std::fs::write(machine.path("empty.yaml"), "api-key:\n").unwrap();
+    std::fs::write(machine.path("blank.yaml"), "\n").unwrap();
     let in_use = format!("--http {}", taken.local_addr().unwrap());
     for (flags, variable, reason) in [
         ("--api-key-file missing", None, "--api-key-file missing"),
@@ -74,6 +65,7 @@ async fn a_start_that_cannot_succeed_or_would_be_open_says_so_once_before_any_do
         ("--tls-cert missing --tls-key missing", None, "missing"),
         ("--ssl-ca-certs ca.pem", None, "--ssl-ca-certs is not supported"),
         ("--config empty.yaml", None, "api-key: it has no value"),
+        ("--config blank.yaml", None, "the file is empty"),
         ("", Some(("VLLM_API_KEY", "")), "VLLM_API_KEY or --api-key is empty"),
         ("", Some(("VLLM_APIKEY", "secret")), "VLLM_APIKEY is not read"),
         ("", Some(("MILLRACE_TLS_CERT", "cert.pem")), "MILLRACE_TLS_CERT is not read"),
@@ -105,7 +97,7 @@ async fn vllms_lines_for_two_hosts_serve_one_node() {
     let follower = machine.start("millctl", &format!("{line} --node-rank 1 --headless --certs cluster/certs/decode-1")).await;
     leader.ready = leader.process.ready().await;
     let body = json!({"model": model, "prompt": prompt(1, 20), "max_tokens": 4, "ignore_eos": true}).to_string();
-    assert_eq!(http::send(at(&leader), "POST", "/v1/completions", body).await.unwrap().ok()["usage"]["completion_tokens"], 4);
+    assert_eq!(http::send(leader.address(), "POST", "/v1/completions", body).await.unwrap().ok()["usage"]["completion_tokens"], 4);
     leader.stop().await;
     follower.stop().await;
 }
