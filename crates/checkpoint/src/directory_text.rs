@@ -11,9 +11,9 @@ use crate::template_file::named_template;
 use crate::text::{CONTRADICTION, TextSettings, guarded};
 use crate::{CheckpointError, ModelConfig, TextCodec, directory_vocabulary, template_deepseek, template_mistral, tiktoken};
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use tokenizers::{AddedToken, DecoderWrapper, PreTokenizerWrapper, Tokenizer};
+use tokenizers::{AddedToken, AddedVocabulary, DecoderWrapper, PreTokenizerWrapper, Tokenizer};
 
 /// Largest tokenizer.json (the largest in use have 33 MB).
 pub(crate) const TOKENIZER_BYTES_MAX: u64 = 256 << 20;
@@ -68,6 +68,7 @@ pub(crate) fn open(
         .collect();
     let named = files.special_tokens();
     special.extend(named.clone());
+    files.override_tokens(&mut tokenizer, &named)?;
     // Without tokenizer.json nothing else marks the tokens that only config.json names.
     files.add_tokens(&mut tokenizer, if bytes.is_some() { &named } else { &special })?;
     let wants_opening = |bos: &u32| match &bytes {
@@ -221,6 +222,36 @@ impl<'a> Files<'a> {
         fields.filter_map(|(name, token)| Some((name.clone(), content(token)?))).collect()
     }
 
+    /// Gives the tokenizer's own added tokens the options in `added_tokens_decoder`. An entry there replaces all options of its token.
+    fn override_tokens(&self, tokenizer: &mut Tokenizer, named: &SpecialTokens) -> Result<()> {
+        let Some(entries) = self.settings["added_tokens_decoder"].as_object() else { return Ok(()) };
+        // In transformers, these classes load tokenizer.json whole and cannot unmark its special tokens. Others take only its vocabulary.
+        let class = self.settings["tokenizer_class"].as_str().unwrap_or_default();
+        let keeps_special = ["PreTrainedTokenizer", "PreTrainedTokenizerFast", "TokenizersBackend"].contains(&class);
+        let vocabulary = tokenizer.get_added_vocabulary();
+        let mut tokens: BTreeMap<u32, AddedToken> = vocabulary.get_added_tokens_decoder().clone().into_iter().collect();
+        let mut is_changed = false;
+        for entry in entries.values() {
+            let Some(mut token) = added_token(entry) else { continue };
+            let Some(own) = vocabulary.get_vocab().get(&token.content).and_then(|id| tokens.get_mut(id)) else { continue };
+            if token == *own {
+                continue;
+            }
+            if named.values().any(|text| *text == token.content) || (keeps_special && own.special) {
+                token.special = true;
+                token.normalized = entry["normalized"].as_bool().unwrap_or(false);
+            }
+            *own = token;
+            is_changed = true;
+        }
+        if !is_changed {
+            return Ok(());
+        }
+        // The library never unmarks a special token, so all are added anew. In the order of their ids, they get the same ids.
+        tokenizer.with_added_vocabulary(AddedVocabulary::new());
+        self.add(tokenizer, tokens.into_values().collect())
+    }
+
     /// Adds the tokens that the files list and the tokenizer lacks, in the order of their ids, which gives new ones those ids.
     fn add_tokens(&self, tokenizer: &mut Tokenizer, named: &SpecialTokens) -> Result<()> {
         let lists = [&self.settings, &self.special].map(|file| [&file["additional_special_tokens"], &file["extra_special_tokens"]]);
@@ -242,8 +273,12 @@ impl<'a> Files<'a> {
         if missing.is_empty() {
             return Ok(());
         }
+        self.add(tokenizer, missing)
+    }
+
+    fn add(&self, tokenizer: &mut Tokenizer, tokens: Vec<AddedToken>) -> Result<()> {
         let broken = |reason| CheckpointError::malformed(&self.directory.join("tokenizer_config.json"), "added tokens", reason);
-        guarded(|| tokenizer.add_tokens(missing)).map(drop).map_err(broken)
+        guarded(|| tokenizer.add_tokens(tokens)).map(drop).map_err(broken)
     }
 
     /// Whether the opening token is still to be put before a text: `LlamaTokenizer` of transformers 4 does that itself, and DeepSeek's

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use crate::common::{alphabet, tiny};
-use millrace_checkpoint::{ChatOptions, Checkpoint};
+use millrace_checkpoint::{ChatOptions, Checkpoint, TokenCache};
 use serde_json::{Map, Value, json};
 
 /// The tiny model's configuration with these files.
@@ -325,4 +325,59 @@ type f = (_: {
     assert_eq!(render(tree), declared("interface parameters {\n  next?: parameters\n}\ntype f = (_: parameters) => any;"));
     let unknown = render(json!({"parameters": {"properties": {"a": {"const": 1}}}, "name": "f"}));
     assert_eq!(unknown, r#"[{"function": {"name": "f", "parameters": {"properties": {"a": {"const": 1}}}}, "type": "function"}]"#);
+}
+
+/// A model whose tokenizer.json lowercases text, and has `<s>` (257), `<t>` (258) with the options `own`, and `<u>` (259).
+fn with_token_options(own: &[&str], settings: Value) -> Checkpoint {
+    let token = |id: u32, content: &str, options: &[&str]| {
+        let mut token = json!({"id": id, "content": content});
+        for option in ["lstrip", "rstrip", "single_word", "normalized", "special"] {
+            token[option] = options.contains(&option).into();
+        }
+        token
+    };
+    let mut all: Value = serde_json::from_slice(&tokenizer().1).unwrap();
+    all["normalizer"] = json!({"type": "Lowercase"});
+    all["added_tokens"] = json!([token(257, "<s>", &["special"]), token(258, "<t>", own), token(259, "<u>", &[])]);
+    open(&[file("tokenizer.json", all), file("tokenizer_config.json", settings)])
+}
+
+#[test]
+fn options_in_added_tokens_decoder_replace_those_in_tokenizer_json() {
+    let cases: [(&str, &str, &[u32], &[u32]); 4] = [
+        ("lstrip", "a <t> b", &[97, 258, 32, 98], &[97, 32, 258, 32, 98]),
+        ("rstrip", "a <t>\nb", &[97, 32, 258, 98], &[97, 32, 258, 10, 98]),
+        ("single_word", "a<t>", &[97, 60, 116, 62], &[97, 258]),
+        ("normalized", "<T>", &[258], &[60, 116, 62]),
+    ];
+    for (option, text, with, without) in cases {
+        let settings = |value: bool| json!({"added_tokens_decoder": {"258": {"content": "<t>", option: value}}});
+        let set = with_token_options(&[], settings(true));
+        assert_eq!(encode(&set, text), with, "{option}");
+        assert_eq!(encode(&with_token_options(&[option], settings(false)), text), without, "{option}");
+        assert_eq!(encode(&with_token_options(&[option], json!({"added_tokens_decoder": {}})), text), with, "{option}");
+        assert_eq!(encode(&set, "<s><u>"), [257, 259], "the other tokens keep their ids");
+        assert_eq!(set.fingerprint(), with_token_options(&[], json!({})).fingerprint(), "releases gave both one fingerprint");
+
+        // The token cache and the fast tokenizer follow the options too.
+        let scope = TokenCache::new(1 << 20).scope(1, &[7; 32], "m");
+        let long = format!("{text}<s>").repeat(4000);
+        let expected = [with, &[257]].concat().repeat(4000);
+        let codec = set.text.unwrap().remembering(scope);
+        assert!(codec.encode(&long).unwrap() == expected, "{option}");
+        assert!(codec.encode(&long).unwrap() == expected, "{option}, from the cache");
+    }
+}
+
+/// The expected texts follow transformers 5.27.1.
+#[test]
+fn added_tokens_decoder_says_which_tokens_are_special() {
+    let decoded = |own: &[&str], special: bool, mut settings: Value| {
+        settings["added_tokens_decoder"] = json!({"258": {"content": "<t>", "special": special}});
+        with_token_options(own, settings).text.unwrap().decode(&[257, 258, 259], true).unwrap()
+    };
+    assert_eq!(decoded(&[], true, json!({})), "<u>");
+    assert_eq!(decoded(&["special"], false, json!({"tokenizer_class": "GPT2Tokenizer"})), "<t><u>");
+    assert_eq!(decoded(&["special"], false, json!({"tokenizer_class": "GPT2Tokenizer", "eos_token": "<t>"})), "<u>");
+    assert_eq!(decoded(&["special"], false, json!({"tokenizer_class": "PreTrainedTokenizerFast"})), "<u>");
 }
