@@ -47,6 +47,8 @@ const CACHE_HITS: Metric = ("millrace.cache.hit_tokens", "Cached prompt tokens b
 const CACHE_MISSES: Metric = ("millrace.cache.missed_tokens", "Prompt tokens that were computed, by the cause of the miss");
 const CACHE_SAVED: Metric =
     ("millrace.cache.saved_prefill_seconds", "Predicted prefill time of the cached tokens, in whole seconds");
+const TOKENIZER_FALLBACKS: Metric =
+    ("millrace.tokenizer.fallbacks", "Long texts that the slow tokenizer encoded, by reason: building, memory, tokenizer, text");
 const RESPONSES_STORED: Metric = ("millrace.responses.stored", "Responses that were to be stored: ok, or with an error's code");
 const KV_MOVED: Metric = ("millrace.kv.moved", "KV that went from node to node for requests of this gateway");
 const KV_EXPOSED: Metric = ("millrace.kv.exposed_time", "KV transfer time that did not overlap with prefill");
@@ -303,6 +305,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(CACHE_SAVED, |app| {
         of_cache(app, "tier", |totals| totals.saved_prefill_us.into_iter().map(|(tier, us)| (tier, us / 1_000_000)).collect())
     });
+    counter(TOKENIZER_FALLBACKS, |_| tokenizer_fallbacks());
     gauge(MODEL_NODES, model_nodes);
     gauge(MODEL_HELD, held_requests);
     gauge(POOL_NODES, |app| of_pools(app, |pools, role| pools.nodes(role) as u64));
@@ -373,6 +376,11 @@ fn of_cache(app: &App, label: &'static str, read: fn(Totals) -> BTreeMap<String,
             .map(move |(name, value)| (value, vec![KeyValue::new("model", model.clone()), KeyValue::new(label, name)]))
     };
     app.dispatcher.gateway().models.names().into_iter().flat_map(of_model).collect()
+}
+
+fn tokenizer_fallbacks() -> Values {
+    let counts = millrace_checkpoint::tokenizer_fallbacks();
+    counts.into_iter().map(|(reason, count)| (count, vec![KeyValue::new("reason", reason)])).collect()
 }
 
 fn of_queues(app: &App, read: fn(&QueueStats) -> u64) -> Values {

@@ -101,6 +101,8 @@ pub use tensor::{QUANT_BLOCK, TensorType, TensorView};
 pub use text::{TEXT_BYTES_MAX, TextCodec};
 #[doc(hidden)]
 pub use text_cache::{TokenCache, TokenScope};
+#[doc(hidden)]
+pub use text_fast::tokenizer_fallbacks;
 
 use mapping::MappedFile;
 use std::path::{Path, PathBuf};

@@ -5,8 +5,9 @@
 use crate::control_tokens::{BREAK, ControlTokens, makers_sanitize};
 use crate::template::{ChatTemplate, ChatTemplates};
 use crate::text_cache::{Cuts, TokenScope};
-use crate::text_fast::FastEncoder;
+use crate::text_fast::{FastEncoder, LONG_TEXT_BYTES};
 use crate::{ChatOptions, DecodeStream, Special, TemplateTraits, TextError, normalize_with_parts, stream};
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 use tokenizers::{Encoding, Token, Tokenizer};
@@ -71,7 +72,7 @@ pub struct TextCodec {
     /// See [`Self::remembering`].
     scope: Option<TokenScope>,
     cuts: Arc<OnceLock<Cuts>>,
-    fast: Arc<FastEncoder>,
+    pub(crate) fast: Arc<FastEncoder>,
     /// Token ids of the model; some tokenizers have more.
     vocab_size: usize,
 }
@@ -246,14 +247,28 @@ impl TextCodec {
             return Err(TextError::TooLong { bytes: text.len(), max: TEXT_BYTES_MAX });
         }
         let is_escaped = self.is_escaped(text);
-        let encode = |piece: &str, all_bytes: usize| {
+        let fast = if is_escaped { None } else { self.fast.get() };
+        let slow_bytes = Cell::new(0);
+        let encode = |piece: &str| {
             millrace_memory::check(encoding_bytes(piece))?;
-            let fast = (!is_escaped).then(|| self.fast.for_text(&self.tokenizer, all_bytes)).flatten();
-            fast.and_then(|fast| fast.encode(piece)).map_or_else(|| self.encode_plainly(piece, is_escaped), |ids| self.checked(ids))
+            if let Some(ids) = fast.and_then(|fast| fast.encode(piece)) {
+                return self.checked(ids);
+            }
+            slow_bytes.set(slow_bytes.get() + piece.len());
+            self.encode_plainly(piece, is_escaped)
         };
-        let Some(scope) = &self.scope else { return encode(text, text.len()) };
-        let pieces = self.cuts.get_or_init(|| Cuts::of(&self.tokenizer)).pieces(text);
-        scope.narrowed(&[is_escaped.into()]).encode(&pieces, encode)
+        let ids = match &self.scope {
+            Some(scope) => {
+                let pieces = self.cuts.get_or_init(|| Cuts::of(&self.tokenizer)).pieces(text);
+                scope.narrowed(&[is_escaped.into()]).encode(&pieces, encode)?
+            }
+            None => encode(text)?,
+        };
+        // The build starts only now, so that it does not take the memory that this text needed.
+        if slow_bytes.get() >= LONG_TEXT_BYTES {
+            self.fast.note_fallback(&self.tokenizer);
+        }
+        Ok(ids)
     }
 
     pub(crate) fn is_escaped(&self, text: &str) -> bool {

@@ -55,8 +55,8 @@ impl TokenScope {
         Self { key: blake3::keyed_hash(&self.key, salt).into(), ..self.clone() }
     }
 
-    /// The tokens of all `pieces`. `encode` gets each that is new, and the bytes of all those.
-    pub(crate) fn encode<E>(&self, pieces: &[&str], encode: impl Fn(&str, usize) -> Result<Vec<u32>, E>) -> Result<Vec<u32>, E> {
+    /// The tokens of all `pieces`. `encode` gets each that is new.
+    pub(crate) fn encode<E>(&self, pieces: &[&str], encode: impl Fn(&str) -> Result<Vec<u32>, E>) -> Result<Vec<u32>, E> {
         let key =
             |piece: &&str| *blake3::keyed_hash(&self.key, piece.as_bytes()).as_bytes().first_chunk().expect("a hash has 32 bytes");
         let keys: Vec<Key> = pieces.iter().map(key).collect();
@@ -64,11 +64,11 @@ impl TokenScope {
             let mut cache = self.cache.lock();
             keys.iter().map(|key| cache.get(key).cloned()).collect()
         };
-        let new_bytes = pieces.iter().zip(&known).filter(|(_, known)| known.is_none()).map(|(piece, _)| piece.len()).sum();
+        let new_bytes: usize = pieces.iter().zip(&known).filter(|(_, known)| known.is_none()).map(|(piece, _)| piece.len()).sum();
         let mut all = Vec::with_capacity(known.iter().flatten().map(|ids| ids.len()).sum::<usize>() + new_bytes / 3);
         for ((piece, key), known) in pieces.iter().zip(keys).zip(known) {
             let Some(ids) = known else {
-                let ids = encode(piece, new_bytes)?;
+                let ids = encode(piece)?;
                 all.extend_from_slice(&ids);
                 self.cache.lock().insert(self.tenant, key, ids[..].into(), size_of_val(&ids[..]));
                 continue;

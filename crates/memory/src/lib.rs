@@ -14,4 +14,6 @@ pub use allocator::fit_allocator_to_limits;
 pub use budget::{Budget, Hold, Reservation};
 #[doc(hidden)]
 pub use fair_cache::FairCache;
+#[doc(hidden)]
+pub use limit::SetAside;
 pub use limit::{Limit, SHORTAGE_PREFIX, Shortage, check, check_margin};

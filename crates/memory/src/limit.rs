@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::fs::read_to_string;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use bytesize::{ByteSize, MIB};
@@ -17,6 +18,9 @@ const UNCHECKED_BYTES_MAX: u64 = 16 * MIB;
 const MARGIN_AGE_MAX: Duration = Duration::from_millis(5);
 /// Begins the text of every [`Shortage`].
 pub const SHORTAGE_PREFIX: &str = "not enough memory";
+
+/// The sum of all [`SetAside`]s.
+static SET_ASIDE_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// One limit, and what it leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +74,8 @@ impl Limit {
 
     fn measure() -> Self {
         let all = [Self::machine(), Self::cgroup(), Self::resource()].into_iter();
-        all.flatten().min_by_key(|limit| limit.free_bytes).unwrap_or(Self::new("no limit", u64::MAX / 4)).less(MARGIN_BYTES)
+        let tightest = all.flatten().min_by_key(|limit| limit.free_bytes).unwrap_or(Self::new("no limit", u64::MAX / 4));
+        tightest.less(MARGIN_BYTES + SET_ASIDE_BYTES.load(Relaxed))
     }
 
     /// The machine's physical memory. `None` where the system does not tell.
@@ -89,6 +94,33 @@ impl Limit {
     fn of_cgroup(Cgroup { limit_bytes, stat }: &Cgroup) -> Self {
         let names = if number(stat, "total_rss").is_some() { ["total_rss", "total_shmem"] } else { ["anon", "shmem"] }; // v1, v2
         Self::new("the cgroup memory limit", *limit_bytes).less(names.iter().filter_map(|name| number(stat, name)).sum())
+    }
+}
+
+/// Memory for optional work in the background. Until this is dropped, [`Limit::tightest`] counts it as taken.
+#[derive(Debug)]
+pub struct SetAside(u64);
+
+impl SetAside {
+    /// Sets `bytes` aside if three times as much is free. What the work has allocated counts twice while it runs, and requests
+    /// must still find memory then.
+    ///
+    /// # Errors
+    /// Less is free.
+    pub fn new(bytes: u64) -> Result<Self, Shortage> {
+        let needed_bytes = bytes.saturating_mul(3);
+        let limit = Limit::tightest();
+        if needed_bytes > limit.free_bytes {
+            return Err(Shortage { needed_bytes, limit, is_final: true });
+        }
+        SET_ASIDE_BYTES.fetch_add(bytes, Relaxed);
+        Ok(Self(bytes))
+    }
+}
+
+impl Drop for SetAside {
+    fn drop(&mut self) {
+        SET_ASIDE_BYTES.fetch_sub(self.0, Relaxed);
     }
 }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::template::ChatTemplates;
 use crate::text::TextSettings;
-use crate::text_fast::{FastEncoder, LONG_TEXT_BYTES};
+use crate::text_fast::{Encoder, LONG_TEXT_BYTES};
 use crate::{Checkpoint, TextCodec};
 
 const ADDED: [&str; 7] = ["<|a|>", "<|a|>b", "[INST]", "<think>", "|><", "\n\n", "word"];
@@ -98,6 +98,7 @@ fn codec(tokenizer: Tokenizer) -> TextCodec {
 fn check(codec: &TextCodec, added: &[&str], random: &mut Random, name: &str) {
     let scope = TokenCache::new(1 << 20).scope(1, &[7; 32], "m");
     codec.encode_bare(&"a ".repeat(LONG_TEXT_BYTES / 2)).unwrap();
+    codec.fast.wait();
     for codec in [codec.clone(), codec.for_chats()] {
         let (remembering, mut text) = (codec.remembering(scope.clone()), String::new());
         for _ in 0..5 {
@@ -135,7 +136,7 @@ fn only_new_text_is_encoded_and_no_scope_sees_anothers() {
     let turn = |number: usize| format!("<|a|>{number}{}", " the".repeat(100));
     let encoded_bytes = |scope: &TokenScope, turns: usize| {
         let (text, bytes) = ((0..turns).map(turn).collect::<String>(), std::cell::Cell::new(0));
-        scope.encode(&cuts.pieces(&text), |piece, _| Ok::<_, ()>(vec![bytes.replace(bytes.get() + piece.len()) as u32])).unwrap();
+        scope.encode(&cuts.pieces(&text), |piece| Ok::<_, ()>(vec![bytes.replace(bytes.get() + piece.len()) as u32])).unwrap();
         bytes.get() / turn(0).len()
     };
     let own = cache.scope(1, &[1; 32], "m");
@@ -150,10 +151,9 @@ fn only_new_text_is_encoded_and_no_scope_sees_anothers() {
 #[test]
 fn the_fast_encoder_takes_the_common_pipelines() {
     for number in 0..4 {
-        assert!(
-            FastEncoder::default().for_text(&tokenizer(&pipelines()[number], || false), usize::MAX).is_some(),
-            "pipeline {number}"
-        );
+        let codec = codec(tokenizer(&pipelines()[number], || false));
+        codec.encode_bare(&"a ".repeat(LONG_TEXT_BYTES / 2)).unwrap();
+        assert!(codec.fast.wait().is_some(), "pipeline {number}");
     }
 }
 
@@ -180,8 +180,8 @@ mod slow {
     fn the_fast_encoder_agrees_on_every_character() {
         let characters: Vec<char> = ('\0'..'\u{20000}').collect();
         for number in [0, 2] {
-            let (slow, fast) = (tokenizer(&pipelines()[number], || false), FastEncoder::default());
-            let fast = fast.for_text(&slow, usize::MAX).unwrap();
+            let slow = tokenizer(&pipelines()[number], || false);
+            let fast = Encoder::of(&slow).unwrap();
             let differs = |some: &&[char]| {
                 let text: String = some.iter().map(|character| format!("{character}'s{character}\u{323}")).collect();
                 fast.encode(&text).is_some_and(|ids| ids != slow.encode_fast(text.as_str(), false).unwrap().get_ids())
