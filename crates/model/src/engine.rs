@@ -59,6 +59,7 @@ pub struct ModelEngine {
     pub(crate) gpu: Option<GpuDetails>,
     pub(crate) warnings: Vec<(String, String)>,
     pub(crate) schedules_async: bool,
+    pub(crate) weight_format: Option<String>,
     draft_model: Option<Box<DraftModel>>,
     head: Option<Box<Head>>,
     image_encoder: Option<ImageEncoder>,
@@ -212,6 +213,7 @@ impl ModelEngine {
             config_digest: checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest),
             sampler: Sampler { vocabulary, processors: Processors::default() },
             speculation: Speculation::new(0, draft_rows_max),
+            weight_format: None,
             draft_model: None,
             head: None,
             image_encoder: None,
@@ -535,6 +537,10 @@ impl Engine for ModelEngine {
 
     fn warnings(&self) -> Vec<(String, String)> {
         self.warnings.clone()
+    }
+
+    fn weight_format(&self) -> Option<String> {
+        self.weight_format.clone()
     }
 
     fn config_digest(&self) -> Option<[u8; 32]> {

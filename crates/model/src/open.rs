@@ -11,7 +11,7 @@ use millrace_c10d::memory::release_cached;
 use millrace_checkpoint::hub::{Files, Hub, Requirements};
 use millrace_checkpoint::{Checkpoint, CheckpointError, ModelSpec, WeightFiles};
 use millrace_kernels::KvSlab;
-use millrace_options::{SpeculativeConfig, SpeculativeMethod};
+use millrace_options::{SpeculativeConfig, SpeculativeMethod, Weights};
 use millrace_types::engine::Engine;
 use millrace_types::layout::{KvCacheDtype, KvLayout};
 use millrace_types::message::ModelIdentity;
@@ -143,6 +143,7 @@ impl Request<'_> {
                     engine.allow_draft_rows(steps.rows);
                 }
                 engine.schedules_async = schedules_async;
+                engine.weight_format = Some(self.weight_format(&checkpoint));
                 engine.offer_adapters(&self.lora, declared);
                 let slab = engine.slab().clone();
                 (Box::new(engine), slab)
@@ -157,6 +158,22 @@ impl Request<'_> {
         let name = self.model.name.map_or_else(|| checkpoint.default_name(), str::to_owned);
         let identity = checkpoint.identity(&name, self.compute.cached_as(self.model.dtype), self.model.block_tokens);
         Ok(Opened { engine, slab, identity, positions: checkpoint.spec().max_positions })
+    }
+
+    /// See [`Engine::weight_format`]. A `--weights` that changes no weight is left out.
+    fn weight_format(&self, checkpoint: &Checkpoint) -> String {
+        let activations = match self.model.dtype {
+            Dtype::Bf16 => "bf16",
+            Dtype::F32 => "f32",
+        };
+        // The CUDA backend keeps weights as the file has them.
+        let converts = !self.has_device_pool() && crate::cpu::converts_weights(checkpoint, self.compute.weights, self.model.dtype);
+        let weights = match self.compute.weights {
+            Weights::Bf16 if converts => "bf16",
+            Weights::Q8_0 if converts => "q8_0",
+            Weights::Kept | Weights::Bf16 | Weights::Q8_0 => "file",
+        };
+        format!("{activations}-{weights}")
     }
 
     /// Opens a rank's device.

@@ -287,6 +287,12 @@ pub trait Engine: Send {
         Vec::new()
     }
 
+    /// Names what changes the numbers in its KV although the fingerprint omits it: the type of the activations, and any conversion of
+    /// the weights at load. Storage keeps the KV of different formats apart, and uses the name as a file's, so it must not change.
+    fn weight_format(&self) -> Option<String> {
+        None
+    }
+
     /// The digest of the model's config alone. A coordinator without the weights admits only nodes that report its own.
     fn config_digest(&self) -> Option<[u8; 32]> {
         None

@@ -231,6 +231,20 @@ pub(crate) fn resident_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, compute:
     spec.weights().into_iter().filter_map(bytes).sum()
 }
 
+/// Whether `weights` keeps any matrix in another form than [`Weights::Kept`] does.
+pub(crate) fn converts_weights(checkpoint: &Checkpoint, weights: Weights, dtype: Dtype) -> bool {
+    let is_converted = |weight: &Weight| {
+        if checkpoint.quantized_weight_bytes(weight).is_some() {
+            return true;
+        }
+        let Some(stored) = checkpoint.tensor_type(&weight.name) else { return false };
+        let format = |weights| kept_format(stored, &weight.shape, weights, dtype);
+        kept_blocks(stored, Weights::Kept).is_some() || format(weights) != format(Weights::Kept)
+    };
+    let spec = checkpoint.spec();
+    weights != Weights::Kept && spec.weights().into_iter().any(|weight| weight.shape.len() > 1 && is_converted(weight))
+}
+
 /// The 5-bit and K-quant blocks that stay as the file has them.
 fn kept_blocks(stored: TensorType, weights: Weights) -> Option<BlockFormat> {
     match stored {

@@ -25,7 +25,7 @@ mod short_conv;
 pub(crate) use backend::Cpu;
 #[cfg(test)]
 pub(crate) use experts::{scores, tokens_of_experts};
-pub(crate) use linear::{Loader, resident_bytes};
+pub(crate) use linear::{Loader, converts_weights, resident_bytes};
 pub(crate) use matmul::libtorch_lacks_bf16;
 
 /// Elements of a step that are not worth waking a second thread for.

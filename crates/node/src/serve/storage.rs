@@ -76,7 +76,9 @@ impl Setup {
         }
         config.window_record_bytes = windows.as_ref().map_or(0, |windows| format.bytes_with(windows.window_pages() as u16) as u64);
         (config.hit_window_blocks, config.has_states) = (windows.as_ref().map_or(0, Windows::hit_blocks), has_states);
-        let own = |directory: Directory| directory.with_head(head).with_windows(windows.is_some());
+        let own = |directory: Directory| {
+            directory.with_head(head).with_windows(windows.is_some()).with_weight_format(engine.weight_format())
+        };
         let drive = |path: &PathBuf| match options.kv_disk_slots {
             Some(slots) => own(Directory::with_slots(path, format, slots)),
             None => own(Directory::new(Medium::Disk, path, format)),

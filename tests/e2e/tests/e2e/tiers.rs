@@ -7,6 +7,8 @@
 mod runs;
 #[path = "tiers/trouble.rs"]
 mod trouble;
+#[path = "tiers/weights.rs"]
+mod weights;
 
 use std::fs;
 use std::path::Path;

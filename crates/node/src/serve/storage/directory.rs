@@ -2,11 +2,12 @@
 //! A model whose records are packed has a second directory for those, and still reads the first. The pages of a draft head are
 //! records of the same names in a directory of their own, which a block may lack.
 //!
-//! A record is written under a temporary name and then renamed, so concurrent writers need no lock. Nothing is synced: a record that a
-//! power cut has torn fails its checksums. A file's modification time is its last use, or the end of its retention.
+//! A record is written under a temporary name and then renamed, so concurrent writers need no lock. Records are not synced for
+//! durability: one that a power cut has torn fails its checksums. A file's modification time is its last use, or the end of its retention.
 
 mod runs;
 mod shared;
+mod weights;
 
 use std::fs::{self, DirEntry, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
@@ -28,7 +29,7 @@ use rustix::fs::OFlags;
 
 pub(super) use self::runs::Temporary;
 use super::files::{
-    create, entries, file_name, is_full, is_gone, listing, make_directory, remove, repair_mode, touch_now, unless_full,
+    create, entries, file_name, is_full, is_gone, listing, make_directory, name_once, remove, repair_mode, touch_now, unless_full,
 };
 
 /// A writer's mark, or a temporary file, on shared storage belongs to a dead process once it is this old.
@@ -104,6 +105,10 @@ pub(super) struct Directory {
     head: Option<Format>,
     /// That of window records.
     windows: Option<Format>,
+    /// See [`weights`].
+    weight_format: Option<String>,
+    /// Whether another weight format has the model's released directories.
+    is_apart: AtomicBool,
     /// Names this process among the writers.
     writer: String,
     /// Whether the file system can bypass the page cache.
@@ -125,6 +130,8 @@ impl Directory {
             formats,
             head: None,
             windows: None,
+            weight_format: None,
+            is_apart: AtomicBool::new(false),
             writer,
             direct: AtomicBool::new(true),
             lock: Mutex::new(None),
@@ -230,7 +237,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Checks that records can be written. A disk's records of other models are deleted.
+    /// Checks that records can be written. A disk's records of other models and weight formats are deleted.
     pub(super) fn open(&self) -> io::Result<Opened> {
         self.claim_when_free()?;
         self.repair_modes();
@@ -241,6 +248,7 @@ impl Directory {
             unless_full(self.write_temporary(&trial, 0))?;
         }
         remove(&self.temporary())?;
+        self.choose_model_directories()?;
         let mut opened = Opened::default();
         // A mark that cannot be read only repeats evictions.
         opened.mark = fs::read_to_string(self.model().join(MARK)).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
@@ -396,16 +404,9 @@ impl Directory {
 
     /// The first process to mount the storage gives it its id.
     fn id(&self) -> io::Result<u64> {
-        let ids = self.root().join("id");
-        if entries(&ids)?.is_empty() {
-            // Renaming a directory fails if another process was faster.
-            let own = self.root().join("tmp").join(format!("id-{}", self.writer));
-            make_directory(&own.join(&self.writer))?;
-            if fs::rename(&own, &ids).is_err() {
-                fs::remove_dir_all(&own)?;
-            }
-        }
-        let id = entries(&ids)?.iter().filter_map(|path| u64::from_str_radix(file_name(path), 16).ok()).min();
+        let staged = self.root().join("tmp").join(format!("id-{}", self.writer));
+        let ids = name_once(&self.root().join("id"), &self.writer, &staged)?;
+        let id = ids.iter().filter_map(|id| u64::from_str_radix(id, 16).ok()).min();
         id.ok_or_else(|| io::Error::other("the directory `id` holds no id"))
     }
 
@@ -442,7 +443,7 @@ impl Directory {
     }
 
     fn model_of(&self, format: &Format) -> PathBuf {
-        self.root().join(HEXLOWER.encode(&format.directory()))
+        self.root().join(self.directory_name(format))
     }
 
     fn own_models(&self) -> impl Iterator<Item = PathBuf> {

@@ -70,6 +70,22 @@ pub(super) fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
+/// Puts an entry `name` into `directory` unless it has one, and returns the names there. Of several processes, only the first succeeds.
+/// `staged` is an unused path on the same file system.
+pub(super) fn name_once(directory: &Path, name: &str, staged: &Path) -> io::Result<Vec<String>> {
+    if entries(directory)?.is_empty() {
+        make_directory(&staged.join(name))?;
+        // Renaming a directory fails if another process was faster.
+        if let Err(error) = fs::rename(staged, directory) {
+            fs::remove_dir_all(staged)?;
+            if entries(directory)?.is_empty() {
+                return Err(error);
+            }
+        }
+    }
+    Ok(entries(directory)?.iter().map(|path| file_name(path).to_owned()).collect())
+}
+
 /// False if another process was faster.
 pub(super) fn remove(path: &Path) -> io::Result<bool> {
     fs::remove_file(path).map(|()| true).or_else(|error| if is_gone(&error) { Ok(false) } else { Err(error) })

@@ -237,3 +237,26 @@ fn a_size_below_one_block_names_its_flag() {
     let error = super::options::config(&options, 4096, None, 0).unwrap_err().to_string();
     assert_eq!(error, "--kv-disk-size is 100 bytes, but one KV block of this model takes 4096");
 }
+
+#[test]
+fn the_first_weight_format_adopts_released_records_and_no_other_reads_them() {
+    for medium in [Medium::Disk, Medium::Shared] {
+        let scratch = tempfile::tempdir().unwrap();
+        let open = |weight_format: Option<&str>| {
+            let opened = directory(medium, scratch.path(), 1).with_weight_format(weight_format.map(str::to_owned));
+            opened.open().unwrap();
+            opened
+        };
+        let has = |weight_format: &str, key: &Key| open(Some(weight_format)).stored_bytes(key).is_some();
+        let released = write(&open(None), 1, 1, 0)[0];
+        assert!(has("bf16-q8_0", &released), "{medium:?}");
+        let first = write(&open(Some("bf16-q8_0")), 2, 1, 0)[0];
+        assert!(open(None).stored_bytes(&first).is_some(), "{medium:?}: a release reads what the first format writes");
+
+        assert!(!has("bf16-file", &released) && !has("bf16-file", &first), "{medium:?}");
+        let second = write(&open(Some("bf16-file")), 3, 1, 0)[0];
+        assert!(has("bf16-file", &second), "{medium:?}");
+        assert!(!has("f32-file", &second) && !has("bf16-q8_0", &second), "{medium:?}");
+        assert_eq!(has("bf16-q8_0", &first), medium == Medium::Shared, "a disk keeps only one format");
+    }
+}
