@@ -187,7 +187,9 @@ impl Dispatcher {
         let (inbox, turn) = (self.0.inboxes.open(id), self.0.wakers.open(id));
         let request = Request::submit(now, self.0.gateway.clone(), id, spec, &mut &*self.0).inspect_err(|_| self.0.close(id))?;
         let nodes = request.state().running().into_iter().flat_map(request::Running::needs).map(|peer| peer.node).collect();
-        let ((sender, outputs), (mut took, stats)) = (mpsc::channel(EVENTS_MAX), oneshot::channel());
+        // The task keeps one place for a slow client's failure.
+        let (sender, outputs) = mpsc::channel(EVENTS_MAX + 1);
+        let (mut took, stats) = oneshot::channel();
         let task = run::Task::new(self.0.clone(), request, (inbox, turn), sender);
         let task = async move {
             let stats = task.run(took.closed()).await;

@@ -8,6 +8,7 @@ use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
 use millrace_control::types::{FailureKind, NodeEvent, Output, RequestStats};
 use millrace_core::ids::{AttemptId, NodeId, RequestId};
+use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep_until;
 
@@ -15,7 +16,8 @@ use super::inboxes::Inbox;
 use super::{CLIENT_WAIT_MAX, Inner};
 use crate::journal::Call;
 
-const SLOW_CLIENT: RequestInput = RequestInput::Cancel(FailureKind::SlowClient, "the client does not read");
+const CLIENT_GONE: RequestInput = RequestInput::Cancel(FailureKind::SlowClient, "the client is gone");
+const DOES_NOT_READ: &str = "the client does not read";
 
 pub(super) struct Task {
     inner: Arc<Inner>,
@@ -24,6 +26,8 @@ pub(super) struct Task {
     /// Its turn in the queue.
     turn: Arc<Notify>,
     outputs: mpsc::Sender<Output>,
+    /// A place in `outputs` for the failure of a client that does not read. It is used once, and no output follows it.
+    failure_place: Option<mpsc::OwnedPermit<Output>>,
     links_changed: watch::Receiver<u64>,
 }
 
@@ -42,7 +46,8 @@ impl Task {
         (inbox, turn): (Inbox, Arc<Notify>),
         outputs: mpsc::Sender<Output>,
     ) -> Self {
-        Self { links_changed: inner.nodes.changed(), inner, request, inbox, turn, outputs }
+        let failure_place = Some(outputs.clone().try_reserve_owned().expect("a new channel is open and empty"));
+        Self { links_changed: inner.nodes.changed(), inner, request, inbox, turn, outputs, failure_place }
     }
 
     /// Drives the request to its end and returns its statistics. `unwanted` completes when nobody will read them.
@@ -68,9 +73,9 @@ impl Task {
                 event = self.inbox.recv() => match event {
                     Some((from, event)) => RequestInput::Event(from, event),
                     None if self.inner.gateway.registry.stopping() => RequestInput::Cancel(FailureKind::Stopping, "the replica is stopping"),
-                    None => SLOW_CLIENT,
+                    None => self.slow_client(),
                 },
-                () = self.outputs.closed() => RequestInput::Cancel(FailureKind::SlowClient, "the client is gone"),
+                () = self.outputs.closed() => CLIENT_GONE,
                 _ = self.links_changed.changed() => RequestInput::Tick,
                 () = self.turn.notified(), if self.request.state().is_queued() => RequestInput::Tick,
                 () = sleep_until(self.request.deadline().into()) => RequestInput::Tick,
@@ -101,10 +106,31 @@ impl Task {
     }
 
     async fn deliver(&mut self, output: Output) {
-        self.inner.record(|call| call.delivered(Instant::now(), self.request.state().id(), &output));
-        if self.outputs.send_timeout(output, CLIENT_WAIT_MAX).await.is_err() {
-            self.feed(SLOW_CLIENT);
+        if self.failure_place.is_none() {
+            return;
         }
+        self.inner.record(|call| call.delivered(Instant::now(), self.request.state().id(), &output));
+        match self.outputs.send_timeout(output, CLIENT_WAIT_MAX).await {
+            Ok(()) => {}
+            Err(SendTimeoutError::Closed(_)) => self.feed(CLIENT_GONE),
+            Err(SendTimeoutError::Timeout(_)) => {
+                let cancel = self.slow_client();
+                self.feed(cancel);
+            }
+        }
+    }
+
+    /// Ends the client's outputs with the reason, and returns the input that cancels the request. The request itself may have
+    /// finished, but a client that has lost an output must not get later ones.
+    fn slow_client(&mut self) -> RequestInput {
+        if let Some(place) = self.failure_place.take() {
+            let id = self.request.state().id();
+            tracing::info!(request = %id, "request cancelled: {DOES_NOT_READ}");
+            let failure = Output::Failed { kind: FailureKind::SlowClient, detail: DOES_NOT_READ.into() };
+            self.inner.record(|call| call.delivered(Instant::now(), id, &failure));
+            place.send(failure);
+        }
+        RequestInput::Cancel(FailureKind::SlowClient, DOES_NOT_READ)
     }
 }
 
