@@ -66,7 +66,7 @@ GROUPS = (
     ),
     clusters(
         "API",
-        "agents api gateway isolation resumed_adapters stored_responses tenants",
+        "agents api gateway isolation resumed_adapters slow_client stored_responses tenants",
         "crates/api crates/proxy coordinator/src/http",
     ),
     clusters(

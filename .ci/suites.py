@@ -80,7 +80,8 @@ SUITES = (
     ),
     Suite(
         "namespaces",
-        "crates/net crates/millctl/src/local crates/model/src/ranks crates/node-main crates/node/src/serve/hosts.rs",
+        "crates/net crates/millctl/src/local crates/millctl/src/dir_lock.rs crates/model/src/ranks crates/node-main "
+        "crates/node/src/serve/hosts.rs",
         whole=("make test-namespaces",),
         cases=("make test-namespaces",),
         install="command -v ip || { apt-get update -qq && apt-get install -qqy iproute2; }",

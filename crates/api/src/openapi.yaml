@@ -135,7 +135,6 @@ paths:
           application/json:
             schema:
               type: object
-              required: [model]
               oneOf: [{required: [input]}, {required: [messages]}]
               properties:
                 model: {type: string}
@@ -385,9 +384,8 @@ components:
     Shared:
       description: Fields of every generation request
       type: object
-      required: [model]
       properties:
-        model: {type: string}
+        model: {type: string, description: Optional when one model is served}
         stream: {type: boolean}
         temperature: {type: number, minimum: 0, maximum: 2}
         top_p: {type: number, minimum: 0, maximum: 1}
@@ -579,6 +577,7 @@ components:
         documents: {type: array, items: {type: object}}
         mm_processor_kwargs: {type: object, description: How images are resized and tiled}
         reasoning_effort: {type: string}
+        verbosity: {enum: [low, medium, high]}
     ChatRequest:
       allOf:
         - $ref: "#/components/schemas/Shared"
@@ -745,6 +744,7 @@ components:
               type: object
               properties:
                 format: {type: object, required: [type], properties: {type: {enum: [text, json_object, json_schema]}, schema: {type: object}}}
+                verbosity: {enum: [low, medium, high]}
             metadata: {type: object}
             chat_template_kwargs: {type: object}
     Response:
@@ -851,7 +851,7 @@ components:
               properties: {type: {const: tool_definition}, definition: {$ref: "#/components/schemas/MessageTool"}}
     MessagePrompt:
       type: object
-      required: [model, messages]
+      required: [messages]
       properties:
         model: {type: string}
         system: {$ref: "#/components/schemas/Text"}
