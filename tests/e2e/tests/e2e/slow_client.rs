@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use millrace_e2e::cluster::{Cluster, Plan, gateway};
 use millrace_e2e::stream::{End, complete};
-use millrace_e2e::{WAIT_MAX, eventually, http, prompt, tiny_model};
+use millrace_e2e::{WAIT_MAX, eventually, http, prompt, tiny_model, turns};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -45,6 +45,8 @@ fn heap_kib(pid: u32) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_does_not_read_loses_its_request_and_is_told_why() {
+    // The node must fill the buffers before the waits end, and the test must sip in time.
+    let _turn = turns::alone().await;
     // The model's log probabilities make events of 1 KB, which soon fill the sockets' buffers.
     let plan = Plan { coordinators: 1, prefill: 0, decode: 1, kv_blocks: 4096, ..Plan::of(tiny_model()) };
     let flags = ["--batch-invariant", "--threads=1", "--hf-overrides", r#"{"max_position_embeddings": 32768}"#];
