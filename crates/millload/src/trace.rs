@@ -175,9 +175,8 @@ pub fn scaled_tokens(row: &TraceRow, trace_block: u32, block_tokens: u32) -> u64
 }
 
 /// Which traces are scaled to `--block-tokens` for each hash id. The others keep their lengths.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
-pub enum Scaling {
+pub(crate) enum Scaling {
     All,
     /// All but those that `millctl cache record` wrote.
     UnlessRecorded,
@@ -189,11 +188,16 @@ pub enum Scaling {
 /// # Errors
 /// A row whose ids do not fit its length; what [`read`] finds.
 pub fn plan(args: &TraceArgs) -> Result<Plan> {
-    plan_with(args.clone(), Scaling::All)
+    plan_scaled(args.clone(), Scaling::All)
 }
 
+/// With `keeps_lengths`, each id becomes as many tokens as it stands for.
 #[doc(hidden)]
-pub fn plan_with(mut args: TraceArgs, scaling: Scaling) -> Result<Plan> {
+pub fn plan_with(args: TraceArgs, keeps_lengths: bool) -> Result<Plan> {
+    plan_scaled(args, if keeps_lengths { Scaling::None } else { Scaling::All })
+}
+
+pub(crate) fn plan_scaled(mut args: TraceArgs, scaling: Scaling) -> Result<Plan> {
     let mut recorded = Recorded::read(&args.file, args.common.requests.unwrap_or(usize::MAX))?;
     let file = args.file.display().to_string();
     let expected = "`input_length` and `output_length`, or the token counts of an API's `usage`";

@@ -84,7 +84,7 @@ pub fn main(args: &PlanArgs) -> Result<Verdict> {
         What::Verify(verify) => check(verify),
         What::Make(workload) => {
             let plan = match workload {
-                Workload::Trace(trace) => trace::plan_with(trace.clone(), args.scaling)?,
+                Workload::Trace(trace) => trace::plan_scaled(trace.clone(), args.scaling)?,
                 _ => workload.plan()?,
             };
             plan.save(&args.out)?;

@@ -7,7 +7,7 @@ use clap::Args;
 use millload::plan::{Plan, Slo};
 use millload::retry::Retries;
 use millload::summary::About;
-use millload::trace::{Scaling, TraceArgs, plan_with};
+use millload::trace::{TraceArgs, plan_with};
 use millload::workload::{ArrivalKind, Workload};
 use millrace_files::text::Lines;
 
@@ -85,7 +85,7 @@ impl WorkloadArgs {
         }
         let (file, trace_block, by_session) =
             (self.file.clone(), self.trace_block, self.by_session || self.max_concurrency.is_some());
-        plan_with(TraceArgs { file, trace_block, output_scale: None, by_session, common }, Scaling::None)
+        plan_with(TraceArgs { file, trace_block, output_scale: None, by_session, common }, true)
     }
 
     /// How its clients behave at `speed`.
