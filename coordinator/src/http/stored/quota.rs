@@ -147,9 +147,26 @@ impl Quotas {
         let Some(usage) = self.tenants.get_mut(&tenant) else { return };
         usage.swept = Some((span.end, span.end - span.start));
         let Some(counted) = counted else { return };
+        // A write that was counted before the sweep may finish after it. Its tenant must stay known, or a deletion would leave it.
+        let may_have_write = usage.bytes > 0 && counted.removed == 0;
         (usage.bytes, usage.shared) = (counted.bytes + usage.written_bytes, counted.shared);
-        if usage.bytes == 0 {
+        if usage.bytes == 0 && !may_have_write {
             self.tenants.remove(&tenant);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_whose_first_write_outlasts_a_sweep_is_swept_when_it_is_deleted() {
+        let now = Instant::now();
+        let mut quotas = Quotas::new(1 << 30, Duration::from_secs(3600));
+        quotas.reserve(now, Owner(1), 100).unwrap();
+        quotas.begin_sweep(Owner(1));
+        quotas.end_sweep(Owner(1), now..now, Some(Counted::default()));
+        assert_eq!(quotas.due(now, |_| false), [(Owner(1), Standing::Deleted)]);
     }
 }
