@@ -62,6 +62,10 @@ impl ApiError {
             FailureKind::NoCapacity if detail.starts_with(millrace_control::types::SLO_MISSED_PREFIX) => {
                 (StatusCode::TOO_MANY_REQUESTS, "objective")
             }
+            FailureKind::NoCapacity if detail.starts_with(millrace_control::types::SESSIONS_FULL_PREFIX) => {
+                let error = Self::new(StatusCode::TOO_MANY_REQUESTS, "session_capacity", detail);
+                return Self { retry_after_s: Some(millrace_control::types::SESSION_RETRY_AFTER_S), ..error };
+            }
             FailureKind::NoCapacity => (StatusCode::TOO_MANY_REQUESTS, "capacity"),
             FailureKind::Attempts => (StatusCode::BAD_GATEWAY, "attempts_failed"),
             FailureKind::Rejected => (StatusCode::BAD_REQUEST, "rejected"),

@@ -67,6 +67,16 @@ pub struct SessionStats {
     pub evicted: u64,
     /// Turns that had to wait for memory.
     pub delayed: u64,
+    /// The active sessions of all gateways.
+    pub cluster_active: u64,
+    /// The blocks that the nodes' caches hold together.
+    pub capacity_blocks: u64,
+    /// The tokens of a block.
+    pub block_tokens: u32,
+    /// New sessions that got 429 after their wait.
+    pub refused: u64,
+    /// The time that delayed turns have waited.
+    pub delayed_us: u64,
 }
 
 #[derive(Debug, Default)]

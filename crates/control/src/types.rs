@@ -28,6 +28,12 @@ pub const ATTEMPTS_MAX: u16 = 4;
 /// Begins the detail of a request that waited at the gateway and is refused for its SLO.
 #[doc(hidden)]
 pub const SLO_MISSED_PREFIX: &str = "the SLO cannot be met: ";
+/// Begins the detail of a new session that has waited in vain for the cluster to have capacity.
+#[doc(hidden)]
+pub const SESSIONS_FULL_PREFIX: &str = "the cluster cannot take another session: ";
+/// `Retry-After` of that refusal, in seconds. Capacity comes free only as sessions end.
+#[doc(hidden)]
+pub const SESSION_RETRY_AFTER_S: u32 = 15;
 /// Bytes of a request's cache salt.
 pub const CACHE_SALT_BYTES_MAX: usize = 256;
 /// The tenant that requests without a key belong to; it exists once a leader was elected.

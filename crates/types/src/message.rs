@@ -21,6 +21,7 @@ mod options;
 mod pooling;
 mod request;
 mod roles;
+mod sessions;
 mod tagged;
 mod tags;
 #[cfg(test)]
@@ -44,6 +45,7 @@ pub use options::*;
 pub use pooling::*;
 pub use request::*;
 pub use roles::*;
+pub use sessions::*;
 pub use tiers::*;
 pub use trial::*;
 pub use upkeep::*;

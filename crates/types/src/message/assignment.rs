@@ -42,6 +42,8 @@ pub struct Assignment {
     pub light: bool,
     /// Whether a node may have died of this request.
     pub suspicion: Suspicion,
+    /// The session that the request is a turn of, if every gateway is to know of it.
+    pub session: Option<super::SessionTurn>,
     pub(super) unsupported: Option<u16>,
 }
 
@@ -62,6 +64,7 @@ impl Assignment {
             decodes_on_prefill_node: false,
             light: false,
             suspicion: Suspicion::None,
+            session: None,
             unsupported: None,
         }
     }

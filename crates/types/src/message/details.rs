@@ -41,6 +41,8 @@ pub struct NodeDetails {
     pub kv_offload: Option<crate::device::KvOffload>,
     /// What makes it slower than its hardware allows, each with its cure, for `millctl doctor`.
     pub warnings: Vec<(String, String)>,
+    /// The node answers [`Frame::ReportCacheUse`](super::Frame::ReportCacheUse).
+    pub reports_cache_use: bool,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

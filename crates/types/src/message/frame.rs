@@ -8,7 +8,7 @@ use super::{
     Assignment, AttemptFailed, FailKind, Fetch, FetchRequest, Hits, Message, NodeDetails, Offer, OpenTransfer, Options, Role,
     ScoredToken, Scores, Source, StoragePolicy, Ticket, TierLoad, TokenOut,
 };
-use super::{RoleChange, RoleReport, Trial, Work};
+use super::{CacheUse, RoleChange, RoleReport, Trial, Work};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, Epoch};
 use crate::version::Version;
@@ -100,6 +100,10 @@ pub enum Frame {
     Precopied(AttemptId, Option<u32>),
     /// The sequence is not coming, so its copy need not be held.
     PrecopyEnd(AttemptId),
+    /// From a coordinator: send [`Self::CacheUse`] on this link from now on.
+    ReportCacheUse,
+    /// From a node: its sessions, and how full its cache is.
+    CacheUse(CacheUse),
 }
 
 crate::kinds! {
@@ -143,12 +147,15 @@ crate::kinds! {
     111 rev 1 since 4: (precopy) => { Self::Precopy(precopy) }
     112 rev 1 since 4: (attempt, blocks) => { Self::Precopied(attempt, blocks) }
     113 rev 1 since 4: (attempt) => { Self::PrecopyEnd(attempt) }
+    // Sent only to a node that has reported the tag 161.
+    160 rev 1 since 4: () => { Self::ReportCacheUse }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
     72 rev 1 since 4: FetchRequest
     73 rev 1 since 4: ScoredToken
     74 rev 1 since 4: NodeDetails
+    161 rev 1 since 4: CacheUse
 }
 
 /// What takes the place of a frame that has a required option which this build does not know.
@@ -221,7 +228,7 @@ impl Frame {
             Self::Message(message) => message.may_send(role),
             Self::WeightsReady | Self::WeightsAnswer(_) => matches!(role, Role::Coordinator),
             Self::WeightsQuery(_) | Self::WeightsRead(_) => matches!(role, Role::Prefill | Role::Decode),
-            Self::ImagePiece(..) => matches!(role, Role::Coordinator),
+            Self::ImagePiece(..) | Self::ReportCacheUse => matches!(role, Role::Coordinator),
             Self::Migration(_, step) if step.is_from_gateway() => matches!(role, Role::Coordinator),
             Self::Migration(..) | Self::Precopy(_) | Self::Precopied(..) | Self::PrecopyEnd(_) => {
                 matches!(role, Role::Prefill | Role::Decode)
@@ -236,6 +243,7 @@ impl Frame {
             | Self::NodeDetails(_)
             | Self::RoleReport(_)
             | Self::Work(..)
+            | Self::CacheUse(_)
             | Self::Trial(..)
             | Self::SameHead(_)
             | Self::ImageRequest(_)

@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Assignment, Fetch, FetchRequest, NodeDetails, OpenTransfer, Options, ScoredToken, Ticket, TokenOut};
+use super::{Assignment, CacheUse, Fetch, FetchRequest, NodeDetails, OpenTransfer, Options, ScoredToken, Ticket, TokenOut};
 use crate::kinds::{AlignedVec, Field, KindError, Tag, read_fields, write_fields};
 use crate::version::Version;
 
@@ -86,6 +86,7 @@ tables! {
         81 optional: ttft_slo_us,
         82 optional: waited_us,
         83 optional: short_answer_tokens,
+        160 optional: session,
     }
     OpenTransfer includes assignment, unsupported {
         17 required since V3: window_from,
@@ -119,6 +120,12 @@ tables! {
         140 optional: engine_stalled_s,
         150 optional: kv_offload,
         151 optional: warnings,
+        161 optional: reports_cache_use,
+    }
+    CacheUse {
+        162 optional: load,
+        163 optional: shared_capacity_blocks,
+        164 optional: sessions,
     }
 }
 
@@ -182,15 +189,22 @@ payloads! {
     ScoredToken: TokenOut = token, ScoredToken::new;
 }
 
-/// It has no fixed part, and no request that an unknown entry could fail.
-impl Tagged for NodeDetails {
+/// A frame without a fixed part, and without a request that an unknown entry could fail.
+trait Report: Table + Default {}
+
+impl Report for NodeDetails {}
+impl Report for CacheUse {}
+
+impl<T: Report> Tagged for T {
     fn write(&self, out: &mut AlignedVec) {
         write_fields(&sorted_entries(self), out);
     }
 
     fn read(kind: Tag, archive: &AlignedVec) -> Result<Self, KindError> {
-        let (mut details, entries): (Self, Vec<Entry>) = (Self::default(), read_fields(kind, archive)?);
-        read_entries(&mut details, kind, &entries).map(|_| details)
+        let entries: Vec<Entry> = read_fields(kind, archive)?;
+        let mut report = Self::default();
+        read_entries(&mut report, kind, &entries)?;
+        Ok(report)
     }
 }
 

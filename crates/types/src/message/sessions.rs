@@ -1,0 +1,86 @@
+//! What gateways and nodes tell each other about agent sessions and the cache that holds them.
+//!
+//! A gateway names the session of a turn in its assignment. The node reports that turn to every gateway, so all of them know the
+//! cluster's sessions, whichever served them.
+
+use alloc::vec::Vec;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::identity::Owner;
+use crate::ids::BlockHash;
+
+/// A session as of one of its turns.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SessionTurn {
+    /// The session's number in the cluster.
+    pub session: u64,
+    /// The turns before this one.
+    pub turn: u32,
+    /// A hash of the client's session id, or 0.
+    pub client_id: u64,
+    /// The blocks by which the next turn is recognised, each with the length of the prefix that it ends.
+    pub marks: Vec<(BlockHash, u32)>,
+    /// The last block that was cached when the session was first seen.
+    pub root: Option<BlockHash>,
+    /// Leading blocks that the session shares with others, such as a system prompt.
+    pub shared_blocks: u32,
+    /// The prompt's blocks after those.
+    pub own_blocks: u32,
+    /// How long the session stays in the working set after this turn.
+    pub keep_s: u32,
+    /// Whether a further turn is expected. Otherwise the request is taken for a one-shot request, which is not in the working set.
+    pub is_continued: bool,
+}
+
+/// A turn that a node runs or has run.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SessionReport {
+    /// The session's tenant.
+    pub owner: Owner,
+    /// The turn, as its gateway described it.
+    pub turn: SessionTurn,
+    /// The time since the turn ended; `None` while it runs.
+    pub idle_us: Option<u64>,
+}
+
+impl SessionReport {
+    /// A report of `turn`.
+    #[must_use]
+    pub const fn new(owner: Owner, turn: SessionTurn, idle_us: Option<u64>) -> Self {
+        Self { owner, turn, idle_us }
+    }
+}
+
+/// How full a node's cache is. The cache is the larger of its pool and its disk.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CacheLoad {
+    /// The blocks that the cache holds, without pinned ones.
+    pub capacity_blocks: u64,
+    /// The blocks of the node's running sessions and of those that are expected back.
+    pub working_set_blocks: u64,
+    /// The blocks that the cache can take without evicting a history.
+    pub spare_blocks: u64,
+    /// How long the history that would be evicted next has been idle.
+    pub eviction_age_us: u64,
+}
+
+/// From a node to each gateway that has asked for it. Each field is an optional entry on the wire.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CacheUse {
+    /// The node's cache.
+    pub load: CacheLoad,
+    /// The blocks that the node's shared storage holds; 0 without any.
+    pub shared_capacity_blocks: u64,
+    /// The turns that have begun or ended since the last frame on this link. Running turns are repeated.
+    pub sessions: Vec<SessionReport>,
+}
+
+impl CacheUse {
+    /// The longest time between two reports of a running turn.
+    pub const REPEAT_US: u64 = 4_000_000;
+}
