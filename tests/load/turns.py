@@ -21,7 +21,7 @@ sys.path += [str(Path(__file__).resolve().parents[1] / folder) for folder in ("h
 
 import client
 import scripted
-from cluster import Cluster, Process, reserve_port, wait_for
+from cluster import ANY_PORT, Cluster, Process, reserve_port, wait_for
 from rounds import argument_parser, head, row
 
 MESSAGE_TOKENS = 350
@@ -93,6 +93,7 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, nargs="+", default=[10_000, 100_000, 1_000_000])
     parser.add_argument("--turns", type=int, default=20)
     parser.add_argument("--dynamo", metavar="PYTHON", help="of an environment with ai-dynamo")
+    parser.add_argument("--millproxy", action="store_true", help="measure millproxy, not the proxy within millctl")
     args = parser.parse_args()
     with Cluster(args.bin) as cluster, contextlib.ExitStack() as peers:
         model = scripted.Model(cluster.folder / "model", CONTEXT, None).folder
@@ -100,6 +101,11 @@ def main() -> None:
         cluster.up(model, f"{flags} --dtype f32 --checksum-engine 0 --speculative-tokens 0")
         status = cluster.query("cluster status")
         pids = [cluster.named("millctl")[0].pid, status["members"][0]["pid"], status["nodes"][0]["pid"]]
+        if args.millproxy:
+            gateway = status["members"][0]["http"]
+            proxy = cluster.spawn("proxy", f"millproxy --listen={ANY_PORT} --health={ANY_PORT} --gateways={gateway}")
+            cluster.url = proxy.url("http")
+            pids[0] = proxy.pid
         dynamo = peers.enter_context(dynamo_frontend(cluster, args.dynamo, model)) if args.dynamo else None
         head("Tokens", "Turn", "API", "Proxy, ms", "Gateway, ms", "Node with mock engine, ms", "Dynamo's frontend, ms")
         cases = [(api, True) for api in APIS] + [("chat/completions", False)]

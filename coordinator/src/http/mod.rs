@@ -360,7 +360,7 @@ impl Gateway {
                 gateway.app.dispatcher.bind(served, required)?;
             }
             let context = gateway.context(&asker, served);
-            let mut accepted = api.read(&context, &body)?;
+            let mut accepted = api.take(&context, &mut body)?;
             state.announce(accepted.1.as_mut());
             target.apply(&mut accepted.0.extras.options, &mut accepted.0.cache_salt);
             let grammar = GrammarCheck::of(&context, &body, &accepted.0)?;

@@ -76,10 +76,23 @@ impl Api {
         let fields = Fields::new(body);
         match self {
             Self::Completions => completions::accept(context, fields),
-            Self::Chat => chat::accept(context, fields),
+            Self::Chat => chat::accept(context, fields, fields.get("messages").cloned()),
             Self::Responses => responses::accept(context, fields),
             Self::Messages => messages::accept(context, fields),
         }
+    }
+
+    /// [`Self::read`] that may take the prompt out of `body` instead of copying it. The other fields stay.
+    ///
+    /// # Errors
+    /// Names the field.
+    #[doc(hidden)]
+    pub fn take(self, context: &Context, body: &mut Object) -> Result<Accepted, ApiError> {
+        if self != Self::Chat {
+            return self.read(context, body);
+        }
+        let messages = body.get_mut("messages").map(Value::take).filter(|messages| !messages.is_null());
+        chat::accept(context, Fields::new(body), messages)
     }
 
     /// The id of a response, with this API's prefix.

@@ -115,11 +115,10 @@ impl Chat {
         };
         let shown = listed.as_ref().unwrap_or(self);
         let answer = self.constraint.as_ref().map(|(constraint, param)| constraint.expression(param)).transpose()?;
-        let messages = normalize_with_parts(&self.messages)?;
         let traits = text.template_traits(!shown.tools.is_empty())?;
         let dialect = Dialect::of(traits, text, overrides);
-        let continued = messages.last().filter(|_| self.continue_final_message).map(|last| message_text(last).into_owned());
-        let prompt = prompt::render(shown, messages, text, &dialect)?;
+        let prompt = prompt::render(shown, text, &dialect)?;
+        let continued = self.continued_text()?;
         let thinking = dialect.thinking(&prompt, continued.as_deref());
         let markers = dialect.markers(text, !tools.is_empty());
         // The prompt shows barred tools too, so only a grammar keeps the model from them.
@@ -144,6 +143,17 @@ impl Chat {
             template_kwargs: self.template_kwargs.clone(),
             documents: self.documents.clone(),
             ..*self
+        }
+    }
+
+    /// The text of the last message, if the output continues it.
+    fn continued_text(&self) -> Result<Option<String>, ApiError> {
+        match self.messages.as_array().and_then(|messages| messages.last()) {
+            Some(last) if self.continue_final_message => {
+                let alone = normalize_with_parts(&Value::Array(vec![last.clone()]))?;
+                Ok(Some(message_text(&alone[0]).into_owned()))
+            }
+            _ => Ok(None),
         }
     }
 

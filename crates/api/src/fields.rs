@@ -77,13 +77,14 @@ fn check_size(bytes: &[u8], context_max: usize) -> Result<(), ApiError> {
 }
 
 fn skip_string(bytes: &mut std::slice::Iter<u8>) {
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' => return,
-            b'\\' => _ = bytes.next(),
-            _ => {}
+    while let Some(at) = memchr::memchr2(b'"', b'\\', bytes.as_slice()) {
+        if bytes.nth(at) == Some(&b'"') {
+            return;
         }
+        bytes.next();
     }
+    // The string does not end.
+    *bytes = [].iter();
 }
 
 /// A request's object, or one nested in it.
@@ -254,6 +255,15 @@ mod tests {
         assert!(parse(body("[[],[]]", 100_000).as_bytes(), 8192).unwrap_err().message.contains("too many"));
         assert!(parse(body("1", 500_000).as_bytes(), 1 << 20).is_ok(), "a prompt that fits the context");
         assert!(parse(body(&format!("\"{}\"", r#",\"[{"#.repeat(300_000)), 2).as_bytes(), 512).is_ok());
+    }
+
+    #[test]
+    fn a_string_ends_at_the_first_quote_that_is_not_escaped() {
+        for (text, rest) in [(r#"a",b"#, ",b"), (r#"a\",b",c"#, ",c"), (r#"a\\",b"#, ",b"), ("a,b", ""), ("a\\", "")] {
+            let mut bytes = text.as_bytes().iter();
+            skip_string(&mut bytes);
+            assert_eq!(bytes.as_slice(), rest.as_bytes(), "{text}");
+        }
     }
 
     #[test]

@@ -27,13 +27,14 @@ const REASONING_SWITCHES: [(&str, bool); 5] = [
     ("keep_past_thinking", true),
 ];
 
-pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
+/// `messages` is the field of that name.
+pub(super) fn accept(context: &Context, fields: Fields, messages: Option<Value>) -> Result<Accepted, ApiError> {
     fields.refuse(&["moderation", "web_search_options", "audio", "return_prompt_text"])?;
     fields.object("prompt_cache_options")?.map_or(Ok(()), |options| options.refuse(&["prewarm"]))?;
     if fields.strings("modalities")?.is_some_and(|kinds| kinds.iter().any(|kind| kind != "text")) {
         return Err(ApiError::unsupported("modalities"));
     }
-    let chat = read(fields)?;
+    let chat = read_with(fields, messages)?;
     let echo = if fields.flag("echo")? { last_text(&chat) } else { String::new() };
     let top = match (fields.flag("logprobs")?, logprobs::top(fields, "top_logprobs")?) {
         (false, Some(1..)) => return Err(fields.invalid("top_logprobs", "needs logprobs: true")),
@@ -59,8 +60,12 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
 
 /// The chat of a request in this API's format.
 pub(super) fn read(fields: Fields) -> Result<Chat, ApiError> {
-    refuse_unsupported(fields)?;
-    let mut chat = with_template_fields(fields, fields.required("messages", Fields::value)?.clone())?;
+    read_with(fields, fields.get("messages").cloned())
+}
+
+fn read_with(fields: Fields, messages: Option<Value>) -> Result<Chat, ApiError> {
+    refuse_unsupported(fields, messages.as_ref())?;
+    let mut chat = with_template_fields(fields, messages.ok_or_else(|| fields.invalid("messages", "is required"))?)?;
     chat.tools = fields.list("tools")?.to_vec();
     choose_tools(fields, &mut chat)?;
     let format = fields.object("response_format")?;
@@ -71,7 +76,7 @@ pub(super) fn read(fields: Fields) -> Result<Chat, ApiError> {
 }
 
 /// Refuses the tools and the parts of a history that a template would leave out or misread.
-fn refuse_unsupported(fields: Fields) -> Result<(), ApiError> {
+fn refuse_unsupported(fields: Fields, messages: Option<&Value>) -> Result<(), ApiError> {
     fields.refuse(&["functions"])?;
     let tools = fields.list("tools")?;
     if fields.get("function_call").is_some_and(|choice| choice != "auto" && (choice != "none" || !tools.is_empty())) {
@@ -84,7 +89,7 @@ fn refuse_unsupported(fields: Fields) -> Result<(), ApiError> {
     if fields.get("tool_choice").is_some_and(is_custom) {
         return Err(fields.unsupported("tool_choice", "of type custom (use /v1/responses)"));
     }
-    let messages = fields.get("messages").and_then(Value::as_array);
+    let messages = messages.and_then(Value::as_array);
     for message in messages.into_iter().flatten().filter(|message| message.is_object()) {
         let own = Fields::within("messages", message)?;
         own.refuse(&["audio"])?;

@@ -2,7 +2,7 @@
 
 use super::format::{Body, Dialect, LFM2, Syntax, ToolFormat};
 use super::{Chat, ToolChoice, gemma};
-use millrace_checkpoint::{ChatOptions, TextCodec, TextError, call_arguments, message_text, python_json};
+use millrace_checkpoint::{ChatOptions, TextCodec, TextError, call_arguments, message_text, normalize_with_parts, python_json};
 use serde_json::{Map, Value, json};
 use std::collections::HashMap;
 
@@ -11,8 +11,43 @@ const HARMONY_DEVELOPER: &str = "<|end|><|start|>developer<|message|>";
 
 const NO_CALLS: &str = "Answer in plain text, without calling a function.";
 
+pub(super) fn render(chat: &Chat, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
+    let is_adapted = text.control_tokens().is_some() || dialect.tools == ToolFormat::Harmony || involves_tools(chat);
+    let mut prompt = if is_adapted {
+        render_escaped(chat, normalize_with_parts(&chat.messages)?, text, dialect)?
+    } else {
+        // The template normalizes its own copy of the messages.
+        text.render_chat_with(&chat.messages, &options(chat))?
+    };
+    if chat.add_generation_prompt && matches!(dialect.syntaxes[0].body, Body::Gemma) {
+        gemma::open_turn(&mut prompt);
+    }
+    Ok(prompt)
+}
+
+/// Whether a chat offers tools, or may have calls or results in its history.
+fn involves_tools(chat: &Chat) -> bool {
+    let mut fields = chat.messages.as_array().into_iter().flatten().filter_map(Value::as_object).flatten();
+    !chat.tools.is_empty()
+        || fields.any(|(name, value)| match name.as_str() {
+            "role" => value == "tool",
+            "tool_calls" | "function_call" => !value.is_null(),
+            _ => false,
+        })
+}
+
+/// The template's inputs, without tools.
+fn options(chat: &Chat) -> ChatOptions<'_> {
+    let mut options = ChatOptions::default();
+    options.documents = chat.documents.as_ref();
+    options.add_generation_prompt = chat.add_generation_prompt;
+    options.continue_final_message = chat.continue_final_message;
+    options.kwargs = Some(&chat.template_kwargs);
+    options
+}
+
 /// `messages` are normalized. The client's text is escaped first, because adapting a chat writes control tokens into its messages.
-pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
+fn render_escaped(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
     let Some(controls) = text.control_tokens() else { return render_as_given(chat, messages, text, dialect) };
     let mut chat = Chat {
         messages: Value::Null,
@@ -32,11 +67,7 @@ pub(super) fn render(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
 fn render_as_given(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
     let harmony_user = "<|start|>user<|message|>";
     if dialect.tools != ToolFormat::Harmony || !text.template_traits(!chat.tools.is_empty())?.source.contains(harmony_user) {
-        let mut prompt = render_with_tools(chat, messages, text, dialect)?;
-        if chat.add_generation_prompt && matches!(dialect.syntaxes[0].body, Body::Gemma) {
-            gemma::open_turn(&mut prompt);
-        }
-        return Ok(prompt);
+        return render_with_tools(chat, messages, text, dialect);
     }
     // The format has developer messages anywhere, but its template shows only the first.
     let later = messages.iter_mut().skip_while(|message| message["role"] == "system");
@@ -50,20 +81,17 @@ fn render_as_given(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dial
 fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, dialect: &Dialect) -> Result<String, TextError> {
     let traits = text.template_traits(!chat.tools.is_empty())?;
     let syntax = &dialect.syntaxes[0];
-    let mut options = ChatOptions::default();
-    options.documents = chat.documents.as_ref();
-    options.add_generation_prompt = chat.add_generation_prompt;
-    options.continue_final_message = chat.continue_final_message;
-    options.kwargs = Some(&chat.template_kwargs);
+    let options = options(chat);
     if chat.tools.is_empty() && !messages.iter().any(|message| message["role"] == "tool" || message.get("tool_calls").is_some()) {
         // Nothing to adapt, so an oversized prompt is not held in two more copies before it is refused.
         return text.render_chat_with(&messages.into(), &options);
     }
-    let render = |messages: &[Value], tools: &[Value]| {
+    let render = |messages: &Value, tools: &[Value]| {
         let mut options = options;
         options.tools = tools;
-        text.render_chat_with(&messages.into(), &options)
+        text.render_chat_with(messages, &options)
     };
+    let as_text = |messages: &Value| Value::from(calls_as_text(messages.as_array().map_or(&[], Vec::as_slice), syntax, false));
     if traits.renders_calls {
         messages = adapt_history(messages, dialect);
     } else if syntax.open == LFM2.open || traits.renders_tools && !chat.tools.is_empty() {
@@ -72,13 +100,15 @@ fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
     }
     if chat.tools.is_empty() {
         // Templates that insist on alternating roles (Gemma's) refuse tool results, and others leave them out.
-        let retry = |error| render(&calls_as_text(&messages, syntax, false), &[]).map_err(|_| error);
+        let messages = Value::from(messages);
+        let retry = |error| render(&as_text(&messages), &[]).map_err(|_| error);
         return render(&messages, &[]).or_else(retry);
     }
     if traits.renders_tools {
+        let messages = Value::from(messages);
         return render(&messages, &chat.tools).or_else(|error| {
             let tools = completed(&chat.tools);
-            render(&messages, &tools).or_else(|_| render(&calls_as_text(&messages, syntax, false), &tools)).map_err(|_| error)
+            render(&messages, &tools).or_else(|_| render(&as_text(&messages), &tools)).map_err(|_| error)
         });
     }
     let phi = traits.source.contains("<|/tool|>");
@@ -90,13 +120,13 @@ fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
         messages.last_mut().into_iter().for_each(|last| last["content"] = joined(&message_text(last), NO_CALLS, "\n\n"));
     }
     if phi {
-        return render(&with_phi_tools(messages, &chat.tools), &chat.tools);
+        return render(&with_phi_tools(messages, &chat.tools).into(), &chat.tools);
     }
     if traits.source.contains("<functions></functions>") {
-        return render(&with_olmo_tools(messages, &chat.tools, syntax), &chat.tools);
+        return render(&with_olmo_tools(messages, &chat.tools, syntax).into(), &chat.tools);
     }
     let own = traits.source.contains("xml_tools").then(|| with_smollm_tools(&messages, &chat.tools, text, options)).flatten();
-    own.map_or_else(|| render(&with_instructions(messages, &instructions(&chat.tools, syntax)), &chat.tools), Ok)
+    own.map_or_else(|| render(&with_instructions(messages, &instructions(&chat.tools, syntax)).into(), &chat.tools), Ok)
 }
 
 /// The generic prompt, for templates that know no tools.
