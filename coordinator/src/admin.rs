@@ -27,9 +27,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use millrace_checkpoint::Checkpoint;
 use millrace_control::history::Summary;
-use millrace_control::models::Offer;
-use millrace_control::place::Preview;
+use millrace_control::models::{Offer, Served};
 use millrace_control::quarantine::Quarantined;
+use millrace_control::types::RequestSpec;
 use millrace_core::cluster::{Answer, Command, Entry, NodeState, PolicyAnswer, PolicyCommand, PolicyError};
 use millrace_core::ids::{NodeId, ReplicaId, TokenId};
 use serde::Deserialize;
@@ -98,6 +98,7 @@ enum Query {
         here: bool,
     },
     RouteExplain(Text),
+    RouteExplainRequest(prompts::Body),
     RouteDecisions(route::Which),
     Requests(requests::Which),
     /// Cordon, drain or readmit a node.
@@ -233,6 +234,7 @@ impl Admin {
             }
             Query::LiftQuarantine { id, here } => self.lift_quarantine(&id, here).await?,
             Query::RouteExplain(text) => self.route_explain(&text)?,
+            Query::RouteExplainRequest(body) => self.route_explain_request(body).await?,
             Query::RouteDecisions(which) => self.route_decisions(&which).await?,
             Query::Requests(which) => self.requests(&which).await?,
             Query::SetState { node, state } => self.set_state(&node, &state).await?,
@@ -321,22 +323,34 @@ impl Admin {
 
     /// Whose prompt it is, and its tokens.
     fn prompt<'a>(&self, text: &'a Text) -> Result<(&'a str, Vec<TokenId>), String> {
+        let tenant = self.tenant_of(text)?;
+        Ok((tenant, self.tokens_for(self.served(text.model.as_deref())?, text)?))
+    }
+
+    fn tenant_of<'a>(&self, text: &'a Text) -> Result<&'a str, String> {
         let tenant = text.tenant.as_deref().unwrap_or(DEFAULT_TENANT);
         if self.proposer.cluster.read().tenant(tenant).is_none() {
             return Err(format!("not found: tenant {tenant:?}"));
         }
-        let checkpoint = &self.checkpoints[self.served(text.model.as_deref())?.name()];
-        Ok((tenant, Self::tokens(checkpoint, text).map_err(|reason| format!("usage: {reason}"))?))
+        Ok(tenant)
     }
 
-    fn preview(&self, text: &Text) -> Result<Preview, String> {
-        let (tenant, tokens) = self.prompt(text)?;
-        let max_new = text.max_new.unwrap_or(EXPLAIN_MAX_NEW);
-        self.bound(text.model.as_deref())?.gateway().preview(Instant::now(), tenant, &tokens, max_new).map_err(|e| e.to_string())
+    fn tokens_for(&self, served: &Served, text: &Text) -> Result<Vec<TokenId>, String> {
+        Self::tokens(&self.checkpoints[served.name()], text).map_err(|reason| format!("usage: {reason}"))
+    }
+
+    /// A request for a prompt, and the dispatcher that it would get. Its model may be a LoRA adapter.
+    fn request_for(&self, text: &Text) -> Result<(Dispatcher, RequestSpec), String> {
+        let tenant = self.tenant_of(text)?;
+        let (served, adapter) = self.target(tenant, text.model.as_deref())?;
+        let mut spec = RequestSpec::greedy(tenant.into(), self.tokens_for(&served, text)?, text.max_new.unwrap_or(EXPLAIN_MAX_NEW));
+        prompts::set_adapter(&mut spec, adapter);
+        Ok((self.bound(Some(served.name()))?, spec))
     }
 
     fn cache_lookup(&self, text: &Text) -> Result<Value, String> {
-        let explained = self.preview(text)?;
+        let (dispatcher, spec) = self.request_for(text)?;
+        let explained = dispatcher.gateway().explain_request(Instant::now(), spec).map_err(|error| error.to_string())?.preview;
         let nodes: Vec<Value> = explained
             .nodes
             .iter()

@@ -182,7 +182,8 @@ impl Dispatcher {
 
     /// Starts a request, or goes on with one that another gateway began, as if an attempt had been lost. Must be called on a tokio
     /// runtime. After an error nothing runs.
-    pub(crate) fn submit(&self, spec: RequestSpec) -> Result<RequestHandle, SubmitError> {
+    pub(crate) fn submit(&self, mut spec: RequestSpec) -> Result<RequestHandle, SubmitError> {
+        spec.hash_cache = self.0.journal.cache.hash_cache();
         let (now, id) = (Instant::now(), RequestId(rand::random()));
         let (inbox, turn) = (self.0.inboxes.open(id), self.0.wakers.open(id));
         let request = Request::submit(now, self.0.gateway.clone(), id, spec, &mut &*self.0).inspect_err(|_| self.0.close(id))?;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use millrace_control::models::{Models, Offer, Served};
 use millrace_core::cluster::Node;
-use millrace_core::message::Role;
+use millrace_core::message::{Adapter, Role};
 use serde_json::{Value, json};
 
 use super::lora::LoraQuery;
@@ -59,6 +59,15 @@ impl Admin {
             Some(name) => models.named(name).ok_or_else(|| format!("not found: model {name:?}; this coordinator serves {all}")),
             None if models.iter().len() == 1 => Ok(models.first()),
             None => Err(format!("usage: choose a model with --model: {all}")),
+        }
+    }
+
+    /// The model that a tenant means by `name`, and the LoRA adapter if the name is one's.
+    pub(super) fn target(&self, tenant: &str, name: Option<&str>) -> Result<(Arc<Served>, Option<Adapter>), String> {
+        let other_name = name.filter(|name| self.models().named(name).is_none());
+        match other_name.and_then(|name| self.dispatcher.gateway().adapter(tenant, name)) {
+            Some(offered) => Ok((offered.served, Some(offered.adapter))),
+            None => Ok((self.served(name)?.clone(), None)),
         }
     }
 

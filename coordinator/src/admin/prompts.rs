@@ -7,14 +7,20 @@ use millrace_api::adapters::{self, Api};
 use millrace_api::error::ApiError;
 use millrace_api::fields::Object;
 use millrace_api::generation::{Context, Generation};
+use millrace_api::images::{self, Attachment, Description, IMAGES_MAX, Source};
 use millrace_api::request::Rules;
+use millrace_checkpoint::Checkpoint;
+use millrace_checkpoint::vision::{ImageHeader, file_digest};
 use millrace_control::history::Summary;
 use millrace_control::types::RequestSpec;
+use millrace_core::message::Adapter;
+use millrace_core::version::Version;
 use millrace_net::shutdown::Shutdown;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Admin;
+use super::view::with;
 use crate::dispatch::DEFAULT_TENANT;
 use crate::tenant::TenantId;
 
@@ -35,17 +41,25 @@ pub(super) struct Body {
 }
 
 /// The first prompt of a body as a gateway would submit it.
-struct Request {
-    spec: RequestSpec,
-    model: String,
-    reading: Reading,
+pub(super) struct Request {
+    pub(super) spec: RequestSpec,
+    pub(super) model: String,
+    pub(super) reading: Reading,
 }
 
 /// Which API has read a body.
-struct Reading {
+pub(super) struct Reading {
     api: Api,
     /// The API that was tried first, and why it refused the body.
     refused: Option<(Api, String)>,
+}
+
+impl Reading {
+    /// The fields `api` and `refused` of an answer.
+    pub(super) fn view(&self) -> Value {
+        let refused = self.refused.as_ref().map(|(api, message)| json!({"api": api_name(*api), "message": message}));
+        json!({"api": api_name(self.api), "refused": refused})
+    }
 }
 
 impl Admin {
@@ -109,25 +123,24 @@ impl Admin {
 Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.blocks, "cached_tokens": holding.blocks * block_tokens}))
 });
         let nodes: Vec<Value> = nodes.collect();
-        let refused = reading.refused.map(|(api, message)| json!({"api": api_name(api), "message": message}));
-        Ok(json!({
+        let found = json!({
             "prompt_tokens": tokens, "block_tokens": block_tokens, "blocks": tokens / block_tokens, "nodes": nodes,
-            "cache_miss": cache_miss, "api": api_name(reading.api), "refused": refused,
-        }))
+            "cache_miss": cache_miss,
+        });
+        Ok(with(found, reading.view()))
     }
 
-    async fn read_request(&self, Body { request, tenant, model, api }: Body) -> Result<Request, String> {
+    pub(super) async fn read_request(&self, Body { request, tenant, model, api }: Body) -> Result<Request, String> {
         let usage = |error: ApiError| format!("usage: --request: {}", error.message);
         let api = api.as_deref().map(api_named).transpose()?;
         let tenant = tenant.unwrap_or_else(|| DEFAULT_TENANT.into());
         let tenant_key =
             self.proposer.cluster.read().tenant(&tenant).copied().ok_or_else(|| format!("not found: tenant {tenant:?}"))?;
-        let body = millrace_api::fields::parse(request.as_bytes(), request.len()).map_err(usage)?;
+        let mut body = millrace_api::fields::parse(request.as_bytes(), request.len()).map_err(usage)?;
         let name = model.as_deref().or(adapters::model(&body).map_err(usage)?);
-        let offered = name
-            .filter(|name| self.models().named(name).is_none())
-            .and_then(|name| self.dispatcher.gateway().adapter(&tenant, name));
-        let served = offered.as_ref().map_or_else(|| self.served(name), |offered| Ok(&offered.served))?.clone();
+        let (served, adapter) = self.target(&tenant, name)?;
+        let takes_options = self.dispatcher.gateway().bind(&served, None).map_or(true, |bound| bound.speaks(Version::V3));
+        let images_max = self.config.flags.api.limit_mm_per_prompt.unwrap_or(IMAGES_MAX);
         let (checkpoints, overrides, tokens_max) =
             (self.checkpoints.clone(), self.config.flags.api.overrides(), self.dispatcher.tokens_max());
         let pool_tokens = self.dispatcher.gateway().pool_tokens_max(Instant::now(), &served).unwrap_or(usize::MAX);
@@ -136,34 +149,56 @@ Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.b
             let context = Context {
                 overrides,
                 block_tokens: served.declared.layout.block_tokens.into(),
-                takes_options: true,
+                takes_options,
                 pool_tokens,
                 ..rules.into()
             };
-            let (mut generation, reading) = read_body(&context, &body, api)?;
+            let first = api.unwrap_or_else(|| Api::of_body(&body));
+            let attachments = take_images(rules.checkpoint, first, &mut body, images_max).map_err(usage)?;
+            let described: Result<Vec<_>, _> = attachments.into_iter().map(|image| describe_image(&tenant, image)).collect();
+            images::describe(&mut body, &described.map_err(usage)?);
+            let (mut generation, reading) = read_body(&context, &body, first, api.is_none())?;
             let mut spec = RequestSpec::new(tenant, generation.prompts.swap_remove(0), generation.sampling);
             (spec.tenant_key, spec.options, spec.outline) =
                 (Some(tenant_key), generation.extras.options, generation.extras.outline);
-            spec.cache_salt =
-                offered.as_ref().map_or(generation.cache_salt.clone(), |offered| offered.adapter.salt(&generation.cache_salt));
-            spec.options.adapter = offered.map(|offered| offered.adapter);
+            spec.cache_salt = generation.cache_salt;
+            set_adapter(&mut spec, adapter);
             Ok(Request { spec, model: served.name().to_owned(), reading })
         };
         tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?
     }
 }
 
-/// Reads a body with the `given` API, or else with the guessed one. Chat Completions and Messages look alike, so a body that one of
-/// them refuses goes to the other.
-fn read_body(context: &Context, body: &Object, given: Option<Api>) -> Result<(Generation, Reading), String> {
-    let api = given.unwrap_or_else(|| Api::of_body(body));
+/// Gives a request its adapter, whose blocks it shares only with requests of the same one.
+pub(super) fn set_adapter(spec: &mut RequestSpec, adapter: Option<Adapter>) {
+    if let Some(adapter) = &adapter {
+        spec.cache_salt = adapter.salt(&spec.cache_salt);
+    }
+    spec.options.adapter = adapter;
+}
+
+/// Takes the images out of a body. Those for a model of text stay, so that the API refuses them.
+fn take_images(checkpoint: &Checkpoint, api: Api, body: &mut Object, images_max: usize) -> Result<Vec<Attachment>, ApiError> {
+    if matches!(checkpoint.vision(), Ok(Some(_))) { images::take(api, body, images_max) } else { Ok(Vec::new()) }
+}
+
+/// Reads an image's header. A query neither decodes nor fetches an image.
+fn describe_image(tenant: &str, Attachment { place, source, .. }: Attachment) -> Result<Description, ApiError> {
+    let Source::File(bytes) = source else { return Err(place.error("is a URL, which is not fetched here; give its data instead")) };
+    let header = ImageHeader::read(&bytes).map_err(|problem| place.error(problem))?;
+    Ok(Description::new(place, (file_digest(tenant, &bytes), &bytes), header.size))
+}
+
+/// Reads a body with `api`. Chat Completions and Messages look alike, so after a guess, a body that one of them refuses goes to
+/// the other.
+fn read_body(context: &Context, body: &Object, api: Api, is_guess: bool) -> Result<(Generation, Reading), String> {
     let error = match api.read(context, body) {
         Ok((generation, _)) => return Ok((generation, Reading { api, refused: None })),
         Err(error) => error,
     };
     let refusal = format!("usage: --request: the {} API refuses it: {}", api_name(api), error.message);
     // An API that finds the prompt too long has understood the body. The other could only accept it by ignoring a part.
-    if given.is_some() || error.code == "context_length_exceeded" {
+    if !is_guess || error.code == "context_length_exceeded" {
         return Err(refusal);
     }
     let other = match api {

@@ -1,12 +1,18 @@
 //! Questions about routing: where a prompt would go and why, and what the last decisions were and became.
 
+use std::time::Instant;
+
+use millrace_control::gateway::Gateway;
+use millrace_control::place::{Explained, Filter as NodeFilter, Verdict};
 use millrace_control::reads::ReadPlan;
+use millrace_control::types::RequestSpec;
 use millrace_core::ids::{NodeId, RequestId};
 use millrace_core::route::policy::Fallback;
-use millrace_core::route::{Breakdown, Decision};
+use millrace_core::route::{Breakdown, Decision, NoPlace};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use super::prompts::{Body, Request};
 use super::view::with;
 use super::{Admin, Text};
 use crate::dispatch::decisions::{Entry, Filter};
@@ -15,6 +21,9 @@ use crate::dispatch::decisions::{Entry, Filter};
 pub const DECISIONS_LISTED_MAX: usize = 1000;
 /// Decisions when a query names no limit.
 const DECISIONS_LISTED: usize = 20;
+
+/// Nodes that an error names for each reason.
+const NODES_NAMED_MAX: usize = 3;
 
 /// Which decisions.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -34,16 +43,29 @@ pub(super) struct Which {
 
 impl Admin {
     pub(super) fn route_explain(&self, text: &Text) -> Result<Value, String> {
-        let explained = self.preview(text)?;
-        let route = explained.route.as_ref().map_err(ToString::to_string)?;
+        let (dispatcher, spec) = self.request_for(text)?;
+        self.explain(dispatcher.gateway(), spec)
+    }
+
+    /// Explains the first prompt of an API request's body.
+    pub(super) async fn route_explain_request(&self, body: Body) -> Result<Value, String> {
+        let Request { spec, model, reading } = self.read_request(body).await?;
+        Ok(with(self.explain(self.bound(Some(&model))?.gateway(), spec)?, reading.view()))
+    }
+
+    fn explain(&self, bound: &Gateway, spec: RequestSpec) -> Result<Value, String> {
+        let Explained { preview: explained, verdicts, .. } =
+            bound.explain_request(Instant::now(), spec).map_err(|error| error.to_string())?;
+        let route = explained.route.as_ref().map_err(|error| no_place(error, &verdicts))?;
         let name = |node: NodeId| {
             let known = explained.nodes.iter().find(|n| n.node == node).map(|n| n.name.clone());
             known.unwrap_or_else(|| node.to_string())
         };
         let gateway = &self.config.flags.name;
         let about = json!({"prompt_tokens": explained.prompt_tokens, "hot": hot(explained.hot), "gateway": gateway, "reads": reads(&route.reads, &name)});
-        let roles = super::roles::explained(self.bound(text.model.as_deref())?.gateway());
-        Ok(with(with(decided(&route.decision, route.fallback, &name), about), json!({"roles": roles})))
+        let roles = super::roles::explained(bound);
+        let nodes: Vec<Value> = verdicts.iter().map(verdict).collect();
+        Ok(with(with(decided(&route.decision, route.fallback, &name), about), json!({"roles": roles, "nodes": nodes})))
     }
 
     /// The decisions of every gateway that answers, oldest first; `missing` names those that do not.
@@ -90,6 +112,30 @@ impl Admin {
         });
         with(placed, about)
     }
+}
+
+fn verdict(Verdict { name, cached_blocks, filter, .. }: &Verdict) -> Value {
+    let reason = filter.map(|filter| filter.to_string());
+    json!({"name": name, "cached_blocks": cached_blocks, "filter": filter.map(NodeFilter::name), "reason": reason})
+}
+
+/// The router's error, and the nodes that each filter has ruled out.
+fn no_place(error: &NoPlace, verdicts: &[Verdict]) -> String {
+    let mut groups: Vec<(NodeFilter, Vec<&str>)> = Vec::new();
+    for verdict in verdicts {
+        let Some(filter) = verdict.filter else { continue };
+        match groups.iter_mut().find(|(known, _)| *known == filter) {
+            Some((_, names)) => names.push(&verdict.name),
+            None => groups.push((filter, vec![&verdict.name])),
+        }
+    }
+    let mut message = error.to_string();
+    for (filter, names) in groups {
+        let (named, others) = names.split_at(names.len().min(NODES_NAMED_MAX));
+        let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+        message += &format!("; {}{more} ({}): {filter}", named.join(", "), filter.name());
+    }
+    message
 }
 
 /// The id in `chatcmpl-…`, `cmpl-…`, `resp_…`, `msg_…` or by itself.

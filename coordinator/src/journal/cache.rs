@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use millrace_checkpoint::TokenCache;
+use millrace_control::hash_cache::HashCache;
 use millrace_control::history::{Cause, Diagnosis, Found, History, Miss, Summary, Survey};
 use millrace_control::models::Models;
 use millrace_control::types::RequestSpec;
@@ -28,6 +29,8 @@ use crate::tenant::TenantId;
 
 /// The token cache has this size, or a sixteenth of the memory if that is less.
 const TOKEN_CACHE_BYTES_MAX: u64 = 256 << 20;
+/// The cache of block hashes has this size, or a thirty-second of the memory if that is less.
+const HASH_CACHE_BYTES_MAX: u64 = 128 << 20;
 /// Summaries that wait for the other gateways, by the tokens of their prompts. Each counts for at least a thousand.
 const UNSENT_TOKENS_MAX: u64 = 16 << 20;
 
@@ -36,6 +39,7 @@ pub(crate) struct CacheLog {
     /// Locked after the cluster's state or a record, never before.
     pub(crate) history: Mutex<History>,
     pub(crate) tokens: TokenCache,
+    hashes: HashCache,
     pub(crate) recording: Mutex<Recording>,
     /// By model and tenant. `None` is all tenants, with deleted ones.
     totals: Mutex<BTreeMap<(String, Option<TenantId>), Totals>>,
@@ -87,9 +91,11 @@ pub(super) struct Explained {
 
 impl Default for CacheLog {
     fn default() -> Self {
+        let memory_bytes = millrace_memory::Limit::tightest().bytes;
         Self {
             history: Mutex::default(),
-            tokens: TokenCache::new(TOKEN_CACHE_BYTES_MAX.min(millrace_memory::Limit::tightest().bytes / 16) as usize),
+            tokens: TokenCache::new(TOKEN_CACHE_BYTES_MAX.min(memory_bytes / 16) as usize),
+            hashes: HashCache::new(HASH_CACHE_BYTES_MAX.min(memory_bytes / 32) as usize),
             recording: Mutex::default(),
             totals: Mutex::default(),
             unsent: Mutex::default(),
@@ -108,6 +114,11 @@ impl CacheLog {
             !spec.placement.recurrent_layers.is_empty() || spec.kv_windows(served.declared.layout).is_some()
         });
         Self { cluster, with_states: with_states.map(|served| served.name().to_owned()).collect(), is_enabled, ..Self::default() }
+    }
+
+    /// `None` without prefix caching, where no two requests share a block hash.
+    pub(crate) fn hash_cache(&self) -> Option<HashCache> {
+        self.is_enabled.then(|| self.hashes.clone())
     }
 
     /// `None` before the request's tenant has a key.
@@ -191,6 +202,7 @@ impl CacheLog {
         let owners: BTreeSet<u64> = self.cluster.read().policy().tenants().map(|(_, tenant)| tenant.key.owner().0).collect();
         self.history.lock().retain_tenants(|owner| owners.contains(&owner));
         self.tokens.retain_tenants(|owner| owners.contains(&owner));
+        self.hashes.retain_tenants(|owner| owners.contains(&owner));
         self.totals
             .lock()
             .retain(|(_, tenant), _| tenant.as_ref().and_then(|tenant| tenant.owner).is_none_or(|owner| owners.contains(&owner.0)));

@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use millrace_core::cluster::{Cluster, Node, RegisteredAdapter};
+use millrace_core::cluster::{Node, RegisteredAdapter};
 use millrace_core::ids::NodeId;
 use millrace_core::message::{Adapter, Role};
-use millrace_core::route::NodeView;
+use millrace_core::route::{Candidate, NodeView};
 
 use crate::gateway::Gateway;
 use crate::models::Served;
+use crate::place::filters::{Filter, Shortlist, Subject};
 use crate::types::RequestSpec;
 
 /// A node that has a request's adapter in memory keeps the request from one that has not, unless it is busier by more than this.
@@ -67,60 +68,58 @@ impl Gateway {
         Some(Offered { served: self.models.named(&registered.model)?.clone(), adapter: registered.adapter.clone() })
     }
 
-    /// Drops the nodes that should not get a request with an adapter or for an embedding. `holder` has its KV, and stays.
-    pub(crate) fn narrow(&self, cluster: &Cluster, views: &mut Vec<NodeView>, request: Narrowing<'_>) {
-        let Narrowing { spec, exclude, holder, blocks } = request;
-        let is_open = |view: &NodeView| view.usable && !exclude.contains(&view.node);
-        let Some(adapter) = &spec.options.adapter else { return one_role(views, spec, is_open) };
+    /// Removes the nodes that should not get a request with an adapter or for an embedding. The node that has its KV stays.
+    pub(crate) fn filter_adapter_and_role(&self, subject: &Subject, list: &mut Shortlist) {
+        let Subject { cluster, request, names, ask, .. } = subject;
+        let spec = request.spec();
+        let holder = request.holder();
+        let is_open = |view: &NodeView| view.usable && !ask.exclude.contains(&view.node);
+        let Some(adapter) = &spec.options.adapter else { return one_role(list, spec, is_open) };
         let details = |view: &NodeView| self.nodes.details(&cluster.node(view.node)?.name, view.epoch);
-        let details: BTreeMap<NodeId, _> = views.iter().filter_map(|view| Some((view.node, details(view)?))).collect();
+        let details: BTreeMap<NodeId, _> = views(list).filter_map(|view| Some((view.node, details(view)?))).collect();
         let declares = |view: &NodeView| {
             details.get(&view.node).is_some_and(|own| own.adapters.iter().any(|own| own.digest == adapter.digest))
         };
         let is_registered = cluster.adapter(&spec.tenant, &adapter.name).is_some_and(|registered| registered.adapter == *adapter);
-        if !is_registered && views.iter().any(|view| view.usable && declares(view)) {
-            views.retain(|view| declares(view) || Some(view.node) == holder);
+        if !is_registered && views(list).any(|view| view.usable && declares(view)) {
+            list.remove(Filter::AdapterUndeclared, |Candidate { view, .. }| !declares(view) && Some(view.node) != holder);
         }
-        one_role(views, spec, is_open);
+        one_role(list, spec, is_open);
         if holder.is_none() {
             let has_it = |view: &NodeView| details.get(&view.node).is_some_and(|own| own.cached_adapters.contains(&adapter.digest));
-            let has_room =
-                |view: &NodeView| view.load.waiting == 0 && (view.load.free_blocks + view.load.evictable_blocks) as usize > blocks;
-            prefer(views, has_it, |view| is_open(view) && has_room(view));
+            let has_room = |view: &NodeView| {
+                view.load.waiting == 0 && (view.load.free_blocks + view.load.evictable_blocks) as usize > names.len()
+            };
+            prefer(list, has_it, |view| is_open(view) && has_room(view));
         }
     }
 }
 
-/// What [`Gateway::narrow`] reads of a request.
-pub(crate) struct Narrowing<'a> {
-    pub spec: &'a RequestSpec,
-    pub exclude: &'a [NodeId],
-    pub holder: Option<NodeId>,
-    /// Full blocks of its tokens.
-    pub blocks: usize,
+fn views(list: &Shortlist) -> impl Iterator<Item = &NodeView> {
+    list.nodes.iter().map(|node| &node.view)
 }
 
 /// An embedding has no decode phase. It runs on a prefill node, or on a decode node if there is none.
-fn one_role(views: &mut Vec<NodeView>, spec: &RequestSpec, is_open: impl Fn(&NodeView) -> bool) {
-    let has = |role: Role| views.iter().any(|view| view.role == role && is_open(view));
+fn one_role(list: &mut Shortlist, spec: &RequestSpec, is_open: impl Fn(&NodeView) -> bool) {
+    let has = |role: Role| views(list).any(|view| view.role == role && is_open(view));
     if spec.options.pooling.is_some() {
         let role = if has(Role::Prefill) || !has(Role::Decode) { Role::Prefill } else { Role::Decode };
-        views.retain(|view| view.role == role);
+        list.remove(Filter::EmbeddingRole, |node| node.view.role != role);
     }
 }
 
 /// Drops each node without the adapter, if the idlest of its role that has it and can take the request is about as good.
-fn prefer(views: &mut Vec<NodeView>, has_it: impl Fn(&NodeView) -> bool, can_take: impl Fn(&NodeView) -> bool) {
+fn prefer(list: &mut Shortlist, has_it: impl Fn(&NodeView) -> bool, can_take: impl Fn(&NodeView) -> bool) {
     let tokens = |view: &NodeView| view.load.queued_tokens.saturating_add(view.inflight_tokens);
     let sequences = |view: &NodeView| u64::from(view.load.running) + u64::from(view.inflight_sequences);
     for role in [Role::Prefill, Role::Decode] {
-        let warm = views.iter().filter(|view| view.role == role && has_it(view) && can_take(view));
+        let warm = views(list).filter(|view| view.role == role && has_it(view) && can_take(view));
         let Some(warm) = warm.min_by_key(|view| (tokens(view), sequences(view))).copied() else { continue };
         let is_better = |cold: &NodeView| {
             cold.prefix_blocks > warm.prefix_blocks
                 || tokens(cold).saturating_add(SLACK_TOKENS) < tokens(&warm)
                 || sequences(cold) + SLACK_SEQUENCES < sequences(&warm)
         };
-        views.retain(|view| view.role != role || has_it(view) || is_better(view));
+        list.remove(Filter::AdapterNotLoaded, |Candidate { view, .. }| view.role == role && !has_it(view) && !is_better(view));
     }
 }

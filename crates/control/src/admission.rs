@@ -32,6 +32,11 @@ impl Gateway {
         if spec.delivered.len() >= spec.sampling.max_new as usize {
             return Err(SubmitError::Invalid("every token is delivered already".into()));
         }
+        self.check_protocol(spec)
+    }
+
+    /// Refuses a request whose options the model's nodes do not understand yet.
+    pub(crate) fn check_protocol(&self, spec: &RequestSpec) -> Result<(), SubmitError> {
         let needed = spec.options.min_version();
         if needed > Version::MIN && !self.speaks(needed) {
             let options = if needed == Version::V3 {

@@ -2,7 +2,7 @@
 //!
 //! A node that reports no capabilities is of an older release, and counts as able to serve everything.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Node};
@@ -10,12 +10,13 @@ use millrace_core::ids::NodeId;
 use millrace_core::message::{Adapter, NodeDetails};
 
 use crate::gateway::Gateway;
+use crate::place::Filter;
 use crate::request::RequestState;
 use crate::types::{FailureKind, SubmitError};
 
 /// Why a node cannot serve a request. The later variants come closer to serving it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Lack {
+pub(crate) enum Lack {
     Images,
     Adapters,
     AdapterRank { max: u32, rank: u32 },
@@ -23,10 +24,22 @@ enum Lack {
     AdapterFiles,
 }
 
+impl Lack {
+    pub(crate) const fn filter(self) -> Filter {
+        match self {
+            Self::Images => Filter::Images,
+            Self::Adapters => Filter::Adapters,
+            Self::AdapterRank { max, rank } => Filter::AdapterRank { max, rank },
+            Self::Context { max } => Filter::Context { max },
+            Self::AdapterFiles => Filter::AdapterFailed,
+        }
+    }
+}
+
 /// How the live nodes of a model fit one request.
 #[derive(Debug, Default)]
 pub(crate) struct Fit {
-    pub unfit: BTreeSet<NodeId>,
+    pub unfit: BTreeMap<NodeId, Lack>,
     /// The longest context of those that fit; 0 if no node's context ends the output early.
     pub context_max: u32,
     /// What the closest node lacks, if none fits.
@@ -73,7 +86,7 @@ impl Gateway {
         let mut fit = Fit::default();
         self.nodes.each_details(&members, |node, details| match needs.lack(details) {
             Some(lack) => {
-                fit.unfit.insert(node.node);
+                fit.unfit.insert(node.node, lack);
                 fit.lack = fit.lack.max(Some(lack));
             }
             None if node.state.usable() => {

@@ -25,6 +25,8 @@ pub mod forget;
 #[doc(hidden)]
 pub mod gateway;
 #[doc(hidden)]
+pub mod hash_cache;
+#[doc(hidden)]
 pub mod health;
 #[doc(hidden)]
 pub mod history;

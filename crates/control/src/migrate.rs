@@ -4,10 +4,10 @@
 
 use std::time::Instant;
 
-use millrace_core::cluster::{Cluster, Node, NodeState};
+use millrace_core::cluster::{Node, NodeState};
 use millrace_core::message::{Load, Peer, Source};
 use millrace_core::planted::{ScheduleBug, planted_schedule};
-use millrace_core::route::{Candidate, NoPlace, Speed};
+use millrace_core::route::{NoPlace, Speed};
 use tracing::{debug, info};
 
 #[allow(deprecated)]
@@ -116,19 +116,6 @@ impl Gateway {
             // The router would not read the KV at the source. A drain must still empty the node.
             None if has_place && request.moving.is_drain && !request.moving.was_declined => request.drained(now),
             None => request.withdraw(now),
-        }
-    }
-
-    /// Leaves out the nodes on which a sequence that moves would have to wait, unless it would on all.
-    pub(crate) fn keep_those_with_room(&self, now: Instant, cluster: &Cluster, request: &RequestState, nodes: &mut [Candidate]) {
-        let is_holder = |node: &Candidate| request.holder() == Some(node.view.node);
-        let takes = |node: &Candidate| {
-            let has_room = |listed: &Node| self.may_decode(listed) && self.has_room(now, listed, request.context_tokens());
-            node.view.usable && !is_holder(node) && cluster.node(node.view.node).is_some_and(has_room)
-        };
-        let taking: Vec<bool> = nodes.iter().map(takes).collect();
-        if taking.contains(&true) {
-            nodes.iter_mut().zip(taking).for_each(|(node, takes)| node.view.usable &= takes || is_holder(node));
         }
     }
 

@@ -1,6 +1,8 @@
 //! From the applied state, the nodes' loads and what was just sent, to an assignment on its way.
 
 mod deadline;
+mod explain;
+pub(crate) mod filters;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -8,7 +10,7 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::{Cluster, Config as Settings};
 use millrace_core::identity::{Chain, TenantKey, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, TokenId};
-use millrace_core::message::{self, Frame, Peer, Reads, Role, Ticket};
+use millrace_core::message::{self, Frame, Peer, Reads, Ticket};
 use millrace_core::route::correct::Correction;
 use millrace_core::route::deadline::{Goal, Outlook};
 use millrace_core::route::hot::Hot;
@@ -16,22 +18,23 @@ use millrace_core::route::policy::{Fallback, Policy};
 use millrace_core::route::reads::TierView;
 use millrace_core::route::split::Split;
 use millrace_core::route::{self, Ask, Candidate, CostModel, Decision, NoPlace, NodeView, Query, Slo};
-use millrace_core::version::Version;
 
-use super::adapters::Narrowing;
-use super::capabilities::Fit;
 use super::decisions::{DecisionNo, Question};
 use super::gateway::Gateway;
+use super::hash_cache;
 use super::history::{Holding, Survey};
 use super::observe::{Plan, Watch};
 use super::reads::{self, ReadPlan};
 use super::request::{Expected, RequestState};
 use super::routing::HotNow;
-use super::types::{CachedAt, PRIORITY_MAX, SubmitError};
+use super::types::{CachedAt, PRIORITY_MAX, RequestSpec, SubmitError};
 #[allow(deprecated)]
 pub use crate::compat::Assignment;
 pub(crate) use deadline::Answers;
 use deadline::{Applicant, NotNow};
+pub use explain::{Explained, Verdict};
+pub use filters::Filter;
+use filters::{Shortlist, Subject};
 
 /// The log target that operators filter by.
 pub(crate) const LOG: &str = "coordinator::dispatch::place";
@@ -100,8 +103,7 @@ impl Gateway {
         let key = spec.key_in(&self.cluster.read());
         let key = key.ok_or_else(|| NotPlaced::NoTenant(spec.tenant.clone()))?;
         let (tokens, attempt, new) = (request.tokens(), request.next_attempt(), request.is_new());
-        let chain = self.chain(&key, &spec.cache_salt).with_images(&spec.options.images);
-        let names = request.take_names().unwrap_or_else(|| self.names(chain, &tokens));
+        let names = request.take_names().unwrap_or_else(|| self.block_hashes(key, request.spec(), &tokens));
         if self.must_wait(now, request, key, &names) {
             request.keep_names(names);
             return Err(NotPlaced::Unsent);
@@ -161,7 +163,7 @@ impl Gateway {
     pub(crate) fn migration_target(&self, now: Instant, request: &mut RequestState) -> Option<Peer> {
         let (spec, tokens) = (request.spec(), request.tokens());
         let key = spec.key_in(&self.cluster.read())?;
-        let names = self.names(self.chain(&key, &spec.cache_salt).with_images(&spec.options.images), &tokens);
+        let names = self.block_hashes(key, spec, &tokens);
         let (max_new, hot) = (spec.sampling.max_new.saturating_sub(request.delivered()).max(1), HotNow::default());
         let avoid: Vec<NodeId> = request.avoid().iter().chain(&request.moving.failed).copied().collect();
         let ask = Ask { exclude: &avoid, ..self.ask(tokens.len(), max_new, &hot) };
@@ -171,59 +173,15 @@ impl Gateway {
 
     /// The part of [`Self::route`] that holds the state's lock.
     fn choose(&self, now: Instant, request: &RequestState, names: &[BlockHash], ask: Ask) -> Result<Chosen, NotNow> {
-        let (cluster, spec, attempt, new) = (self.cluster.read(), request.spec(), request.next_attempt(), request.is_new());
-        let (mut nodes, split) = self.candidates(now, &cluster, names);
-        let holdings = nodes.iter().map(Holding::of).collect();
-        self.keep_suspect_apart(&cluster, request, &mut nodes);
-        let (mut views, needed) = (Vec::from_iter(nodes.iter().map(|node| node.view)), spec.options.min_version());
-        if needed > Version::MIN {
-            views.retain(|view| !cluster.node(view.node).is_some_and(|node| self.is_older(node, needed)));
+        let cluster = self.cluster.read();
+        let subject = Subject { now, cluster: &cluster, request, names, ask };
+        let mut list = self.shortlist(&subject);
+        let turn = self.served.turns.fetch_add(1, Ordering::Relaxed);
+        let Best { mut route, outlook, deadline } = self.best_route(&subject, &mut list, turn)?;
+        if let Some(slo) = deadline {
+            Applicant::new(now, self, request, slo).judge(&outlook)?;
         }
-        let Fit { unfit, context_max, .. } = self.fit(&cluster, request);
-        if !unfit.is_empty() {
-            views.retain(|view| !unfit.contains(&view.node));
-        }
-        self.narrow(&cluster, &mut views, Narrowing { spec, exclude: ask.exclude, holder: request.holder(), blocks: names.len() });
-        let mut policy = new.then(|| beside(&mut views, &spec.beside, names.len())).flatten().unwrap_or(self.routing.policy());
-        keep_viewed(&mut nodes, &views);
-        reads::find_memory_blocks(&cluster, &mut nodes, names);
-        if let Some(holder) = request.holder() {
-            // With a split, prefill nodes stay usable: one of them may have to take the sequence.
-            nodes.iter_mut().filter(|node| split.is_none() || node.view.node == holder).for_each(|node| node.leave(holder));
-            policy = if split.is_none() { Policy::Split } else { policy };
-            // A draining node of an older release does not prevent a split, but still sends KV only to a decode certificate.
-            if cluster.node(holder).is_some_and(|node| self.is_older(node, Version::V4)) {
-                let may_receive = |id: NodeId| id == holder || cluster.node(id).is_some_and(|node| node.role == Role::Decode);
-                nodes.iter_mut().for_each(|node| node.view.usable &= may_receive(node.view.node));
-            }
-            if let Some(target) = request.moving.target {
-                nodes.iter_mut().for_each(|node| node.view.usable &= [holder, target].contains(&node.view.node));
-            } else {
-                self.keep_those_with_room(now, &cluster, request, &mut nodes);
-            }
-        } else if request.deaths.needs_one_node() {
-            policy = Policy::Whole;
-        } else if policy == Policy::Auto {
-            self.share_cores(now, &cluster, &mut nodes, &ask);
-        }
-        // The first token is what the objective is about: a request that moved is not refused for it.
-        let objective = objective(cluster.config(), spec.ttft_max);
-        let slo = objective.filter(|_| attempt.attempt == 0);
-        // The prediction counts the queue that a light tenant passes.
-        let slo = slo.filter(|_| !request.is_light() || spec.ttft_max.is_some());
-        // Requests with one cache key break ties the same way.
-        let seed = Some(spec.options.cache_key).filter(|key| *key != 0 && new).unwrap_or(seed(attempt));
-        let split_used = split.filter(|_| policy == Policy::Auto);
-        let mut goal = self.goal(split_used, objective, Some(request));
-        goal.left_us = slo.filter(|_| split_used.is_some()).map(|slo| slo.ttft_us.saturating_sub(request.elapsed_us(now)));
-        let ask = Ask { seed, slo: slo.filter(|_| split_used.is_some() || !spec.is_admitted()), ..ask };
-        let question = Placing { names, ask, goal, policy };
-        let (mut route, outlook) = self.decide(cluster.config(), &mut nodes, question)?;
-        match slo {
-            Some(slo) if split_used.is_some() => Applicant::new(now, self, request, slo).judge(&outlook)?,
-            Some(_) if policy != Policy::Auto || !self.serves_late(request) => outlook.overload.map_or(Ok(()), Err)?,
-            _ => {}
-        }
+        let Shortlist { nodes, holdings, split, context_max, .. } = list;
         route.fallback.take_if(|_| request.deaths.needs_one_node());
         let Route { decision, reads, .. } = &route;
         // Not the decision's word: that counts what is still being computed, for which the request has to wait.
@@ -236,16 +194,32 @@ impl Gateway {
         Ok(Chosen { advice: reads.advice(&cluster), route, prefill, decode, held_blocks, context_max, split, holdings })
     }
 
-    /// A data-parallel group ends with any of its ranks. On another of them, the request would be blamed for a second death.
-    /// A trial that can convict it runs on a group's first rank, which tries one suspect at a time.
-    fn keep_suspect_apart(&self, cluster: &Cluster, request: &RequestState, nodes: &mut [Candidate]) {
-        for node in nodes.iter_mut().filter(|node| node.group.is_some() && request.deaths.needs_one_node()) {
-            let own = cluster.node(node.view.node).and_then(|listed| self.nodes.data_parallel(&listed.name, listed.epoch));
-            node.view.usable &= own.is_none_or(|own| own.rank == 0);
+    /// Asks the router for the best place among the nodes of `list`. `turn` is the request's number under round-robin routing.
+    fn best_route(&self, subject: &Subject, list: &mut Shortlist, turn: u64) -> Result<Best, NoPlace> {
+        let Subject { now, cluster, request, names, ask } = *subject;
+        let Shortlist { split, policy, .. } = *list;
+        let spec = request.spec();
+        let attempt = request.next_attempt();
+        // The first token is what the objective is about: a request that moved is not refused for it.
+        let objective = objective(cluster.config(), spec.ttft_max);
+        let slo = objective.filter(|_| attempt.attempt == 0);
+        // The prediction counts the queue that a light tenant passes.
+        let slo = slo.filter(|_| !request.is_light() || spec.ttft_max.is_some());
+        // Requests with one cache key break ties the same way.
+        let seed = Some(spec.options.cache_key).filter(|key| *key != 0 && request.is_new()).unwrap_or(seed(attempt));
+        let split_used = split.filter(|_| policy == Policy::Auto);
+        let mut goal = self.goal(split_used, objective, Some(request));
+        goal.left_us = slo.filter(|_| split_used.is_some()).map(|slo| slo.ttft_us.saturating_sub(request.elapsed_us(now)));
+        let ask = Ask { seed, slo: slo.filter(|_| split_used.is_some() || !spec.is_admitted()), ..ask };
+        let question = Placing { names, ask, goal, policy, turn };
+        let (route, outlook) = self.decide(cluster.config(), &mut list.nodes, question)?;
+        let mut deadline = None;
+        match slo {
+            Some(_) if split_used.is_some() => deadline = slo,
+            Some(_) if policy != Policy::Auto || !self.serves_late(request) => outlook.overload.map_or(Ok(()), Err)?,
+            _ => {}
         }
-        for lost in request.deaths.list.iter().filter_map(|death| self.nodes.data_parallel(&death.node.name, death.node.epoch)) {
-            nodes.iter_mut().filter(|node| node.group == Some(lost.group)).for_each(|node| node.view.usable = false);
-        }
+        Ok(Best { route, outlook, deadline })
     }
 
     /// Sends the assignment. Read the clock again for `leaves`: hashing takes time, and a link younger than its attempt counts as lost.
@@ -330,13 +304,13 @@ impl Gateway {
     }
 
     fn decide(&self, config: &Settings, nodes: &mut [Candidate], placing: Placing) -> Result<(Route, Outlook), NoPlace> {
-        let (Placing { names, ask, goal, policy }, costs) = (placing, config.costs(CostModel::default()));
+        let (Placing { names, ask, goal, policy, turn }, costs) = (placing, config.costs(CostModel::default()));
         route::reads::plan(nodes, &costs, &ask);
         // No index lists shared storage, so this is a guess. It keeps a stored history from being refused for the SLO.
         let stored = ask.slo.map_or(0, |_| self.routing.stored.lock().prefix(names));
         let guessed = (stored > 0).then(|| reads::with_shared(nodes, &ask, stored));
         let mut query = Query::new(guessed.as_deref().unwrap_or(nodes), costs, ask);
-        (query.policy, query.turn) = (policy, self.served.turns.fetch_add(1, Ordering::Relaxed));
+        (query.policy, query.turn) = (policy, turn);
         let outlook = query.outlook(&goal)?;
         let decision = outlook.decision.clone();
         let fallback = (self.routing.policy() == Policy::Split).then(|| Fallback::of(&query, &decision)).flatten();
@@ -351,6 +325,14 @@ impl Gateway {
     fn names(&self, chain: Chain, tokens: &[TokenId]) -> Vec<BlockHash> {
         let full = tokens.len() / self.block_tokens() * self.block_tokens();
         block_names(&chain, &tokens[..full], self.block_tokens())
+    }
+
+    /// The hashes of the full blocks of `tokens`, which begin with the request's prompt. O(tokens), as [`Self::names`].
+    fn block_hashes(&self, key: TenantKey, spec: &RequestSpec, tokens: &[TokenId]) -> Vec<BlockHash> {
+        let root = self.chain(&key, &spec.cache_salt);
+        let images = &spec.options.images;
+        let Some(cache) = &spec.hash_cache else { return self.names(root.with_images(images), tokens) };
+        cache.hashes(hash_cache::Prompt { owner: key.owner(), root, images, tokens, block_tokens: self.block_tokens() })
     }
 
     pub fn names_of(&self, tenant: &str, tokens: &[TokenId]) -> Result<Vec<BlockHash>, SubmitError> {
@@ -401,34 +383,11 @@ impl Gateway {
     }
 
     /// What the nodes hold of a request's prompt; `None` if its tenant is gone. Starts nothing. O(tokens).
-    pub fn survey(&self, now: Instant, spec: &super::types::RequestSpec) -> Option<Survey> {
+    pub fn survey(&self, now: Instant, spec: &RequestSpec) -> Option<Survey> {
         let key = spec.key_in(&self.cluster.read())?;
-        let names = self.names(self.chain(&key, &spec.cache_salt).with_images(&spec.options.images), &spec.tokens);
+        let names = self.block_hashes(key, spec, &spec.tokens);
         let holdings = self.candidates(now, &self.cluster.read(), &names).0.iter().map(Holding::of).collect();
         Some(Survey { names, holdings })
-    }
-
-    /// Where a prompt would go now. Starts nothing. O(tokens).
-    pub fn preview(&self, now: Instant, tenant: &str, tokens: &[TokenId], max_new: u32) -> Result<Preview, SubmitError> {
-        let names = self.names_of(tenant, tokens)?;
-        let hot = self.routing.hot(now, &names, false);
-        let cluster = self.cluster.read();
-        let (mut nodes, split) = self.candidates(now, &cluster, &names);
-        reads::find_memory_blocks(&cluster, &mut nodes, &names);
-        let ask = Ask { slo: objective(cluster.config(), None), ..self.ask(tokens.len(), max_new, &hot) };
-        self.share_cores(now, &cluster, &mut nodes, &ask);
-        let (policy, split) = (self.routing.policy(), split.filter(|_| self.routing.policy() == Policy::Auto));
-        let mut goal = self.goal(split, ask.slo, None);
-        goal.left_us = split.and(ask.slo).map(|slo| slo.ttft_us);
-        let decided = self.decide(cluster.config(), &mut nodes, Placing { names: &names, ask, goal, policy });
-        let route = decided.and_then(|(route, outlook)| outlook.overload.filter(|_| split.is_none()).map_or(Ok(route), Err));
-        let cached = |Candidate { view, .. }: &Candidate| CachedAt {
-            node: view.node,
-            name: cluster.node(view.node).map(|n| n.name.clone()).unwrap_or_default(),
-            cached_blocks: view.prefix_blocks,
-        };
-        let nodes = nodes.iter().map(cached).collect();
-        Ok(Preview { prompt_tokens: tokens.len(), block_tokens: self.block_tokens(), nodes, hot: hot.hot, route })
     }
 }
 
@@ -439,6 +398,15 @@ struct Placing<'a> {
     ask: Ask<'a>,
     goal: Goal,
     policy: Policy,
+    turn: u64,
+}
+
+/// The router's best place for an attempt.
+struct Best {
+    route: Route,
+    outlook: Outlook,
+    /// The SLO that decides whether the request goes there now, waits or is refused; `None` if it goes in any case.
+    deadline: Option<Slo>,
 }
 
 /// A route, and what the assignment needs of the applied state.
@@ -449,32 +417,10 @@ struct Chosen {
     /// Leading blocks that the prefill node has or will load.
     held_blocks: u32,
     advice: Reads,
-    /// See [`Fit::context_max`].
+    /// See [`Shortlist::context_max`].
     context_max: u32,
     split: Option<Split>,
     holdings: Vec<Holding>,
-}
-
-/// Keeps those of `nodes` that are left in `views`, as they are there.
-fn keep_viewed(nodes: &mut Vec<Candidate>, views: &[NodeView]) {
-    let mut views = views.iter().peekable();
-    nodes.retain_mut(|node| views.next_if(|view| view.node == node.view.node).map(|view| node.view = *view).is_some());
-}
-
-/// Narrows `views` to `nodes`, which are computing the same prompt of `blocks` blocks, and gives the policy that uses them in the
-/// same way. Changes nothing unless all of them are usable.
-fn beside(views: &mut Vec<NodeView>, nodes: &[NodeId], blocks: usize) -> Option<Policy> {
-    let usable = |node: &NodeId| views.iter().any(|view| view.node == *node && view.usable);
-    if nodes.is_empty() || !nodes.iter().all(usable) {
-        return None;
-    }
-    views.retain(|view| nodes.contains(&view.node));
-    for view in views {
-        // Their roles may have changed since the first choice was placed.
-        let role = if nodes.last() == Some(&view.node) { Role::Decode } else { Role::Prefill };
-        (view.role, view.prefix_blocks) = (role, blocks as u32);
-    }
-    Some(if nodes.len() == 1 { Policy::Whole } else { Policy::Split })
 }
 
 /// What the time to the first token and between tokens is to be: the client's own word on the first counts before the cluster's.

@@ -13,6 +13,7 @@ use millrace_core::message::{
 use millrace_core::route::policy::Fallback;
 use millrace_core::sampling::Sampling;
 
+use crate::hash_cache::HashCache;
 use crate::history::Outline;
 
 #[allow(deprecated)]
@@ -80,6 +81,9 @@ pub struct RequestSpec {
     /// The parts of a chat, for explaining a cache miss.
     #[doc(hidden)]
     pub outline: Option<Arc<Outline>>,
+    /// Where the block hashes of earlier prompts are kept. Without it, every block is hashed.
+    #[doc(hidden)]
+    pub hash_cache: Option<HashCache>,
 }
 
 /// Admits the parts of one client's request together. Once one of them has a place, no other is refused for an SLO.
@@ -123,7 +127,16 @@ impl RequestSpec {
             session: 0,
             admission: None,
             outline: None,
+            hash_cache: None,
         }
+    }
+
+    /// A new request without options, for up to `max_new` tokens of greedy sampling.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn greedy(tenant: String, tokens: Vec<TokenId>, max_new: u32) -> Self {
+        let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new, eos: Vec::new(), ignore_eos: false };
+        Self::new(tenant, tokens, sampling)
     }
 }
 

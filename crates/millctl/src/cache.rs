@@ -201,7 +201,7 @@ async fn lookup_request(prompt: &Prompt, request: &str, api: Option<&str>) -> Re
     prompt.ask.show_of(question, page).await.map(drop)
 }
 
-fn with_assumed_api(mut page: Page, found: &Value) -> Page {
+pub(super) fn with_assumed_api(mut page: Page, found: &Value) -> Page {
     if let Some(api) = found["api"].as_str() {
         page = page.line(format_args!("assumed the {api} API; --api names another"));
     }

@@ -4,15 +4,29 @@ use anyhow::Result;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
+use super::cache::with_assumed_api;
 use super::output::Ask;
-use super::prompt::{OfModel, Prompt};
-use super::table::{Cell, Column, Page, cell, column, list, text, wide, word};
+use super::prompt::{OfModel, Prompt, check_size, json_or_file};
+use super::table::{Cell, Column, Page, cell, column, list, text, warning, wide, word};
 
 #[derive(Subcommand, Debug)]
 pub enum Route {
-    /// Show where a prompt would be routed, with the predicted costs
-    #[command(after_help = "Example:\n  millctl route explain --prompt @question.txt")]
-    Explain(Prompt),
+    /// Show where a prompt would be routed, with the predicted costs and the filter that rules out each other node
+    #[command(
+        after_help = "Examples:\n  millctl route explain --prompt @question.txt\n  millctl route explain --prompt Hello --model my-adapter\n  millctl route explain --request @body.json"
+    )]
+    #[command(mut_group("PromptForm", |group| group.arg("request")))]
+    Explain {
+        #[command(flatten)]
+        prompt: Prompt,
+        /// The JSON body of a request in any API, with its images and options; @FILE reads it from a file, and @- from standard input
+        #[arg(long)]
+        request: Option<String>,
+        /// The API that --request is for [default: guessed from the body]
+        #[arg(long, value_parser = ["chat", "completions", "messages", "responses"])]
+        #[arg(conflicts_with_all = ["prompt", "tokens", "messages"])]
+        api: Option<String>,
+    },
     /// List recent routing decisions, with predictions and outcomes
     #[command(after_help = "Examples:\n  millctl route decisions -w\n  millctl route decisions --request chatcmpl-… -o json")]
     Decisions {
@@ -34,12 +48,22 @@ pub enum Route {
 
 pub async fn run(command: Route) -> Result<()> {
     match command {
-        Route::Explain(prompt) => prompt.ask.show(prompt.query("route_explain")?, explained).await,
+        Route::Explain { prompt, request: None, .. } => prompt.ask.show(prompt.query("route_explain")?, explained).await,
+        Route::Explain { prompt, request: Some(request), api } => explain_request(&prompt, &request, api.as_deref()).await,
         Route::Decisions { model, limit, request, since, ask } => {
             let query = json!({"q": "route_decisions", "limit": limit, "request": request, "since": since});
             ask.show(model.select(query), decisions).await
         }
     }
+}
+
+async fn explain_request(prompt: &Prompt, request: &str, api: Option<&str>) -> Result<()> {
+    let mut query = prompt.query("route_explain_request")?;
+    query["request"] = json!(json_or_file(request)?);
+    query["api"] = json!(api);
+    check_size(&query)?;
+    let page = |answer: &Value| if api.is_some() { explained(answer) } else { with_assumed_api(explained(answer), answer) };
+    prompt.ask.show(query, page).await
 }
 
 /// A column of microseconds, shown as milliseconds with one digit.
@@ -64,6 +88,14 @@ pub(super) const PLANS: &[Column] = &[
     ms("TPOT", "cost.tpot_us").wide(),
 ];
 
+/// Each node of the model, and the filter that rules it out.
+const NODES: &[Column] = &[
+    column("NODE", "name"),
+    column("CACHED BLOCKS", "cached_blocks"),
+    column("FILTER", "filter").by(warning),
+    column("REASON", "reason"),
+];
+
 /// Where a prompt would go.
 fn explained(decision: &Value) -> Page {
     let (prefill, decode) = (text(&decision["prefill"]), decision["decode"].as_str().unwrap_or("where it is prefilled"));
@@ -78,7 +110,11 @@ fn explained(decision: &Value) -> Page {
         page = page.line(format_args!("hot prefix: its first {blocks} blocks were requested {requests} times recently"));
     }
     let page = reads(&decision["reads"]).into_iter().chain(roles(&decision["roles"])).fold(page, Page::line);
-    let page = page.table(PLANS, std::iter::once(decision).chain(list(&decision["alternatives"])));
+    let mut page = page.table(PLANS, std::iter::once(decision).chain(list(&decision["alternatives"])));
+    // Coordinators up to 0.4 list no nodes.
+    if decision["nodes"].is_array() {
+        page = page.table(NODES, list(&decision["nodes"]));
+    }
     page.named("node", "prefill", [decision]).named("node", "decode", [decision])
 }
 

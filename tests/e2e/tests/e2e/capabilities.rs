@@ -41,6 +41,22 @@ async fn assert_doctor_says(fleet: &Fleet, words: &str) {
     assert!(said.contains(words), "{said}");
 }
 
+/// Checks that `route explain` with these flags rules out `decode-1` by `filter`, and chooses `decode-2`.
+async fn assert_explained(fleet: &Fleet, flags: &str, filter: &str) -> Value {
+    let explained = fleet.json(&format!("route explain {flags}")).await;
+    let filters = [&explained["nodes"][0]["filter"], &explained["nodes"][1]["filter"]];
+    assert_eq!(filters, [&json!(filter), &Value::Null], "{explained}");
+    assert_eq!(explained["prefill"], "decode-2");
+    let table = fleet.millctl(&format!("route explain {flags}")).await.stdout;
+    let reason = explained["nodes"][0]["reason"].as_str().unwrap();
+    assert!(table.lines().any(|line| line.starts_with("decode-1") && line.contains(filter) && line.contains(reason)), "{table}");
+    explained
+}
+
+fn tokens_flag(row: &Row) -> String {
+    format!("--tokens {}", Vec::from_iter(row.prompt_ids.iter().map(ToString::to_string)).join(","))
+}
+
 /// A copy of an adapter, with its weights multiplied by `factor`.
 fn copy_adapter(name: &str, to: &Path, factor: f32) -> String {
     std::fs::create_dir_all(to).unwrap();
@@ -73,6 +89,10 @@ async fn images_go_only_to_nodes_with_the_encoder() {
         let timings = reply.ok()["millrace"].take();
         assert_eq!((&timings["decode_node"], &timings["attempts"]), (&json!("decode-2"), &json!(1)));
     }
+    let body = fleet.bed.path("body.json");
+    std::fs::write(&body, json!({"model": "m", "messages": messages, "max_tokens": 2}).to_string()).unwrap();
+    let explained = assert_explained(&fleet, &format!("--request @{}", body.display()), "images").await;
+    assert_eq!(explained["prompt_tokens"], ask(&fleet, 0).await.ok()["usage"]["prompt_tokens"]);
     assert_doctor_says(&fleet, "no vision encoder on decode-1").await;
 }
 
@@ -87,11 +107,14 @@ async fn long_sequences_go_or_move_to_nodes_with_a_longer_context() {
     let refused = complete(&fleet, "m", long, json!({})).await;
     assert!(refused.status == 400 && refused.text.contains(&format!("maximum context length is {context} tokens")), "{refused:?}");
     assert_eq!(http::send(fleet.proxy, "GET", "/v1/models", "").await.unwrap().ok()["data"][0]["max_model_len"], context);
+    let refused = fleet.millctl(&format!("route explain {}", tokens_flag(long))).await;
+    assert!(refused.code == Some(1) && refused.stderr.contains("no usable node; decode-1 (context): the prompt"), "{refused:?}");
     add_node(&mut fleet, 2, &model, &[]).await;
     let attempts =
         async |row| Vec::from_iter(join_all((0..16).map(|_| answer(&fleet, "m", row))).await.iter().map(|t| t["attempts"].clone()));
     assert_eq!(attempts(long).await, vec![json!(1); 16]);
     assert!(attempts(short).await.contains(&json!(2)), "none began on the node with the short context");
+    assert_explained(&fleet, &tokens_flag(long), "context").await;
     assert_doctor_says(&fleet, "a context shorter than").await;
 }
 
@@ -132,5 +155,6 @@ async fn adapters_go_to_nodes_that_can_load_them_and_a_bad_one_fails_only_its_re
             assert!(timings["decode_node"] == "decode-2" && (!is_known || timings["attempts"] == 1), "{timings}");
         }
     }
+    assert_explained(&fleet, &format!("--model wide {}", tokens_flag(&rows[0])), "adapter_rank").await;
     assert_doctor_says(&fleet, "a --max-lora-rank below 256 on decode-1").await;
 }
