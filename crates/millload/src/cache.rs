@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::plan::{Answers, Plan, Planned};
-use super::rng::mix;
+use super::plan::{Answers, Piece, Plan, Planned};
+use super::rng::prf;
 
 /// Reuse on a plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,14 +16,21 @@ pub struct Reuse {
     pub cached_tokens: Vec<u32>,
 }
 
-/// A block's name: its own tokens and all before it. 64 bits: chance equality of a million blocks is one in 30 million.
-fn names(tokens: &[u32], block: usize) -> Vec<u64> {
+/// The hashes of the whole blocks within the first `tokens` of a prompt. Each stands for its block and all before it. Equal leading
+/// pieces are equal leading tokens, so no token is generated. Of a million blocks, two are equal by chance once in 30 million plans.
+fn names(prompt: &[Piece], tokens: u64, block: u64) -> Vec<u64> {
+    let mut names = Vec::new();
     let mut chain = 0x6d69_6c6c;
-    let name = |tokens: &[u32]| {
-        chain = tokens.iter().fold(mix(chain), |hash, token| mix(hash.rotate_left(7) ^ u64::from(*token)));
-        chain
-    };
-    tokens.chunks_exact(block).map(name).collect()
+    let mut start = 0;
+    for piece in prompt.iter().filter(|piece| piece.tokens > 0) {
+        let end = tokens.min(start + u64::from(piece.tokens));
+        for count in start / block + 1..=end / block {
+            names.push(prf(chain, piece.key, count * block - start));
+        }
+        chain = prf(chain, piece.key, piece.tokens.into());
+        start = end;
+    }
+    names
 }
 
 /// Blocks by how recently they were used.
@@ -60,29 +67,30 @@ impl Blocks {
     }
 }
 
-/// Reuse in a cache of `capacity` blocks; `None` never forgets. O(tokens x log blocks).
+/// Reuse in a cache of `capacity` blocks; `None` never forgets. O(blocks x log blocks).
 #[must_use]
 pub fn reuse(plan: &Plan, capacity: Option<usize>) -> Reuse {
-    let block = plan.header.block_tokens as usize;
+    let mut order: Vec<&Planned> = plan.requests.iter().collect();
+    order.sort_by_key(|request| (request.due_ns, request.i));
+    reuse_in_order(plan, &order, capacity)
+}
+
+/// The same for a cache that sees only the requests of `order`, in that order. The others have no cached tokens.
+pub(crate) fn reuse_in_order(plan: &Plan, order: &[&Planned], capacity: Option<usize>) -> Reuse {
+    let block = u64::from(plan.header.block_tokens);
     let mut blocks = Blocks { capacity, ..Blocks::default() };
     let next_turn: HashMap<(u32, u32), &Planned> =
         plan.requests.iter().filter_map(|request| Some(((request.session?, request.turn), request))).collect();
-    let mut order: Vec<&Planned> = plan.requests.iter().collect();
-    order.sort_by_key(|request| (request.due_ns, request.i));
     let mut cached_tokens = vec![0; plan.requests.len()];
     for request in order {
-        let tokens = plan.prompt(request, &[]);
-        let names_of = names(&tokens, block);
-        let most = tokens.len().saturating_sub(1) / block;
-        cached_tokens[request.i as usize] = (blocks.leading(&names_of).min(most) * block) as u32;
+        let tokens = request.prompt_tokens();
+        let names_of = names(&request.prompt, tokens, block);
+        let most = tokens.saturating_sub(1) / block;
+        cached_tokens[request.i as usize] = (most.min(blocks.leading(&names_of) as u64) * block) as u32;
         let follower = request.session.and_then(|session| next_turn.get(&(session, request.turn + 1)));
         match follower.filter(|_| plan.header.answers == Answers::Real) {
             // The last token of an answer was drawn but never computed.
-            Some(after) => {
-                let known = (tokens.len() + request.out as usize).saturating_sub(1);
-                let carried = plan.prompt(after, &[]);
-                blocks.touch(&names(&carried[..known.min(carried.len())], block));
-            }
+            Some(after) => blocks.touch(&names(&after.prompt, (tokens + u64::from(request.out)).saturating_sub(1), block)),
             None => blocks.touch(&names_of),
         }
     }
@@ -117,6 +125,12 @@ mod tests {
         let reuse = reuse(&plan, None);
         assert_eq!(reuse.cached_tokens, [0, 32, 0, 16]);
         assert_eq!(reuse.share(&plan, |_| true), 48.0 / (37.0 + 41.0 + 32.0 + 32.0));
+    }
+
+    #[test]
+    fn a_prompt_with_the_start_of_a_piece_shares_its_whole_blocks() {
+        let plan = plan(&[&[(1, 7), (2, 50)], &[(1, 7), (2, 30), (3, 40)], &[(1, 6), (2, 50)], &[(1, 7), (9, 0), (2, 90)]]);
+        assert_eq!(reuse(&plan, None).cached_tokens, [0, 32, 0, 48]);
     }
 
     #[test]

@@ -38,6 +38,7 @@ pub mod screen;
 pub mod search;
 pub mod served;
 pub mod server;
+pub mod sessions;
 pub mod summary;
 mod time_unit;
 pub mod trace;

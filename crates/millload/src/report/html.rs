@@ -5,6 +5,7 @@ use std::fmt::Write;
 use super::super::figures::PERCENTILES;
 use super::super::record::{Outcome, Record};
 use super::super::served::Served;
+use super::super::sessions::Sessions;
 use super::super::summary::{Phases, Summary, Validity, good};
 use super::svg::{Plot, Scale, Series, bars, escape};
 use super::text::{TIMES, cells, ms, percent, verdict};
@@ -34,7 +35,7 @@ svg polyline{fill:none;stroke-width:1.8}.line0{stroke:var(--c0)}.line1{stroke:va
 ";
 
 /// The page.
-pub(crate) fn render(Report { results, served }: &Report<'_>) -> String {
+pub(crate) fn render(Report { results, served, sessions }: &Report<'_>) -> String {
     let (summary, records) = (&results.summary, counted(results));
     let about = &summary.about;
     let workload = crate::describe::workload(&about.workload);
@@ -85,6 +86,7 @@ pub(crate) fn render(Report { results, served }: &Report<'_>) -> String {
             &reuse(summary),
         );
     }
+    out.extend(sessions.as_ref().map(Sessions::html));
     out.extend(served.as_ref().map(Served::html));
     tables(&mut out, summary);
     out.push_str("</div></main></body></html>\n");

@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::plan::Plan;
 use super::record::Record;
 use super::served::Served;
+use super::sessions::Sessions;
 use super::summary::{Summary, VERSION, good};
 
 /// Figures and requests of a run.
@@ -32,6 +33,7 @@ pub struct Results {
 pub struct Report<'a> {
     pub(crate) results: &'a Results,
     pub(crate) served: Option<Served>,
+    pub(crate) sessions: Option<Sessions>,
 }
 
 /// `result.json`.
@@ -41,6 +43,8 @@ struct Figures<'a> {
     summary: &'a Summary,
     #[serde(skip_serializing_if = "Option::is_none")]
     served: Option<&'a Served>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sessions: Option<&'a Sessions>,
 }
 
 const CSV_HEAD: &str = "request,class,due_s,sent_s,ttft_ms,ttft_sent_ms,tpot_ms,gap_max_ms,e2e_ms,prompt_tokens,output_tokens,cached_tokens,outcome,good,connect_ms,front_us,gateway_us,queue_us,compute_us,prefill,decode,attempts";
@@ -49,13 +53,18 @@ impl<'a> Report<'a> {
     /// `plan` must be the one that was run.
     #[must_use]
     pub fn new(results: &'a Results, plan: &Plan) -> Self {
-        Self { results, served: Some(Served::new(&results.summary.about, plan, &results.records)) }
+        let about = &results.summary.about;
+        let served = Some(Served::new(about, plan, &results.records));
+        Self { results, served, sessions: Sessions::new(about, plan, &results.records) }
     }
 
     /// For the terminal.
     #[must_use]
     pub fn text(&self) -> String {
-        format!("{}\n{}", text::report(&self.results.summary), self.served.as_ref().map(Served::text).unwrap_or_default())
+        let mut parts = vec![text::report(&self.results.summary)];
+        parts.extend(self.served.as_ref().map(Served::text));
+        parts.extend(self.sessions.as_ref().map(Sessions::text));
+        parts.join("\n")
     }
 
     /// Writes the folder's files.
@@ -73,7 +82,8 @@ impl<'a> Report<'a> {
             lines.flush()?;
             fs::write(dir.join("requests.csv"), self.results.csv())?;
             fs::write(dir.join("report.html"), html::render(self))?;
-            let figures = Figures { summary: &self.results.summary, served: self.served.as_ref() };
+            let figures =
+                Figures { summary: &self.results.summary, served: self.served.as_ref(), sessions: self.sessions.as_ref() };
             // Last: where it is, the rest is.
             fs::write(dir.join("result.json"), serde_json::to_string_pretty(&figures)? + "\n")?;
             Ok(())

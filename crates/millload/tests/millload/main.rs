@@ -8,6 +8,7 @@ mod fit;
 mod helm;
 mod https;
 mod planner;
+mod sessions;
 mod sizing;
 mod traces;
 mod usage;
