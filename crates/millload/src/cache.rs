@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::plan::{Answers, Piece, Plan, Planned};
+use super::plan::{Answers, Piece, Plan, Planned, Role};
 use super::rng::prf;
 
 /// Reuse on a plan.
@@ -88,13 +88,18 @@ pub(crate) fn reuse_in_order(plan: &Plan, order: &[&Planned], capacity: Option<u
         let most = tokens.saturating_sub(1) / block;
         cached_tokens[request.i as usize] = (most.min(blocks.leading(&names_of) as u64) * block) as u32;
         let follower = request.session.and_then(|session| next_turn.get(&(session, request.turn + 1)));
-        match follower.filter(|_| plan.header.answers == Answers::Real) {
+        match follower.filter(|after| plan.header.answers == Answers::Real && has_answer_of(after, request)) {
             // The last token of an answer was drawn but never computed.
             Some(after) => blocks.touch(&names(&after.prompt, (tokens + u64::from(request.out)).saturating_sub(1), block)),
             None => blocks.touch(&names_of),
         }
     }
     Reuse { cached_tokens }
+}
+
+/// Whether a turn's prompt continues that of `before` with its answer. A trace's turns do not: they have recorded tokens there.
+fn has_answer_of(turn: &Planned, before: &Planned) -> bool {
+    turn.prompt.get(before.prompt.len()).is_some_and(|piece| piece.role == Role::Answer)
 }
 
 impl Reuse {
@@ -110,7 +115,6 @@ impl Reuse {
 
 #[cfg(test)]
 mod tests {
-    use super::super::plan::Role;
     use super::super::plan::tests::{header, planned};
     use super::*;
 
@@ -141,6 +145,13 @@ mod tests {
         assert_eq!(reuse(&plan, Some(3)).cached_tokens, [0, 0, 32], "b took the place of a's third block");
         assert_eq!(reuse(&plan, Some(4)).cached_tokens, [0, 0, 48]);
         assert_eq!(reuse(&plan, Some(1)).cached_tokens, [0, 0, 0]);
+    }
+
+    #[test]
+    fn a_turn_of_a_trace_does_not_contain_the_answer_before_it() {
+        let turn = |i: u32, prompt: &[(u64, u32)]| Planned { session: Some(0), turn: i, ..planned(i, i.into(), prompt, 40) };
+        let turns = vec![turn(0, &[(1, 16)]), turn(1, &[(1, 16), (2, 50)]), turn(2, &[(3, 16), (4, 50)])];
+        assert_eq!(reuse(&Plan::new(header(), turns).unwrap(), None).cached_tokens, [0, 16, 0]);
     }
 
     #[test]

@@ -170,6 +170,9 @@ pub fn report(args: &ReportArgs) -> Result<Verdict> {
     about.slo = args.slo.unwrap_or(about.slo);
     about.warm_up_s = args.warm_up.unwrap_or(about.warm_up_s);
     about.cache_blocks = args.cache_blocks.or(about.cache_blocks);
+    // A stored run keeps its hit rates unless a flag changes them, because earlier releases predicted those of traces differently.
+    let keeps_reuse = parts.len() == 1 && args.warm_up.is_none() && args.cache_blocks.is_none();
+    let stored_reuse = if keeps_reuse { first.reuse.clone() } else { None };
     // Each part knows of its own.
     let mut faults: Vec<_> = parts.iter().flat_map(|part| part.summary.faults.clone()).collect();
     faults.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));
@@ -181,6 +184,7 @@ pub fn report(args: &ReportArgs) -> Result<Verdict> {
         "a request is in two of the results: they are not parts of one run"
     );
     let mut summary = summarise(about, &plan, &records);
+    summary.reuse = stored_reuse.or(summary.reuse);
     faults::judge(&mut faults, &summary.about, &records);
     (summary.faults, summary.golden) = (faults, golden);
     let results = Results { summary, records };
