@@ -1,20 +1,22 @@
-//! Released functions that take no TLS settings or no plan. Each calls the function that the product uses.
+//! Released functions that take no TLS settings, no plan or no `Retry-After`. Each calls the function that the product uses.
 #![allow(deprecated)]
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use tokio::sync::watch;
 
+use crate::behavior::Behavior;
 use crate::client::body::Writer;
 use crate::client::default_model;
 use crate::command::execute::{Once, SendArgs, run_plan_with};
 use crate::live::Live;
-use crate::plan::Plan;
+use crate::plan::{Plan, Planned};
+use crate::record::Outcome;
 use crate::report::{Report, Results, html};
-use crate::retry::Retries;
+use crate::retry::{Refusal, Retries};
 use crate::run::{Options, Ran, Stop, replay};
 
 /// Runs a plan and makes its figures.
@@ -22,7 +24,7 @@ use crate::run::{Options, Ran, Stop, replay};
 /// # Errors
 /// The server cannot be found, or the settings make no sense.
 pub fn execute(plan: &Arc<Plan>, send: &SendArgs, once: &Once) -> Result<Results> {
-    run_plan_with(plan, send, once, None, Retries::NONE)
+    run_plan_with(plan, send, once, None, Behavior::RELEASED)
 }
 
 /// Runs a plan to its end, or until `stop`. Blocks; `started` is set when the clock starts.
@@ -36,7 +38,15 @@ pub fn run(
     stop: &watch::Receiver<Stop>,
     started: &Arc<OnceLock<Instant>>,
 ) -> Result<Ran> {
-    replay(plan, options, &crate::run::Client { tls: None, retries: Retries::NONE }, live, stop, started)
+    replay(plan, options, &crate::run::Client { tls: None, behavior: Behavior::RELEASED }, live, stop, started)
+}
+
+impl Retries {
+    /// The wait before the next try of a request that has had `retries`; `None` if it has ended.
+    #[must_use]
+    pub fn wait(self, request: &Planned, outcome: &Outcome, retries: u32) -> Option<Duration> {
+        if *outcome == Outcome::Status(429) { self.wait_after(request, Refusal::default(), retries) } else { None }
+    }
 }
 
 impl Results {

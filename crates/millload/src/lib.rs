@@ -11,6 +11,8 @@
 extern crate anstream;
 
 pub mod arrivals;
+#[doc(hidden)]
+pub mod behavior;
 pub mod cache;
 pub mod client;
 pub mod clock;

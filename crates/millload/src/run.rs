@@ -8,18 +8,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use http_body_util::Full;
+use hyper::Request;
+use hyper::header::HeaderValue;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::behavior::Behavior;
 use super::client::body::Writer;
 use super::client::pool::Pool;
 use super::client::tls::Tls;
-use super::client::{Answer, Listening, exchange};
+use super::client::{Answer, Ended, Listening, attempt};
 use super::clock::{SPIN, until};
 use super::live::Live;
 use super::plan::{Plan, Planned};
 use super::record::{Outcome, Record};
-use super::retry::Retries;
 
 #[allow(deprecated)]
 pub use crate::compat::run;
@@ -28,6 +31,8 @@ pub use crate::compat::run;
 pub const GAPS_MAX: u64 = 64 << 20;
 /// Bytes of bodies that each thread writes in advance.
 const PREPARED_BYTES_MAX: usize = 64 << 20;
+/// The header that names a turn's session, as opencode and Crush send it.
+const SESSION_HEADER: &str = "x-session-id";
 
 /// Whether a run goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +69,7 @@ pub struct Options {
 /// How requests are sent, beyond the released [`Options`].
 pub(crate) struct Client {
     pub tls: Option<Tls>,
-    pub retries: Retries,
+    pub behavior: Behavior,
 }
 
 struct Shared {
@@ -75,7 +80,7 @@ struct Shared {
     started: Arc<OnceLock<Instant>>,
     keep_gaps: bool,
     pool: Pool,
-    retries: Retries,
+    behavior: Behavior,
 }
 
 /// What a run gave.
@@ -116,7 +121,7 @@ pub(crate) fn replay(
                 started: started.clone(),
                 keep_gaps: output <= GAPS_MAX,
                 pool: Pool::new(&options.writer.target, options.idle_max).with_tls(client.tls.as_ref()),
-                retries: client.retries,
+                behavior: client.behavior,
             };
             let barrier = barrier.clone();
             scope.spawn(move || thread(Arc::new(shared), units, users, &barrier))
@@ -306,24 +311,33 @@ impl Shared {
     async fn retried(&self, request: &Planned, body: Bytes, record: &mut Record, answer: &mut Answer) -> Outcome {
         let mut retries = 0;
         loop {
-            let outcome = self.answered(request, body.clone(), record, answer).await;
-            match self.retries.wait(request, &outcome, retries) {
+            let Ended { outcome, refusal } = self.answered(request, body.clone(), record, answer).await;
+            match refusal.and_then(|refusal| self.behavior.retries.wait_after(request, refusal, retries)) {
                 Some(wait) if self.wait_until(self.now_ns() + wait.as_nanos() as u64).await => retries += 1,
                 _ => return outcome,
             }
         }
     }
 
-    async fn answered(&self, request: &Planned, body: Bytes, record: &mut Record, answer: &mut Answer) -> Outcome {
-        let trace = u64::from(request.i);
-        let Ok(http) = self.options.writer.request(body, &self.plan.digest, trace) else { return Outcome::Malformed };
+    async fn answered(&self, request: &Planned, body: Bytes, record: &mut Record, answer: &mut Answer) -> Ended {
+        let Ok(http) = self.http_request(request, body) else { return Outcome::Malformed.into() };
         let how = Listening { started: self.started(), keep_gaps: self.keep_gaps, tokens: self.least_tokens(request) };
         let mut stop = self.stop.clone();
         tokio::select! {
-            outcome = exchange(&self.pool, http, how, record, answer) => outcome,
-            () = tokio::time::sleep(self.options.timeout) => Outcome::Timeout,
-            _ = stop.wait_for(|stop| *stop == Stop::Abort) => Outcome::Unfinished,
+            ended = attempt(&self.pool, http, how, record, answer) => ended,
+            () = tokio::time::sleep(self.options.timeout) => Outcome::Timeout.into(),
+            _ = stop.wait_for(|stop| *stop == Stop::Abort) => Outcome::Unfinished.into(),
         }
+    }
+
+    /// A session's id includes the plan's digest, so that the sessions of two plans on one cluster stay apart. `--header` overrides it.
+    fn http_request(&self, request: &Planned, body: Bytes) -> Result<Request<Full<Bytes>>> {
+        let mut http = self.options.writer.request(body, &self.plan.digest, request.i.into())?;
+        if let Some(session) = self.behavior.session_id(request) {
+            let id = HeaderValue::try_from(format!("{}-{session}", self.plan.digest))?;
+            http.headers_mut().entry(SESSION_HEADER).or_insert(id);
+        }
+        Ok(http)
     }
 
     /// Without `ignore_eos` an answer may end early.

@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::plan::Plan;
 use crate::record::{Outcome, Record};
 use crate::report::text::percent;
+use crate::retry::Refusal;
 use crate::summary::{About, good};
 
 /// Prompts are grouped by powers of two. The first group takes all that are too short for so many.
@@ -137,13 +138,8 @@ impl Tally {
     }
 }
 
-/// The two codes are those of Millrace's 429, in a stream that has begun.
 fn is_refusal(outcome: &Outcome) -> bool {
-    match outcome {
-        Outcome::Status(status) => matches!(status, 429 | 503),
-        Outcome::Event(code) => matches!(code.as_str(), "capacity" | "objective"),
-        _ => false,
-    }
+    matches!(outcome, Outcome::Status(429 | 503)) || Refusal::of_stream(outcome).is_some()
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use self::body::{Api, Writer};
 use self::pool::{Pool, Target};
 use self::sse::{Chunk, Events, Malformed};
 use super::record::{Digest, Outcome, Record};
+use super::retry::Refusal;
 
 #[allow(deprecated)]
 pub use crate::compat::first_model;
@@ -27,6 +28,19 @@ pub struct Answer {
     pub tokens: Vec<u32>,
     /// Its text.
     pub text: String,
+}
+
+/// How one try of a request ended.
+pub(crate) struct Ended {
+    pub outcome: Outcome,
+    /// Present if another try may succeed.
+    pub refusal: Option<Refusal>,
+}
+
+impl From<Outcome> for Ended {
+    fn from(outcome: Outcome) -> Self {
+        Self { outcome, refusal: None }
+    }
 }
 
 /// How to listen.
@@ -80,7 +94,18 @@ pub async fn exchange(
     record: &mut Record,
     answer: &mut Answer,
 ) -> Outcome {
-    let Ok(mut sender) = pool.take().await else { return Outcome::Connect };
+    attempt(pool, request, how, record, answer).await.outcome
+}
+
+/// An [`exchange`] for a client that retries.
+pub(crate) async fn attempt(
+    pool: &Pool,
+    request: Request<Full<Bytes>>,
+    how: Listening,
+    record: &mut Record,
+    answer: &mut Answer,
+) -> Ended {
+    let Ok(mut sender) = pool.take().await else { return Outcome::Connect.into() };
     record.connected_ns = how.now_ns();
     let response = match sender.try_send_request(request).await {
         Ok(response) => response,
@@ -92,16 +117,18 @@ pub async fn exchange(
                     record.connected_ns = how.now_ns();
                     match sender.send_request(request).await {
                         Ok(response) => response,
-                        Err(_) => return Outcome::Closed,
+                        Err(_) => return Outcome::Closed.into(),
                     }
                 }
-                Err(_) => return Outcome::Connect,
+                Err(_) => return Outcome::Connect.into(),
             },
-            None => return Outcome::Closed,
+            None => return Outcome::Closed.into(),
         },
     };
     if response.status() != StatusCode::OK {
-        return Outcome::Status(response.status().as_u16());
+        let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS;
+        let refusal = if is_refused { Refusal::of_headers(response.headers()) } else { None };
+        return Ended { outcome: Outcome::Status(response.status().as_u16()), refusal };
     }
     let mut listener = Listener { how, record, answer, digest: Digest::default(), error: None, done: false, counted: 0 };
     let result = listener.listen(response).await;
@@ -109,7 +136,8 @@ pub async fn exchange(
     if outcome != Outcome::Closed {
         pool.give(sender);
     }
-    outcome
+    let refusal = if record.chunks == 0 { Refusal::of_stream(&outcome) } else { None };
+    Ended { outcome, refusal }
 }
 
 struct Listener<'a> {

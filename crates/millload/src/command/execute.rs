@@ -13,6 +13,7 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
+use crate::behavior::Behavior;
 use crate::client::body::{Api, Writer};
 use crate::client::default_model;
 use crate::client::pool::{IDLE_MAX, Pool};
@@ -21,7 +22,6 @@ use crate::faults::{self, Site};
 use crate::live::Live;
 use crate::plan::{Plan, Slo};
 use crate::report::Results;
-use crate::retry::Retries;
 use crate::run::{Client, Options, Ran, Stop, replay};
 use crate::summary::{About, summarise};
 use crate::{golden, screen};
@@ -122,7 +122,7 @@ impl Once {
 
 /// Runs a plan and makes its figures. The CA certificates in `cacert` replace the system's roots.
 pub(crate) fn run_plan(plan: &Arc<Plan>, send: &SendArgs, once: &Once, cacert: Option<&Path>) -> Result<Results> {
-    run_plan_with(plan, send, once, cacert, Retries::default())
+    run_plan_with(plan, send, once, cacert, Behavior::default())
 }
 
 pub(crate) fn run_plan_with(
@@ -130,7 +130,7 @@ pub(crate) fn run_plan_with(
     send: &SendArgs,
     once: &Once,
     cacert: Option<&Path>,
-    retries: Retries,
+    behavior: Behavior,
 ) -> Result<Results> {
     ensure!(once.speed.is_finite() && once.speed > 0.0, "--speed must be above 0");
     ensure!(once.faults.is_empty() || once.site.is_some(), "faults need --cluster DIR");
@@ -139,7 +139,7 @@ pub(crate) fn run_plan_with(
         ensure!(golden.summary.about.plan == plan.digest, "the golden run is of another plan ({})", golden.summary.about.plan);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(watched(plan, send, once, golden.as_ref(), cacert, retries))
+    runtime.block_on(watched(plan, send, once, golden.as_ref(), cacert, behavior))
 }
 
 async fn watched(
@@ -148,7 +148,7 @@ async fn watched(
     once: &Once,
     golden: Option<&Results>,
     cacert: Option<&Path>,
-    retries: Retries,
+    behavior: Behavior,
 ) -> Result<Results> {
     let (target, tls) = tls::resolve(&send.url, cacert)?;
     if tls.is_some() {
@@ -179,7 +179,7 @@ async fn watched(
         idle_max: if send.fresh_connections { 0 } else { IDLE_MAX },
         begin: once.begin_unix_s.map(instant_of).transpose()?,
     };
-    let (ran, performed, partial) = generate(plan, options, Client { tls, retries }, send, once).await?;
+    let (ran, performed, partial) = generate(plan, options, Client { tls, behavior }, send, once).await?;
     let about = About {
         plan: plan.digest.clone(),
         workload: plan.header.workload.clone(),

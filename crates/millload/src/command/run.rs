@@ -9,11 +9,11 @@ use clap::builder::ArgPredicate;
 
 use super::Verdict;
 use super::execute::{Once, SendArgs, run_plan_with};
+use crate::behavior::Behavior;
 use crate::faults::{self, Site, Step};
 use crate::golden::Compared;
 use crate::plan::{Plan, Slo};
 use crate::report::{Report, Results};
-use crate::retry::Retries;
 use crate::summary::{Summary, Validity, summarise};
 
 /// The default of `--url` beside `--cluster`.
@@ -59,7 +59,7 @@ pub struct RunArgs {
     #[arg(long)]
     allow_lag: bool,
     #[command(flatten)]
-    retries: Retries,
+    behavior: Behavior,
     #[command(flatten)]
     send: SendArgs,
     /// CA certificates (PEM) to trust for an https:// URL, instead of the system's
@@ -112,7 +112,7 @@ pub fn main(args: &RunArgs) -> Result<Verdict> {
     if let Some(site) = once.site.as_ref().filter(|_| send.url == URL_OF_CLUSTER) {
         send.url = format!("{}://{}", if args.cacert.is_some() { "https" } else { "http" }, site.address()?);
     }
-    let results = run_plan_with(&plan, &send, &once, args.cacert.as_deref(), args.retries)?;
+    let results = run_plan_with(&plan, &send, &once, args.cacert.as_deref(), args.behavior)?;
     let report = Report::new(&results, &plan);
     report.save(&args.out)?;
     print!("{}", report.text());

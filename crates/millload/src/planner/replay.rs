@@ -4,13 +4,19 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::ControlFlow;
 
+use millload::behavior::Behavior;
 use millload::plan::Plan;
 use millload::record::{Digest, Outcome, Record, ServerTimes};
-use millload::retry::Retries;
-use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec, SubmitError, Usage};
+use millload::retry::Refusal;
+use millrace_control::types::{
+    DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSION_RETRY_AFTER_S, SESSIONS_FULL_PREFIX, SubmitError, Usage,
+};
 use millrace_core::message::TOKENS_MAX;
 use millrace_core::sampling::{Sampling, mix};
 use millrace_simulator::{Fault, Simulator, ending_at};
+
+/// The `Retry-After` of a gateway's 429 that has no estimate of its own.
+const RETRY_AFTER_S: u32 = 1;
 
 /// How a plan is replayed.
 #[derive(Default)]
@@ -25,7 +31,7 @@ pub struct Options {
     pub faults: Vec<(u64, String, Fault)>,
     /// What requests state as their limit, unless their answer is longer; 0 to state the answer's length.
     pub max_tokens: u32,
-    pub retries: Retries,
+    pub behavior: Behavior,
 }
 
 pub struct Replay<'a> {
@@ -116,11 +122,12 @@ impl<'a> Replay<'a> {
         let class = &self.plan.header.classes[usize::from(request.class)].name;
         let tenant = if self.options.class_tenants { class } else { DEFAULT_TENANT };
         let mut spec = RequestSpec::new(tenant.into(), prompt, sampling);
-        spec.session = request.session.map_or(0, |session| u64::from(session) + 1);
+        spec.session = self.options.behavior.session_id(request).map_or(0, |session| u64::from(session) + 1);
         self.in_flight += 1;
         match self.simulator.submit(u64::from(retries) << 32 | u64::from(i), spec) {
             Ok(()) => {}
-            Err(SubmitError::NoCapacity | SubmitError::TooLate { .. }) => self.end(i, Outcome::Status(429)),
+            Err(SubmitError::NoCapacity) => self.refuse(i, Refusal::retry_after_s(RETRY_AFTER_S)),
+            Err(SubmitError::TooLate { retry_after_s, .. }) => self.refuse(i, Refusal::retry_after_s(retry_after_s)),
             Err(SubmitError::NoNodes { .. } | SubmitError::NotReady(_)) => self.end(i, Outcome::Status(503)),
             Err(SubmitError::TooLong { .. } | SubmitError::Invalid(_)) => self.end(i, Outcome::Status(400)),
         }
@@ -149,20 +156,27 @@ impl<'a> Replay<'a> {
                 let is_whole = completion_tokens == self.plan.requests[i as usize].out;
                 self.end(i, if is_whole { Outcome::Ok } else { Outcome::Short });
             }
+            Output::Failed { kind: FailureKind::NoCapacity, detail, .. } if record.chunks == 0 => self.refuse(i, refusal(&detail)),
             Output::Failed { kind, .. } => self.end(i, Outcome::Status(status(kind))),
             _ => {}
         }
+    }
+
+    /// The request got 429 before its first token.
+    fn refuse(&mut self, i: u32, refusal: Refusal) {
+        let at = i as usize;
+        let Some(wait) = self.options.behavior.retries.wait_after(&self.plan.requests[at], refusal, self.retries[at]) else {
+            return self.end(i, Outcome::Status(429));
+        };
+        self.in_flight -= 1;
+        self.retries[at] += 1;
+        self.due.push(Reverse((self.simulator.now_us() + wait.as_micros() as u64, i)));
     }
 
     /// A turn that fails takes the later ones with it.
     fn end(&mut self, i: u32, outcome: Outcome) {
         let (now_us, now_ns, at) = (self.simulator.now_us(), self.now_ns(), i as usize);
         self.in_flight -= 1;
-        let wait = self.options.retries.wait(&self.plan.requests[at], &outcome, self.retries[at]);
-        if let Some(wait) = wait.filter(|_| self.answers[at].is_empty()) {
-            self.retries[at] += 1;
-            return self.due.push(Reverse((now_us + wait.as_micros() as u64, i)));
-        }
         let (record, answer) = (&mut self.records[at], std::mem::take(&mut self.answers[at]));
         (record.end_ns, record.outcome) = (now_ns, outcome);
         if self.options.is_detailed && record.ok() {
@@ -184,6 +198,11 @@ impl<'a> Replay<'a> {
         }
         self.due.extend(self.unstarted.pop().map(|first| Reverse((now_us, first))));
     }
+}
+
+/// The 429 that the HTTP API makes of a failure for lack of capacity.
+fn refusal(detail: &str) -> Refusal {
+    Refusal::retry_after_s(if detail.starts_with(SESSIONS_FULL_PREFIX) { SESSION_RETRY_AFTER_S } else { RETRY_AFTER_S })
 }
 
 const fn status(kind: FailureKind) -> u16 {

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use clap::Args;
+use millload::behavior::Behavior;
 use millload::plan::{Plan, Slo};
-use millload::retry::Retries;
 use millload::summary::About;
 use millload::trace::{TraceArgs, plan_with};
 use millload::workload::{ArrivalKind, Workload};
@@ -46,7 +46,7 @@ pub struct WorkloadArgs {
     #[arg(long, default_value_t = 32_000, value_name = "N", help_heading = "Workload")]
     max_tokens: u32,
     #[command(flatten, next_help_heading = "Workload")]
-    retries: Retries,
+    behavior: Behavior,
     /// Spread requests that were recorded at the same time evenly until the next recorded time
     #[arg(long, help_heading = "Workload")]
     spread: bool,
@@ -90,7 +90,7 @@ impl WorkloadArgs {
 
     /// How its clients behave at `speed`.
     pub fn options(&self, speed: f64) -> Options {
-        Options { speed, max_tokens: self.max_tokens, retries: self.retries, ..Options::default() }
+        Options { speed, max_tokens: self.max_tokens, behavior: self.behavior, ..Options::default() }
     }
 
     /// The description of a simulated run of `plan` at `speed`.
