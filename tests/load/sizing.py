@@ -1,7 +1,8 @@
 """Simulated goodput per GPU of the default cluster against the best static layout, with an SLO and without one.
 
 A cell is a model, a load and the limit that is tight, such as 70b-agent-tpot; with `none` it has no SLO. Simulations
-are deterministic and cached by program, so an interrupted benchmark resumes. The method is in docs/sizing.md.
+are deterministic and cached by program, so an interrupted benchmark resumes. Runs are doubled until their result has
+settled. The method is in docs/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 
 from rounds import head, row
 from sizing_search import Case, Found, Program, Run, Series, best, cpu_s, misses
+from sizing_traces import whole_laps
 
 NODES = 8
 # Model: tensor-parallel size, and by how much its SLOs are looser than those below.
@@ -76,10 +78,21 @@ SETTLED = 0.03
 
 
 @dataclass(frozen=True)
+class Start:
+    """What --start gives for a cell."""
+
+    cell: str
+    rate: float
+    layouts: tuple[str, ...]
+    requests: int | None
+
+
+@dataclass(frozen=True)
 class Cell:
     model: str
     load: str
     tight: str
+    start: Start | None = None
 
     def __str__(self) -> str:
         return f"{self.model}-{self.load}-{self.tight}"
@@ -90,6 +103,8 @@ class Cell:
         return ttft, TIGHT_TPOT_MS * looser * (1 if self.tight == "tpot" else LOOSE)
 
     def likely(self) -> tuple[float, list[str]]:
+        if self.start:
+            return self.start.rate, list(self.start.layouts)
         if self.tight == "none":
             (rate, layouts), (_, others) = (replace(self, tight=tight).likely() for tight in ("ttft", "tpot"))
             return rate, list(dict.fromkeys([layouts[0], *others[:2]]))
@@ -120,8 +135,10 @@ class Benchmark:
         self.baseline = Program(args.baseline or self.program.path, tuple(args.more), args.cached_baseline)
         self.unsettled: list[str] = []
 
-    def series(self, program: Program, cell: Cell, layout: str, times: int = 1) -> Series:
-        case = replace(cell.case(layout, times * self.args.requests), half=self.args.half)
+    def series(self, program: Program, cell: Cell, layout: str, requests: int | None = None) -> Series:
+        requests = requests or (cell.start and cell.start.requests) or self.args.requests
+        requests = whole_laps(self.args.traces, cell.load, requests, self.args.half)
+        case = replace(cell.case(layout, requests), half=self.args.half)
         return Series(program, case, f"{cell} {layout}", (self.args.traces, self.args.out))
 
     def layouts(self, program: Program, cell: Cell, names: list[str]) -> list[Series]:
@@ -133,35 +150,46 @@ class Benchmark:
     def search(self, layouts: list[Series], attainment: float, start: float) -> Found | None:
         return best(layouts, attainment, lambda series: series.highest(attainment, start, self.args.resolution))
 
-    def describe(self, cell: Cell, found: Found | None, attainment: float) -> list[str]:
-        """A rate with its layout, and the share of prompt tokens served."""
+    def settle(self, cell: Cell, found: Found | None, attainment: float) -> tuple[Found | None, list[str]]:
+        """Doubles the runs until that changes the rate by under `SETTLED`. Gives the result, and its table cells."""
+        change = None
+        for doubling in range(1, self.args.doublings + 1):
+            if found is None:
+                break
+            series = found.series
+            longer = self.series(series.program, cell, series.name.split()[1], 2 * series.case.requests)
+            change = found.change_in(longer, attainment)
+            if change is not None and abs(change) < SETTLED:
+                break
+            if change is None or doubling == self.args.doublings:
+                self.unsettled.append(f"{series.name} at {attainment:.0%}")
+                break
+            found = self.search([longer], attainment, found.rate)
         if found is None:
-            return ["-", "-"]
-        layout, doubled = found.series.name.split()[1], ""
-        if self.args.double:
-            longer = self.search([self.series(found.series.program, cell, layout, 2)], attainment, found.rate)
-            change = (longer.rate if longer else 0) / found.rate - 1
-            doubled = f", {change:+.1%} if doubled"
-            self.unsettled += [f"{found.series.name} at {attainment:.0%}"] * (abs(change) >= SETTLED)
-        return [f"{found.rate:.3g} ({layout}{doubled})", f"{found.run.tokens_served:.0%}"]
+            return None, ["-", "-", "-"]
+        rate = f"{found.rate:.3g} ({found.series.name.split()[1]})"
+        check = f"{found.series.case.requests}; " + ("not checked" if change is None else f"{change:+.1%}")
+        return found, [rate, check, f"{found.run.tokens_served:.0%}"]
 
     def goodput(self, cells: list[Cell], attainment: float) -> None:
-        tokens, ratios = "Prompt tokens served", {}
-        head(f"Cell, {attainment:.0%}", "TTFT / TPOT, ms", "Best static", tokens, "Tested", tokens, "Tested / static")
+        ratios = {}
+        more = ["Requests; change if doubled", "Prompt tokens served"]
+        head(f"Cell, {attainment:.0%}", "TTFT / TPOT, ms", "Best static", *more, "Tested", *more, "Tested / static")
         for cell in cells:
             start = cell.likely()[0]
             static = self.search(self.layouts(self.baseline, cell, self.args.static), attainment, start)
+            static, described = self.settle(cell, static, attainment)
             start, layouts = static.rate if static else start, self.layouts(self.program, cell, self.args.layouts)
-            begin = [cell, "{} / {}".format(*cell.slo_ms()), *self.describe(cell, static, attainment)]
+            begin = [cell, "{} / {}".format(*cell.slo_ms()), *described]
             if self.args.at:
                 for series, factor in itertools.product(layouts, self.args.at):
                     if run := series.at(factor * start):
-                        row(*begin, f"{run.rate:.3g} ({series.name.split()[1]})", misses(run), f"{factor:.2f}")
+                        row(*begin, f"{run.rate:.3g} ({series.name.split()[1]})", "-", misses(run), f"{factor:.2f}")
                 continue
-            tested = self.search(layouts, attainment, start)
+            tested, described = self.settle(cell, self.search(layouts, attainment, start), attainment)
             if static and layouts:
                 ratios[cell] = tested.rate / static.rate if tested else 1e-9
-            row(*begin, *self.describe(cell, tested, attainment), f"{ratios[cell]:.2f}" if cell in ratios else "-")
+            row(*begin, *described, f"{ratios[cell]:.2f}" if cell in ratios else "-")
         if ratios:
             mean, worst = statistics.geometric_mean(ratios.values()), min(ratios, key=lambda cell: ratios[cell])
             print(f"\nGeometric mean of {len(ratios)} cells: {mean:.2f}. Lowest: {ratios[worst]:.2f}, {worst}.")
@@ -207,6 +235,16 @@ def layout_name(text: str) -> str:
     return text
 
 
+def start_of(text: str) -> Start:
+    parts = re.fullmatch(r"([\w-]+):(\d*\.?\d+):([\w,-]+)(?::([1-9]\d{2,}))?", text)
+    if not parts or not float(parts[2]):
+        raise argparse.ArgumentTypeError(f"{text!r}: expected a rate above 0, as in 70b-agent-tpot:0.8:pinned-2:4000")
+    layouts = tuple(parts[3].split(","))
+    if unknown := [layout for layout in layouts if layout not in STATIC]:
+        raise argparse.ArgumentTypeError(f"{unknown[0]!r} is no static layout")
+    return Start(parts[1], float(parts[2]), layouts, int(parts[4]) if parts[4] else None)
+
+
 def arguments() -> argparse.Namespace:
     layouts = (
         "Layouts: default, default-P, pinned-P and split-P with P prefill nodes; aggregated, and aggregated-T with "
@@ -217,16 +255,25 @@ def arguments() -> argparse.Namespace:
     add("--bin", type=Path, required=True, help="folder of the millload that is tested")
     add("--traces", type=Path, required=True, help="folder of the traces")
     add("--out", type=Path, required=True, help="folder for the cache, and in last/ each layout's newest report")
-    add("--cells", nargs="+", default=["*"], metavar="PATTERN", help="such as '70b-*-tpot'; run in this order")
+    add("--cells", nargs="+", metavar="PATTERN", help="such as '70b-*-tpot'; run in this order; by default all")
+    add(
+        "--start",
+        nargs="+",
+        type=start_of,
+        default=[],
+        metavar="CELL:RATE:LAYOUT[,LAYOUT][:REQUESTS]",
+        help="a cell's first rate, its `likely` layouts and its first length; these cells are the default of --cells",
+    )
     add("--attainment", nargs="+", type=float, default=[0.9, 0.99], metavar="SHARE")
     add("--layouts", nargs="+", type=layout_name, default=["default"], help="of the tested program")
     add("--static", nargs="+", type=layout_name, default=["likely"], help="layouts to compare with")
     add("--likely", type=int, choices=[1, 2, 3], default=3, help="how many layouts `likely` stands for")
     add("--baseline", type=Path, help="another millload program for the static layouts, such as a release's")
     add("--cached-baseline", action="store_true", help="make no new run of a static layout")
-    add("--requests", type=int, default=4000, help="of each run")
+    add("--requests", type=int, default=4000, help="of the first runs, after their warm-up; rounded to whole laps")
     add("--half", type=int, choices=[0, 1, 2], default=0, help="use only this half of each trace; 0 for all of it")
-    add("--double", action="store_true", help=f"repeat with twice the requests; fail on a change of {SETTLED}")
+    add("--doublings", type=int, choices=range(7), default=3, help="of the requests, at most; 0 checks no rate")
+    add("--double", action="store_const", dest="doublings", const=1, help="the same as --doublings 1")
     add("--resolution", type=float, default=1.05, help="interpolate between rates that are this close")
     add("--at", nargs="+", type=float, metavar="FACTOR", help="do not search: run at multiples of the static rate")
     add("--flags", default="", help="more flags for the tested program's `simulate` alone")
@@ -243,15 +290,19 @@ def main() -> None:
     every = [
         Cell(model, load, tight) for tight in ("tpot", "ttft", "none") for model in MODELS for load in TIGHT_TTFT_MS
     ]
+    starts = {start.cell: start for start in args.start}
+    if unknown := starts.keys() - set(map(str, every)):
+        sys.exit(f"--start: {min(unknown)!r} is no cell; there are {', '.join(map(str, every))}")
+    every = [replace(cell, start=starts.get(str(cell))) for cell in every]
     cells: list[Cell] = []
-    for pattern in args.cells:
+    for pattern in args.cells or starts or ["*"]:
         matches = [cell for cell in every if fnmatch.fnmatch(str(cell), pattern)]
         if not matches:
             sys.exit(f"no cell matches {pattern!r}; there are {', '.join(map(str, every))}")
         cells += [cell for cell in matches if cell not in cells]
     args.out.mkdir(parents=True, exist_ok=True)
     benchmark = Benchmark(args)
-    print(f"Simulated, on H100s, over {args.requests} requests. Rates are requests/s per GPU.")
+    print("Simulated, on H100s. Rates are requests/s per GPU.")
     if with_slo := [cell for cell in cells if cell.tight != "none"]:
         for attainment in args.attainment:
             benchmark.goodput(with_slo, attainment)
@@ -259,8 +310,9 @@ def main() -> None:
         benchmark.without_slo(without)
     if args.speed:
         benchmark.speed()
+    print(f"\nNew runs took {cpu_s():.0f} s of CPU.")
     if benchmark.unsettled:
-        sys.exit(f"Raise --requests: doubling changed {', '.join(benchmark.unsettled)} by {SETTLED:.0%} or more")
+        sys.exit(f"Not settled to within {SETTLED:.0%}: {', '.join(benchmark.unsettled)}. Raise --doublings.")
 
 
 if __name__ == "__main__":

@@ -25,11 +25,15 @@ STEEPNESS = 8.0
 STRIDE_MAX = 1.5
 # A search ends this factor away from its start: some layouts miss at any rate, and slow runs cost the most.
 RANGE = 5.0
+# Before the requests that count comes a warm-up of an eighth as many.
+WARM_UP_DIVISOR = 8
+# Runs within this factor of a result give the slope of the misses there.
+NEAR = 1.3
 
 
 @dataclass(frozen=True)
 class Run:
-    """The figures of one simulation. Shares are of all requests, or of all prompt tokens."""
+    """The figures of one simulation. Shares are of the requests after the warm-up, or of their prompt tokens."""
 
     rate: float
     attained: float
@@ -72,7 +76,7 @@ def digest(path: Path) -> str:
 @functools.lru_cache(maxsize=None)
 def written(traces: Path, out: Path, load: str, requests: int, half: int) -> tuple[Path, list[int]]:
     """A load's file, which is named by its content, and the tokens of its prompts."""
-    rows = sizing_traces.trace(traces, load, requests, half)
+    rows = sizing_traces.trace(traces, load, requests, half, requests // WARM_UP_DIVISOR)
     text = sizing_traces.text(rows)
     path = out / f"{load}-{requests}-{hashlib.sha256(text.encode()).hexdigest()[:8]}.jsonl"
     if not path.exists():
@@ -88,20 +92,24 @@ def p99(values: Iterable[str]) -> float:
 
 
 def figures(results: Path, case: Case, rate: float, prompts: list[int]) -> Run:
+    warm_up = len(prompts) - case.requests
+    counted = prompts[warm_up:]
     with (results / "requests.csv").open() as table:
-        rows = list(csv.DictReader(table))
+        rows = [row for row in csv.DictReader(table) if int(row["request"]) >= warm_up]
+    end_s = max(float(row["due_s"]) + float(row["e2e_ms"]) / 1e3 for row in rows)
+    seconds = end_s - min(float(row["due_s"]) for row in rows)
     served = [row for row in rows if row["outcome"] == "ok"]
     good = [row for row in served if row["good"] == "1"]
     late_ttft = sum(float(row["ttft_ms"]) > (case.ttft_ms or math.inf) for row in served)
     return Run(
         rate=rate,
-        attained=len(good) / len(prompts),
-        refused=1 - len(served) / len(prompts),
-        late_ttft=late_ttft / len(prompts),
-        late_tpot=(len(served) - len(good) - late_ttft) / len(prompts),
-        tokens_served=sum(prompts[int(row["request"])] for row in served) / sum(prompts),
-        tokens_attained=sum(prompts[int(row["request"])] for row in good) / sum(prompts),
-        output_tokens_per_s=json.loads((results / "result.json").read_text())["output_tokens_per_s"],
+        attained=len(good) / len(counted),
+        refused=1 - len(served) / len(counted),
+        late_ttft=late_ttft / len(counted),
+        late_tpot=(len(served) - len(good) - late_ttft) / len(counted),
+        tokens_served=sum(prompts[int(row["request"])] for row in served) / sum(counted),
+        tokens_attained=sum(prompts[int(row["request"])] for row in good) / sum(counted),
+        output_tokens_per_s=sum(int(row["output_tokens"]) for row in served) / seconds,
         ttft_p99_ms=p99(row["ttft_ms"] for row in served),
         tpot_p99_ms=p99(row["tpot_ms"] for row in served),
     )
@@ -116,6 +124,14 @@ def excess(run: Run, attainment: float) -> float:
     """The logarithm of a run's misses over those allowed, kept finite for a run without any."""
     floor = 0.1 * (1 - attainment) + 1e-6
     return math.log((1 - run.attained + floor) / (1 - attainment + floor))
+
+
+def steepness(one: Run, other: Run, attainment: float) -> float:
+    """The power of the rate with which misses grow between two runs."""
+    if one.rate == other.rate:
+        return STEEPNESS
+    rise = excess(other, attainment) - excess(one, attainment)
+    return min(max(rise / math.log(other.rate / one.rate), 1.0), 4 * STEEPNESS)
 
 
 def bracket(runs: list[Run], attainment: float) -> tuple[Run | None, Run | None]:
@@ -134,13 +150,8 @@ def crossing(runs: list[Run], attainment: float) -> float | None:
     nearest = passed or failed
     if nearest is None:
         return None
-    steepness = STEEPNESS
-    if other := min(
-        (run for run in runs if run != nearest), key=lambda run: abs(run.rate - nearest.rate), default=None
-    ):
-        rise = excess(other, attainment) - excess(nearest, attainment)
-        steepness = min(max(rise / math.log(other.rate / nearest.rate), 1.0), 4 * STEEPNESS)
-    stride = math.exp(-excess(nearest, attainment) / steepness)
+    other = min((run for run in runs if run != nearest), key=lambda run: abs(run.rate - nearest.rate), default=nearest)
+    stride = math.exp(-excess(nearest, attainment) / steepness(nearest, other, attainment))
     return nearest.rate * min(max(stride, 1 / STRIDE_MAX), STRIDE_MAX)
 
 
@@ -186,7 +197,8 @@ class Series:
         with self.file.open("a") as file:
             file.write(json.dumps(asdict(run)) + "\n")
         self.runs.append(run)
-        print(f"{self.name} at {rate}: {misses(run)}; {cpu_s() - began_s:.1f} s", file=sys.stderr, flush=True)
+        progress = f"{self.name}, {self.case.requests} requests at {rate}: {misses(run)}; {cpu_s() - began_s:.1f} s"
+        print(progress, file=sys.stderr, flush=True)
         return run
 
     def highest(self, attainment: float, start: float, resolution: float) -> Found | None:
@@ -214,6 +226,19 @@ class Found:
     rate: float
     series: Series
     run: Run
+
+    def change_in(self, longer: Series, attainment: float) -> float | None:
+        """By what share the rate differs in `longer`; `None` if a frozen program lacks the run.
+
+        It takes one run, at this rate, and the slope of the shorter runs. Misses tend to grow more steeply in longer
+        runs, so this overstates a change rather than hiding it.
+        """
+        run = longer.at(self.rate)
+        if run is None:
+            return None
+        near = [self.run, *(own for own in self.series.runs if 1 / NEAR <= own.rate / self.rate <= NEAR)]
+        near.sort(key=lambda own: own.rate)
+        return math.exp(-excess(run, attainment) / steepness(near[0], near[-1], attainment)) - 1
 
 
 def best(layouts: Iterable[Series], attainment: float, search: Callable[[Series], Found | None]) -> Found | None:

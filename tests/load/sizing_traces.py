@@ -22,6 +22,13 @@ SHIFT_REQUESTS = 1000
 BURST_REQUESTS = 200
 BURST_RATE = 4
 SWING_REQUESTS = 500
+# The loads that replay a file at its own times.
+RECORDED = {
+    "agent": "generated_agent_sessions.jsonl",
+    "sessions": "claude_code_mix.jsonl",
+    "conversation": "mooncake_conversation_head.jsonl",
+}
+CODE = "generated_code_bursts.csv"
 
 Row = TypeVar("Row")
 
@@ -92,14 +99,10 @@ def recorded(path: Path, half: int) -> Iterator[Request]:
 
 
 def endless(folder: Path, load: str, half: int) -> Iterator[Request]:
-    if load == "agent":
-        return recorded(folder / "generated_agent_sessions.jsonl", half)
-    if load == "sessions":
-        return recorded(folder / "claude_code_mix.jsonl", half)
-    if load == "conversation":
-        return recorded(folder / "mooncake_conversation_head.jsonl", half)
+    if load in RECORDED:
+        return recorded(folder / RECORDED[load], half)
     if load == "code":
-        return timed(table(folder / "generated_code_bursts.csv", half))
+        return timed(table(folder / CODE, half))
     if load == "swing":
         return swinging([endless(folder, part_load, half) for part_load in ("agent", "summarisation")])
     if load == "bursty":
@@ -116,10 +119,25 @@ def endless(folder: Path, load: str, half: int) -> Iterator[Request]:
     )
 
 
-def trace(folder: Path, load: str, count: int, half: int = 0) -> list[Request]:
-    requests = list(itertools.islice(endless(folder, load, half), count))
-    begin, end = requests[0].timestamp, requests[-1].timestamp
-    scale = 1000 * count / (end - begin)
+def whole_laps(folder: Path, load: str, count: int, half: int) -> int:
+    """The nearest count that has every request of the source equally often, so that a doubled run has the same mix.
+
+    A count of under half the source stays, as does that of a load with random arrivals.
+    """
+    if load in RECORDED:
+        lap = len(part((folder / RECORDED[load]).read_text().splitlines(), half))
+    elif load == "code":
+        lap = len(table(folder / CODE, half))
+    else:
+        return count
+    return round(count / lap) * lap or count
+
+
+def trace(folder: Path, load: str, count: int, half: int = 0, warm_up: int = 0) -> list[Request]:
+    """`warm_up` requests, and then `count` that come at one a second."""
+    requests = list(itertools.islice(endless(folder, load, half), warm_up + count))
+    begin = requests[0].timestamp
+    scale = 1000 * count / (requests[-1].timestamp - requests[warm_up].timestamp)
     return [replace(request, timestamp=round((request.timestamp - begin) * scale, 3)) for request in requests]
 
 
