@@ -55,6 +55,8 @@ about.migration = the gap that a drain adds to a 32,000-token stream, on mock no
 run.migration = $(call script,migration,$(MIGRATION_ARGS))
 about.mock-cluster = SLO attainment of real processes with a mock engine, beside the simulator's (TRACES=folder)
 run.mock-cluster = $(call script,mock_cluster,--traces $(traces) --out "$(target_dir)/mock-cluster" $(MOCK_ARGS))
+about.mock-sessions = agent sessions in overfull pools on real processes, beside the simulator, also when a gateway or a node dies (TRACES=folder)
+run.mock-sessions = $(call script,mock_sessions,--traces $(traces) --out "$(target_dir)/mock-sessions")
 about.parallel = speed and memory of two CPU ranks against one process, with SmolLM2-1.7B (fetches 3.4 GB once)
 run.parallel = $(call script,parallel)
 about.placement = a gateway's placement of one request among up to 1,000 nodes
@@ -67,6 +69,9 @@ about.routing = routing policies against each other (TRACES=folder; REQUESTS=)
 run.routing = cargo build --release && tests/load/routing.sh "$(release)" '$(model)' $(traces) "$(target_dir)/routing" $(EXPERIMENT_ARGS) $(ARGS)
 about.scale = placement, and then a coordinator with 100 mock node processes
 run.scale = cargo run --release --example placement && $(call script,fleet,$(SCALE_ARGS))
+about.sessions = simulated throughput and cache use with N agent sessions open, as a table and a plot (TRACES=folder)
+run.sessions = $(if $(BIN),,cargo build --release --bin millload &&) \
+	$(call script,sessions,--traces $(traces) --out "$(target_dir)/sessions")
 about.shared-host = a node with all threads against one with a single thread, beside busy processes
 run.shared-host = $(call script,shared_host)
 about.sizing = simulated goodput per GPU of the default cluster and of the best static layout (TRACES=folder)
@@ -116,7 +121,7 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity data-parallel disk engines goodput images isolation memory migration mock-cluster parallel): programs
-$(addprefix bench-,responses roles scale shared-host speculation tiers tracing turns wan weights): programs
+$(addprefix bench-,mock-sessions responses roles scale shared-host speculation tiers tracing turns wan weights): programs
 $(addprefix bench-,disk draft-head goodput lora matmul sparse sweep turns): setup
 $(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4
 bench-cuda-capacity bench-cuda-counts: setup-cuda

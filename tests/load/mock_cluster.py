@@ -29,6 +29,9 @@ TINY_HEAD_DIM, HEAD_DIM = 16, 4
 TINY_BYTES, REAL_BYTES = 3 * 2 * HEAD_DIM * 2, 80 * 2 * 8 * 128 * 2
 TIMING, LINK_BYTES_PER_S = "llama-70b,device=h100,tp=4", 12.5e9
 NODE = "--block-size 64 --kv-blocks 6000 --step-tokens 8192 --max-num-seqs 256"
+MOCK_ENGINE = "--checksum-engine 0 --speculative-tokens 0"
+# The simulator's flags for such nodes. They have no host tier, and `millload run` states each answer's length.
+SIMULATED = "--model=llama-70b --tensor-parallel-size=4 --gateways=3 --kv-host-size=0 --max-tokens=0"
 DIFFERENCE_MAX = 0.05
 
 
@@ -56,13 +59,17 @@ def write_model(folder: Path) -> None:
     (folder / "model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header + bytes(end))
 
 
+def mock_environment(timing: str, link_tokens: float) -> dict[str, str]:
+    """Makes mock nodes sleep for the steps of `timing`. A link carries the KV of `link_tokens` a second."""
+    return {"MILLRACE_CHECKSUM_TIMING": timing, "MILLRACE_CHECKSUM_LINK_RATE": str(round(link_tokens * TINY_BYTES))}
+
+
 @contextlib.contextmanager
 def at_gpu_speed(binaries: Path, timing: str, link_tokens: float, flags: str) -> Iterator[Cluster]:
-    """Mock nodes that sleep for the steps of `timing`. A link carries the KV of `link_tokens` a second."""
-    env = {"MILLRACE_CHECKSUM_TIMING": timing, "MILLRACE_CHECKSUM_LINK_RATE": str(round(link_tokens * TINY_BYTES))}
+    """A local cluster of mock nodes with a `mock_environment`."""
     with Cluster(binaries) as cluster:
         write_model(cluster.folder / "model")
-        cluster.up(cluster.folder / "model", f"{flags} --checksum-engine 0 --speculative-tokens 0", env)
+        cluster.up(cluster.folder / "model", f"{flags} {MOCK_ENGINE}", mock_environment(timing, link_tokens))
         yield cluster
 
 
@@ -94,8 +101,7 @@ def main() -> None:
     run(millload, "plan", "-o", plan, "trace", trace, "--block-tokens=512", "--vocabulary=3..300", "--speed", args.rate)
     shape = f"--prefill {args.prefill} --decode {args.decode} {NODE}"
     head("Cluster", "Met the SLO", "Not completed", "Mean TTFT, ms", "Mean TPOT, ms", "Mean send lag, ms")
-    gpus = ["--model=llama-70b", "--tensor-parallel-size=4", "--gateways=3", "--kv-host-size=0", "--max-tokens=0"]
-    run(millload, "simulate", plan, slo, *shape.split(), *gpus, "-o", args.out / "simulated")
+    run(millload, "simulate", plan, slo, *shape.split(), *SIMULATED.split(), "-o", args.out / "simulated")
     simulated = show("Simulated", args.out / "simulated")
     with at_gpu_speed(args.bin, TIMING, LINK_BYTES_PER_S / REAL_BYTES, f"{shape} --coordinators 3") as cluster:
         cluster.millctl(f"config set slo.ttft_ms={args.ttft_ms} slo.tpot_ms={args.tpot_ms}")
