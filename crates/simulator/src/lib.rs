@@ -10,6 +10,7 @@ mod drafts;
 mod engine;
 mod events;
 mod group;
+mod memory;
 mod network;
 mod node;
 mod setup;
@@ -24,6 +25,7 @@ use std::time::Instant;
 pub use drafts::Drafts;
 #[doc(hidden)]
 pub use drafts::ending_at;
+pub use memory::PoolBytes;
 use millrace_control::gateway::Gateway;
 use millrace_control::types::Output;
 use millrace_core::cluster::{Command, Entry, NodeState};

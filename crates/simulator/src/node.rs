@@ -12,8 +12,8 @@ use millrace_core::version::Version;
 use crate::engine::Engine;
 use crate::events::{Event, NodeEvent, ProcessId};
 use crate::group::Member;
+use crate::memory::Blocks;
 use crate::network::End;
-use crate::setup::Blocks;
 use crate::storage::Storage;
 use crate::{NodeStats, Pool, Simulator};
 
@@ -87,6 +87,7 @@ impl Simulator {
         let instance = (index as u128) << 32 | u128::from(host.life);
         let join = Join { address: name.clone(), name, role, instance, pid: host.life, model, slots };
         let (engine, mut setup) = (Engine::new(&self.setup, host), NodeSetup::new(join.clone(), self.setup.batch(host)));
+        setup.windows = self.setup.windows().map(|windows| (windows, host.blocks.slots));
         setup.tiers = Some(self.setup.tiers(slots));
         setup.roles.get_or_insert_default().pinned = self.setup.pins_roles;
         setup.zone.clone_from(&host.zone);
@@ -95,7 +96,7 @@ impl Simulator {
             setup.speculation = drafts.speculation(&self.setup.model.spec, self.setup.batch(host).rows_max as usize);
         }
         setup.pipeline_depth = host.pool.parallel.pipeline;
-        let (machine, gates, storage) = (Node::from_setup(setup), BTreeMap::new(), Storage::default());
+        let (machine, gates, storage) = (Node::from_setup(setup), BTreeMap::new(), Storage::new(&self.setup));
         host.process =
             Some(Box::new(Process { machine, gates, storage, engine, member: Member::default(), timer: NO_TIMER, is_due: false }));
         // Real nodes do not start together, so their heartbeats are spread.
@@ -180,6 +181,8 @@ impl Simulator {
             NodeOutput::Refused(_) | NodeOutput::Exit => self.kill(host),
             // A span counts as sent at once, so none can be stopped. Steps do not run beside loads, so layers are never limited.
             NodeOutput::StopSpans(_) | NodeOutput::LimitLayers(_) => {}
+            // There is no KV memory whose pages could be mapped.
+            NodeOutput::Pages(_) => {}
             NodeOutput::Note(_) | NodeOutput::StorageHealth(..) | NodeOutput::Replicas(..) | NodeOutput::Greet(..) => {}
             other => unreachable!("no simulated node asks for {other:?}"),
         }

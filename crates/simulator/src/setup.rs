@@ -1,9 +1,8 @@
 //! What is simulated: the model, the GPUs, the two pools and the flags of their nodes.
 
-use millrace_checkpoint::spec::{GpuNeeds, GpuStep, Parallel};
+use millrace_checkpoint::spec::Parallel;
 use millrace_core::batch::BatchConfig;
 use millrace_core::cluster::{NODES_MAX, REPLICAS_MAX};
-use millrace_core::device::KvOffload;
 use millrace_core::layout::KvLayout;
 use millrace_core::message::ModelIdentity;
 use millrace_core::route::policy::Policy;
@@ -12,10 +11,10 @@ use millrace_options::{StepFlags, StepSize, defaults};
 use millrace_timing::{Device, DraftHead, Model, Shape};
 
 use crate::Drafts;
+use crate::memory::BLOCKS_MAX;
 use crate::node::Host;
+use crate::storage::RecordBytes;
 
-/// Blocks of all pools together. The simulator needs about 100 bytes for each.
-const BLOCKS_MAX: u64 = 100_000_000;
 /// See [`Setup::nominal_layout`]. A span then has 32 MiB, which take 2.7 ms at 100 Gb/s.
 const COARSENESS: u16 = 16;
 
@@ -90,7 +89,8 @@ pub struct Setup {
     pub gpu_memory_utilization: f64,
     /// `--num-gpu-blocks-override`.
     pub device_blocks: Option<u32>,
-    /// `--kv-host-size`, which includes a copy of the device's pool. By default twice that pool.
+    /// `--kv-host-size`, which includes a copy of the device's pool. By default twice that pool, or more if that would not
+    /// hold each of the device's blocks with its recurrent states.
     pub host_bytes: Option<u64>,
     /// `--kv-offload`.
     pub kv_offload: bool,
@@ -108,14 +108,6 @@ pub struct Setup {
     pub link_bytes_per_s: f64,
     /// Nodes at other sites than the coordinators.
     pub zones: crate::Zones,
-}
-
-/// The KV pool of one node.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Blocks {
-    pub device: u32,
-    pub host: u32,
-    pub offload: Option<KvOffload>,
 }
 
 impl Setup {
@@ -165,14 +157,6 @@ impl Setup {
         self.prefill.devices() + self.decode.devices()
     }
 
-    /// Tokens that the GPUs of one node of `pool` hold.
-    ///
-    /// # Errors
-    /// The model cannot be divided so, or leaves no memory for KV.
-    pub fn device_tokens(&self, pool: &Pool) -> Result<u64, SetupError> {
-        Ok(u64::from(self.blocks(pool)?.device) * u64::from(self.model.layout.block_tokens))
-    }
-
     /// Bytes of a KV block, with the draft head's layer.
     #[must_use]
     pub fn block_bytes(&self) -> u64 {
@@ -192,31 +176,6 @@ impl Setup {
         self.drafts.as_ref().map(|drafts| DraftHead::new(&self.shape(parallel), drafts.vocab_size))
     }
 
-    pub(crate) fn blocks(&self, pool: &Pool) -> Result<Blocks, SetupError> {
-        let step = GpuStep::new(pool.step_tokens, self.sequences_max);
-        let fitting = self.model.device_blocks(pool.parallel, step, &self.device.datasheet, self.gpu_memory_utilization);
-        let fitting = fitting.map_err(|error| SetupError(error.to_string()))?;
-        let head_blocks = self.draft_head(Parallel::SINGLE.with_data(pool.parallel.data)).map_or(0, |head| head.weight_bytes())
-            / self.model.layout.block_bytes() as u64;
-        let (layers, fitting) = (u64::from(self.model.layout.layers), fitting.saturating_sub(head_blocks));
-        let device = self.device_blocks.map_or(fitting * layers / self.with_head_kv(layers), u64::from);
-        if device < GpuNeeds::BLOCKS_MIN {
-            let (model, ranks, gpu) = (&self.model.name, pool.parallel.world(), &self.device.name);
-            return Err(SetupError(format!("{model} leaves no memory for KV on {ranks} x {gpu}; raise --tensor-parallel-size")));
-        }
-        let blocks = device.min(BLOCKS_MAX) as u32;
-        let offload = self.kv_offload.then(|| self.model.kv_offload(pool.parallel, blocks, &self.device.datasheet));
-        let offload = offload.transpose().map_err(|error| SetupError(error.to_string()))?;
-        if offload.is_some() && self.drafts.is_some() {
-            return Err(SetupError("--kv-offload does not support a draft head".into()));
-        }
-        let longest =
-            offload.map_or(0, |offload| offload.longest_blocks().min(self.model.layout.blocks(self.model.spec.max_positions)));
-        let default = (defaults::HOST_POOL_RATIO * device).max(device + longest as u64);
-        let host = self.host_bytes.map_or(default, |bytes| bytes / self.block_bytes()).max(device);
-        Ok(Blocks { device: blocks, host: host.min(BLOCKS_MAX + 1) as u32, offload })
-    }
-
     pub(crate) fn check_size(&self, hosts: &[Host]) -> Result<(), SetupError> {
         if !(1..=NODES_MAX).contains(&hosts.len()) {
             return Err(SetupError(format!("a cluster has 1 to {NODES_MAX} nodes, not {}", hosts.len())));
@@ -224,7 +183,7 @@ impl Setup {
         if !(1..=REPLICAS_MAX).contains(&(self.gateways as usize)) {
             return Err(SetupError(format!("a cluster has 1 to {REPLICAS_MAX} gateways, not {}", self.gateways)));
         }
-        if hosts.iter().map(|host| u64::from(host.blocks.host)).sum::<u64>() > BLOCKS_MAX {
+        if hosts.iter().map(|host| u64::from(host.blocks.slots)).sum::<u64>() > BLOCKS_MAX {
             return Err(SetupError(format!(
                 "the KV pools have over {BLOCKS_MAX} blocks; raise --block-size or lower --kv-host-size"
             )));
@@ -271,7 +230,13 @@ impl Setup {
         let mut config = TierConfig::default();
         (config.disk, config.shared) = (limits(self.disk_bytes), limits(self.shared_bytes));
         (config.forwards, config.record_bytes) = (true, record_bytes);
-        config.use_runs(real_bytes, u64::from(pool_blocks) * real_bytes);
+        config.use_runs(RecordBytes::new(self, self.model.layout).bare, u64::from(pool_blocks) * real_bytes);
+        if let Some(windows) = self.windows() {
+            let nominal = RecordBytes::new(self, self.nominal_layout());
+            config.bare_record_bytes = Some(nominal.bare);
+            config.window_record_bytes = nominal.window;
+            config.hit_window_blocks = windows.hit_blocks();
+        }
         config.write_delay_us = self.write_delay_us.unwrap_or(config.write_delay_us);
         config.index_share = self.index_share.or(config.index_share);
         config

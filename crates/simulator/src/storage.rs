@@ -3,33 +3,81 @@
 use std::collections::BTreeMap;
 
 use millrace_core::ids::Time;
+use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::node::NodeInput;
+use millrace_core::tier::run::RunPages;
 use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, Step, Sweep, Usage, Want};
 
-use crate::Simulator;
 use crate::events::NodeEvent;
 use crate::node::Host;
+use crate::{Setup, Simulator};
 
 /// Of a job that moves no record.
 const METADATA_US: u64 = 20;
 
-/// Each record's stamp.
-pub(crate) type Records = BTreeMap<Key, Time>;
+/// The records of shared storage.
+pub(crate) type Records = BTreeMap<Key, Record>;
+
+pub(crate) struct Record {
+    stamp: Time,
+    /// It has no window pages.
+    is_bare: bool,
+}
+
+/// The two parts of a block in storage. Without windows or states, the bare part is the whole block.
+#[derive(Clone, Copy)]
+pub(crate) struct RecordBytes {
+    pub bare: u64,
+    pub window: u64,
+}
 
 /// One node's storage.
-#[derive(Default)]
 pub(crate) struct Storage {
     /// When the queued jobs are done, by medium and by whether they only read.
     busy_until: BTreeMap<(Medium, bool), Time>,
+    windows: Option<Windows>,
+    bytes: RecordBytes,
+}
+
+impl RecordBytes {
+    pub fn new(setup: &Setup, layout: KvLayout) -> Self {
+        let window = setup.windows().map_or(0, |windows| windows.window_pages() * layout.cell_bytes());
+        // If all layers have a window, a bare record is only a header.
+        Self { bare: (layout.block_bytes() - window).max(1) as u64, window: window as u64 }
+    }
+
+    const fn of_record(self, is_bare: bool) -> u64 {
+        if is_bare { self.bare } else { self.bare + self.window }
+    }
+
+    fn of_run(self, pages: RunPages) -> u64 {
+        if pages == RunPages::Window { self.window } else { self.bare }
+    }
+}
+
+impl Storage {
+    pub fn new(setup: &Setup) -> Self {
+        Self { busy_until: BTreeMap::new(), windows: setup.windows(), bytes: RecordBytes::new(setup, setup.model.layout) }
+    }
+
+    /// The pages of a record, as layer and block.
+    fn pages(&self, layers: u16, block: u32, is_bare: bool) -> Vec<(u16, u32)> {
+        let is_windowed = |layer: u16| self.windows.as_ref().is_some_and(|windows| windows.layers()[usize::from(layer)]);
+        (0..layers).filter(|layer| !is_bare || !is_windowed(*layer)).map(|layer| (layer, block)).collect()
+    }
 }
 
 impl Simulator {
     pub(crate) fn begin_job(&mut self, host: usize, medium: Medium, job: Job) {
         let Some(process) = &mut self.hosts[host].process else { return };
-        let record_us = (self.setup.model.layout.block_bytes() as f64 * 1e6 / self.setup.storage_bytes_per_s) as u64;
+        let bytes = process.storage.bytes;
+        let us = |bytes: u64| (bytes as f64 * 1e6 / self.setup.storage_bytes_per_s) as u64;
         let takes_us = match &job {
-            Job::Read { .. } | Job::ReadRun(_) | Job::Write { .. } => record_us,
-            Job::WriteRun(run) => record_us * run.blocks.len() as u64,
+            Job::Read { key, .. } => us(bytes.of_record(self.shared.get(key).is_some_and(|record| record.is_bare))),
+            Job::ReadRun(read) => us(bytes.of_record(!read.window)),
+            Job::Write { .. } => us(bytes.of_record(false)),
+            Job::WriteBare { .. } => us(bytes.bare),
+            Job::WriteRun(run) => us(bytes.of_run(run.pages)) * run.blocks.len() as u64,
             _ => METADATA_US,
         };
         let busy_until = process.storage.busy_until.entry((medium, job.is_read())).or_default();
@@ -40,11 +88,8 @@ impl Simulator {
 
     pub(crate) fn finish_job(&mut self, host: usize, medium: Medium, job: Job) {
         let (now, layout, writers) = (self.now, self.setup.nominal_layout(), self.hosts.len() as u32);
-        let (block_bytes, Host { process: Some(process), stats, .. }) =
-            (self.setup.model.layout.block_bytes() as u64, &mut self.hosts[host])
-        else {
-            return;
-        };
+        let Host { process: Some(process), stats, .. } = &mut self.hosts[host] else { return };
+        let bytes = process.storage.bytes;
         // A disk has what its node has written, so only shared storage has records here.
         let records = &mut self.shared;
         let done = match job {
@@ -56,35 +101,49 @@ impl Simulator {
             Job::Mark(_) => Done::Touched(Ok(())),
             Job::WriteRun(run) => {
                 let blocks = (0..run.blocks.len()).take_while(|at| run.is_valid(*at)).count();
-                stats.disk_written_bytes += blocks as u64 * block_bytes;
+                stats.disk_written_bytes += blocks as u64 * bytes.of_run(run.pages);
                 Done::WrittenRun(Ok(blocks))
             }
             Job::ReadRun(read) => {
-                process.place(read.gate, read.generation, (0..layout.layers).map(|layer| (layer, read.block)));
-                Done::Read(read.key, read.gate, read.block, Read::Hit)
+                let is_bare = process.storage.windows.is_some() && !read.window;
+                let pages = process.storage.pages(layout.layers, read.block, is_bare);
+                process.place(read.gate, read.generation, pages.into_iter());
+                Done::Read(read.key, read.gate, read.block, if is_bare { Read::Bare } else { Read::Hit })
             }
-            Job::Remove(keys) => Done::Removed(keys, Ok(())),
+            Job::Remove(keys) | Job::RemoveWindows(keys) => Done::Removed(keys, Ok(())),
             Job::Truncate(key, _) => Done::Removed(vec![key], Ok(())),
             Job::Touch(..) if medium == Medium::Disk => Done::Touched(Ok(())),
             Job::Read { key, gate, block, .. } if medium == Medium::Disk => Done::Read(key, gate, block, Read::Missing),
-            Job::Write { key, keep_us, .. } => {
-                let is_new = records.insert(key, now.after(keep_us)).is_none();
-                stats.shared_written_bytes += if is_new { block_bytes } else { 0 };
-                Done::Written(key, Ok(is_new))
+            Job::Write { key, keep_us, .. } | Job::WriteBare { key, keep_us, .. } => {
+                let is_bare = matches!(job, Job::WriteBare { .. });
+                let done = write(records, key, Record { stamp: now.after(keep_us), is_bare });
+                if !matches!(done, Done::Written(_, Ok(false))) {
+                    stats.shared_written_bytes += bytes.of_record(is_bare);
+                }
+                done
             }
             Job::Touch(key, keep_us) => {
-                records.entry(key).and_modify(|stamp| *stamp = now.after(keep_us).max(*stamp));
+                records.entry(key).and_modify(|record| record.stamp = now.after(keep_us).max(record.stamp));
                 Done::Touched(Ok(()))
             }
 
             Job::Read { key, gate, block, .. } if !records.contains_key(&key) => Done::Read(key, gate, block, Read::Missing),
             Job::Read { key, gate, generation, block } => {
-                process.place(gate, generation, (0..layout.layers).map(|layer| (layer, block)));
-                Done::Read(key, gate, block, Read::Hit)
+                let is_bare = records[&key].is_bare;
+                let pages = process.storage.pages(layout.layers, block, is_bare);
+                process.place(gate, generation, pages.into_iter());
+                Done::Read(key, gate, block, if is_bare { Read::Bare } else { Read::Hit })
             }
             Job::Probe(load, keys) => Done::Probed(load, keys.iter().take_while(|key| records.contains_key(key)).count() as u32),
-            Job::Sweep(bytes, quotas, evictions) => {
-                let mut usage = sweep(now, Sweep::new(bytes, quotas, &evictions), records, layout.block_bytes() as u64);
+            Job::ProbeHit(load, keys) => {
+                let stored = keys.iter().take_while(|key| records.contains_key(key)).count();
+                let has_window = |block: usize| !records[&keys[block]].is_bare;
+                let usable = process.storage.windows.as_ref().map_or(stored, |windows| windows.longest_hit(stored, has_window));
+                Done::Probed(load, usable as u32)
+            }
+            Job::Sweep(bytes_max, quotas, evictions) => {
+                let nominal = RecordBytes::new(&self.setup, layout);
+                let mut usage = sweep(now, Sweep::new(bytes_max, quotas, &evictions), records, nominal);
                 usage.writers = writers;
                 Done::Swept(Ok(usage))
             }
@@ -94,19 +153,35 @@ impl Simulator {
     }
 }
 
-fn sweep(now: Time, mut sweep: Sweep, records: &mut Records, record_bytes: u64) -> Usage {
+/// A whole record replaces a bare one, and a bare one replaces nothing.
+fn write(records: &mut Records, key: Key, record: Record) -> Done {
+    let Some(stored) = records.get_mut(&key) else {
+        records.insert(key, record);
+        return Done::Written(key, Ok(true));
+    };
+    stored.stamp = record.stamp;
+    if stored.is_bare && !record.is_bare {
+        stored.is_bare = false;
+        return Done::Extended(key);
+    }
+    Done::Written(key, Ok(false))
+}
+
+fn sweep(now: Time, mut sweep: Sweep, records: &mut Records, bytes: RecordBytes) -> Usage {
     loop {
         match sweep.poll() {
-            Step::List => records.retain(|key, stamp| {
+            Step::List => records.retain(|key, record| {
                 let want = sweep.listed(key);
                 if matches!(want, Want::Metadata) {
-                    sweep.found(0, &Found::new(*key, record_bytes, stamp.0 as i64 - now.0 as i64));
+                    sweep.found(0, &Found::new(*key, bytes.of_record(record.is_bare), record.stamp.0 as i64 - now.0 as i64));
                 }
                 !matches!(want, Want::Removal)
             }),
             Step::Remove(_, key, _) => _ = records.remove(&key),
             Step::Stamp(_, key, stamp_us) => {
-                records.entry(key).and_modify(|stamp| *stamp = Time(now.0.saturating_add_signed(stamp_us)).max(*stamp));
+                records
+                    .entry(key)
+                    .and_modify(|record| record.stamp = Time(now.0.saturating_add_signed(stamp_us)).max(record.stamp));
             }
             Step::Done(usage) => return usage,
             other => unreachable!("no simulated sweep does {other:?}"),

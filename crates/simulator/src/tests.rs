@@ -3,6 +3,7 @@
 mod groups;
 mod placement;
 mod roles;
+mod windows;
 mod zones;
 
 use std::collections::BTreeMap;

@@ -36,7 +36,7 @@ pub fn warnings(search: &Search<'_>, settled: &Settled, is_limit: bool) -> Resul
 /// The KV index has a fixed size, which the shares of many large nodes exceed.
 fn index(search: &Search<'_>, best: &Trial) -> Option<String> {
     let (setup, nodes) = (best.layout.setup(search.base), best.layout.prefill.nodes() + best.layout.decode.nodes());
-    let stated_blocks = (setup.host_bytes.unwrap_or(0) + setup.disk_bytes) / setup.model.layout.block_bytes() as u64;
+    let stated_blocks = (setup.host_bytes.unwrap_or(0) + setup.disk_bytes) / setup.bare_block_bytes();
     let (share, fitting) = (setup.index_share.unwrap_or(TierConfig::INDEX_SHARE), BLOCKS_MAX as u64 / u64::from(nodes.max(1)));
     (stated_blocks.min(share.into()) > fitting)
         .then(|| format!("the KV index cannot list the caches of {nodes} nodes; give them --kv-index-share {fitting}"))

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 
 use millrace_files::escape::terminal;
-use millrace_options::defaults::HOST_POOL_RATIO;
 use millrace_simulator::{Pool, Setup};
 use millrace_timing::{Precision, Shape, Work};
 use serde_json::json;
@@ -73,7 +72,7 @@ impl<'a> Values<'a> {
     fn coordinator(&self, out: &mut Formatter<'_>) -> fmt::Result {
         let Self { layout, setup, .. } = self;
         let cached_bytes = |pool: &Pool| u64::from(pool.nodes()) * (self.host_bytes(pool) + setup.disk_bytes);
-        let blocks = (cached_bytes(&layout.prefill) + cached_bytes(&layout.decode) + setup.shared_bytes) / self.block_bytes();
+        let blocks = (cached_bytes(&layout.prefill) + cached_bytes(&layout.decode) + setup.shared_bytes) / setup.bare_block_bytes();
         let parsing = PARSING_CORES * (PARSING_BYTES + PARSING_BYTES_PER_TOKEN * setup.model.spec.max_positions as u64);
         let gib = (COORDINATOR_BYTES + INDEX_BYTES_PER_BLOCK * blocks.min(INDEX_BLOCKS_MAX) + parsing).div_ceil(1 << 30);
         writeln!(out, "coordinator:\n  replicas: {}", setup.gateways)?;
@@ -140,13 +139,12 @@ impl<'a> Values<'a> {
 
     /// The KV pool on the GPUs of one node.
     pub fn device_bytes(&self, pool: &Pool) -> u64 {
-        self.setup.device_tokens(pool).unwrap_or(0) / u64::from(self.setup.model.layout.block_tokens) * self.block_bytes()
+        self.setup.pool_bytes(pool).unwrap_or_default().device
     }
 
     /// The one in its host memory.
     pub fn host_bytes(&self, pool: &Pool) -> u64 {
-        let device_bytes = self.device_bytes(pool);
-        self.setup.host_bytes.map_or(HOST_POOL_RATIO * device_bytes, |bytes| bytes.max(device_bytes))
+        self.setup.pool_bytes(pool).unwrap_or_default().host
     }
 }
 
