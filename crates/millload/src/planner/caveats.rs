@@ -4,6 +4,7 @@ use anyhow::Result;
 use millload::report::text::{ms, percent};
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::tier::TierConfig;
+use millrace_simulator::Setup;
 
 use super::layouts::{Search, Trial};
 use super::length::{CHANGE_MAX, Settled};
@@ -24,18 +25,23 @@ pub fn warnings(search: &Search<'_>, settled: &Settled, is_limit: bool) -> Resul
         true => Some("this rate is the layout's limit, so it barely passes; plan for less".into()),
         false => margin(search, best)?,
     };
-    let has_groups = [best.layout.prefill, best.layout.decode].iter().any(|pool| pool.replicas > 0 && pool.parallel.data > 1);
-    Ok(margin
-        .into_iter()
-        .chain(length(best, settled))
-        .chain(has_groups.then(|| UNMEASURED.into()))
-        .chain(index(search, best))
-        .collect())
+    Ok(margin.into_iter().chain(length(best, settled)).chain(of_cluster(&best.layout.setup(search.base))).collect())
+}
+
+/// The warnings that hold for a cluster under any load.
+pub fn of_cluster(setup: &Setup) -> Vec<String> {
+    let has_groups = [setup.prefill, setup.decode].iter().any(|pool| pool.replicas > 0 && pool.parallel.data > 1);
+    has_groups.then(|| UNMEASURED.into()).into_iter().chain(index(setup)).collect()
+}
+
+/// Whether a run has most of the misses that the required attainment allows.
+pub fn barely_passes(attained: f64, required: f64) -> bool {
+    1.0 - attained > MISSES_SHARE * (1.0 - required)
 }
 
 /// The KV index has a fixed size, which the shares of many large nodes exceed.
-fn index(search: &Search<'_>, best: &Trial) -> Option<String> {
-    let (setup, nodes) = (best.layout.setup(search.base), best.layout.prefill.nodes() + best.layout.decode.nodes());
+fn index(setup: &Setup) -> Option<String> {
+    let nodes = setup.prefill.nodes() + setup.decode.nodes();
     let stated_blocks = (setup.host_bytes.unwrap_or(0) + setup.disk_bytes) / setup.bare_block_bytes();
     let (share, fitting) = (setup.index_share.unwrap_or(TierConfig::INDEX_SHARE), BLOCKS_MAX as u64 / u64::from(nodes.max(1)));
     (stated_blocks.min(share.into()) > fitting)
@@ -43,7 +49,7 @@ fn index(search: &Search<'_>, best: &Trial) -> Option<String> {
 }
 
 fn margin(search: &Search<'_>, best: &Trial) -> Result<Option<String>> {
-    let cause = if 1.0 - best.attained() > MISSES_SHARE * (1.0 - search.attainment) {
+    let cause = if barely_passes(best.attained(), search.attainment) {
         format!("{} of the requests meet the SLO, and {} must", percent(best.attained()), percent(search.attainment))
     } else if search.run(best.layout, best.speed * (1.0 + HEADROOM))?.summary.is_none() {
         format!("it misses the SLO with {:.0} % more load", 100.0 * HEADROOM)

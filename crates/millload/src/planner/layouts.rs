@@ -15,6 +15,7 @@ use millrace_core::route::policy::Policy;
 use millrace_options::StepFlags;
 use millrace_simulator::{Pool, Setup, Simulator};
 
+use super::prices::{Cost, Prices};
 use super::progress::Progress;
 use super::replay::Replay;
 use super::workload::WorkloadArgs;
@@ -70,6 +71,7 @@ pub struct Search<'a> {
     pub workload: &'a WorkloadArgs,
     /// The share of requests that must meet the SLO.
     pub attainment: f64,
+    pub prices: Option<Prices>,
     pub shows_progress: bool,
 }
 
@@ -149,6 +151,16 @@ impl Search<'_> {
         let firsts = self.plan.requests.iter().filter(|request| request.turn == 0).map(|request| request.due_ns);
         let span_ns = firsts.clone().max().unwrap_or(0) - firsts.min().unwrap_or(0);
         self.plan.requests.len() as f64 * 1e9 / span_ns as f64
+    }
+
+    /// `None` without prices.
+    pub fn cost(&self, layout: &Family) -> Option<Cost> {
+        Some(self.prices?.cost(&layout.setup(self.base)))
+    }
+
+    /// The speed for each unit of cost, or without prices for each GPU.
+    pub fn merit(&self, trial: &Trial) -> f64 {
+        self.cost(&trial.layout).map_or(trial.load(), |cost| trial.speed / cost.per_hour)
     }
 
     pub fn run(&self, layout: Family, speed: f64) -> Result<Trial> {

@@ -39,7 +39,7 @@ pub fn settle(
     loop {
         let (plan, searched) = (repeated(search.plan, laps), laps);
         let mut found = search_all(&Search { plan: &plan, ..*search })?;
-        let merit = |trial: &Option<Trial>| trial.as_ref().map_or((0.0, 0.0), |trial| (trial.load(), trial.attained()));
+        let merit = |trial: &Option<Trial>| trial.as_ref().map_or((0.0, 0.0), |trial| (search.merit(trial), trial.attained()));
         found.sort_by(|(_, a), (_, b)| merit(b).partial_cmp(&merit(a)).unwrap_or(std::cmp::Ordering::Equal));
         let (mut winner, mut doubled) = (found.first().and_then(|(_, trial)| trial.clone()), None);
         // Only the winner is followed to the final length, since a whole search costs many times more.

@@ -1,5 +1,6 @@
 //! `millload simulate`, `size` and `timing`. They run cluster code, so they belong to the program and not to the library.
 
+mod agents;
 mod caveats;
 mod check;
 mod drafts;
@@ -8,6 +9,8 @@ mod helm;
 mod layouts;
 mod length;
 mod measurements;
+mod output;
+mod prices;
 mod progress;
 mod recommendation;
 mod replay;
@@ -27,7 +30,7 @@ pub use millrace_options::fit_help;
 pub enum Planner {
     /// Replay a trace on a simulated GPU cluster, and report
     Simulate(Box<simulate::SimulateArgs>),
-    /// Find how many GPUs a trace needs for an SLO, with which parallel sizes and split, by simulation
+    /// Find the GPUs and memory that a trace or some agents need for an SLO, and their layout, by simulation
     Size(Box<size::SizeArgs>),
     /// Fit the simulator's GPU timing model to measurements, or check it
     #[command(subcommand)]

@@ -1,9 +1,7 @@
-//! What `millload size` found, as a table, a page with a plot, JSON and Helm values.
+//! What sizing for a request rate found, as a table, a page with a plot, JSON and Helm values.
 
 use std::fmt::Write;
-use std::path::Path;
 
-use anyhow::{Context, Result};
 use millload::report::html::{card, document_head};
 use millload::report::svg::{bars, escape};
 use millload::report::text::{ms, percent};
@@ -15,6 +13,8 @@ use super::flags::NodeArgs;
 use super::helm::Values;
 use super::layouts::{Family, Mode, Search, Trial, describe_pool, describe_ranks};
 use super::length::Settled;
+use super::output::{Files, describe_slo, gib, html_table, pool_json};
+use super::prices::money;
 
 const HEAD: [&str; 12] = [
     "mode",
@@ -30,7 +30,8 @@ const HEAD: [&str; 12] = [
     "refused",
     "tokens served",
 ];
-const WIDTHS: [usize; 12] = [14, 13, 13, 12, 6, 12, 9, 9, 13, 13, 9, 15];
+const COST_HEAD: [&str; 2] = ["cost/hour", "/M output"];
+const WIDTHS: [usize; 14] = [14, 13, 13, 12, 6, 12, 9, 9, 13, 13, 9, 15, 11, 11];
 
 pub struct Recommendation<'a> {
     search: &'a Search<'a>,
@@ -46,10 +47,6 @@ pub struct Recommendation<'a> {
 fn p90(trial: &Trial, time: &str) -> f64 {
     let times = trial.summary.as_ref().and_then(|summary| summary.times.get(time));
     times.and_then(|times| times.percentiles[1]).unwrap_or(f64::NAN)
-}
-
-fn gib(bytes: u64) -> String {
-    format!("{:.0} GiB", bytes as f64 / f64::from(1 << 30))
 }
 
 impl<'a> Recommendation<'a> {
@@ -70,10 +67,8 @@ impl<'a> Recommendation<'a> {
     }
 
     fn question(&self) -> String {
-        let (Search { base, plan, attainment, .. }, slo) = (self.search, self.search.workload.slo);
-        let limits = [("TTFT", slo.ttft_ms), ("TPOT", slo.tpot_ms), ("E2E", slo.e2e_ms), ("max ITL", slo.gap_ms)];
-        let limits: Vec<_> = limits.iter().filter_map(|(name, limit)| Some(format!("{name} {} ms", (*limit)?))).collect();
-        let slo = if limits.is_empty() { "the SLO of their class".into() } else { limits.join(", ") };
+        let Search { base, plan, workload, attainment, .. } = self.search;
+        let slo = describe_slo(&workload.slo);
         let (model, device, requests) = (&base.model.name, &base.device.name, plan.requests.len());
         format!("Simulated: {model} on {device}; {} of {requests} requests must meet {slo}", percent(*attainment))
     }
@@ -110,6 +105,33 @@ impl<'a> Recommendation<'a> {
         format!("Host memory for KV: {total} in all.\n{lines}Size again with --kv-host-size to change it; 0 keeps only the copy.")
     }
 
+    /// The prompt tokens and the output tokens that arrive in a second.
+    fn tokens_per_s(&self, trial: &Trial) -> (f64, f64) {
+        let requests = &self.search.plan.requests;
+        let prompt_tokens: u64 = requests.iter().map(|request| request.prompt_tokens()).sum();
+        let output_tokens: u64 = requests.iter().map(|request| u64::from(request.out)).sum();
+        let plans_per_s = self.rates(trial).0 / requests.len() as f64;
+        (prompt_tokens as f64 * plans_per_s, output_tokens as f64 * plans_per_s)
+    }
+
+    /// The layouts, with their titles first.
+    fn table(&self) -> Vec<Vec<String>> {
+        let mut rows = vec![HEAD.map(String::from).to_vec()];
+        rows.extend(self.rows());
+        if self.search.prices.is_none() {
+            return rows;
+        }
+        rows[0].extend(COST_HEAD.map(String::from));
+        for (at, row) in rows[1..].iter_mut().enumerate() {
+            let costs = self.trials.get(at).and_then(|trial| {
+                let cost = self.search.cost(&trial.layout)?;
+                Some([cost.per_hour, cost.per_million(self.tokens_per_s(trial).1)])
+            });
+            row.extend(costs.unwrap_or([f64::NAN; 2]).map(money));
+        }
+        rows
+    }
+
     fn rows(&self) -> Vec<Vec<String>> {
         let passed = self.trials.iter().map(|trial @ Trial { layout, .. }| {
             let (pools, (rate, per_device)) = ([layout.prefill, layout.decode].map(|pool| describe_pool(&pool)), self.rates(trial));
@@ -130,7 +152,7 @@ impl<'a> Recommendation<'a> {
 
     pub fn text(&self) -> String {
         let mut out = format!("{}\n\n", terminal(&self.question()));
-        for row in [HEAD.map(String::from).to_vec()].into_iter().chain(self.rows()) {
+        for row in self.table() {
             let _ = write!(out, "{:<1$}", row[0], WIDTHS[0]);
             row.iter().zip(WIDTHS).skip(1).for_each(|(cell, width)| _ = write!(out, "{cell:>width$}"));
             out.push('\n');
@@ -162,39 +184,32 @@ impl<'a> Recommendation<'a> {
             card(&mut out, "Host memory", &self.host_memory(best), "");
             out.push_str(&best.served.html());
         }
-        let cells =
-            |tag: &str, row: &[String]| row.iter().map(|cell| format!("<{tag}>{}</{tag}>", escape(cell))).collect::<String>();
-        let _ = write!(
-            out,
-            "<div class=\"card wide\"><h2>Simulated layouts</h2><table><tr><th>#</th>{}</tr>",
-            cells("th", &HEAD.map(String::from))
-        );
-        (1..).zip(self.rows()).for_each(|(number, row)| _ = write!(out, "<tr><td>{number}</td>{}</tr>", cells("td", &row)));
-        let _ = write!(
-            out,
-            "</table><p>Timing model: {}</p></div></div></main></body></html>",
-            escape(&self.search.base.device.credit)
-        );
+        let mut rows = self.table();
+        for (number, row) in rows.iter_mut().enumerate() {
+            row.insert(0, if number == 0 { "#".into() } else { number.to_string() });
+        }
+        out.push_str(&html_table("Simulated layouts", &rows));
+        let _ = write!(out, "</div><p>Timing model: {}</p></main></body></html>", escape(&self.search.base.device.credit));
         out
     }
 
     fn json(&self) -> Value {
-        let pool = |pool: Pool| {
-            let (tensor, stages) = (pool.parallel.tensor, pool.parallel.pipeline);
-            json!({"replicas": pool.replicas, "tensor_parallel_size": tensor, "pipeline_parallel_size": stages, "step_tokens": pool.step_tokens,
-                "data_parallel_size": pool.parallel.data})
-        };
         let layout = |trial @ Trial { layout, speed, .. }: &Trial| {
             let values = Values::new(layout, self.search.base, self.nodes);
             let host_bytes = |pool: Pool| (pool.replicas > 0).then(|| values.host_bytes(&pool));
-            json!({
-                "mode": layout.mode, "prefill": pool(layout.prefill), "decode": pool(layout.decode), "devices": layout.devices(),
+            let mut json = json!({
+                "mode": layout.mode, "prefill": pool_json(layout.prefill), "decode": pool_json(layout.decode), "devices": layout.devices(),
                 "speed": speed, "requests_per_s": self.rates(trial).0, "requests_per_s_per_device": self.rates(trial).1,
                 "attainment": trial.attained(), "ttft_p90_ms": p90(trial, "ttft"), "tpot_p90_ms": p90(trial, "tpot"),
                 "served": trial.served, "kv_host_bytes": {"prefill": host_bytes(layout.prefill), "decode": host_bytes(layout.decode)},
-            })
+            });
+            if let Some(cost) = self.search.cost(layout) {
+                let (prompt_tokens_per_s, output_tokens_per_s) = self.tokens_per_s(trial);
+                json["cost"] = cost.json(prompt_tokens_per_s, output_tokens_per_s);
+            }
+            json
         };
-        let failed = |family: &Family| json!({"mode": family.mode, "prefill": pool(family.prefill), "decode": pool(family.decode)});
+        let failed = |family: &Family| json!({"mode": family.mode, "prefill": pool_json(family.prefill), "decode": pool_json(family.decode)});
         let Search { base, plan, workload, attainment, .. } = self.search;
         json!({
             "millload_size": 1, "simulated": true, "model": base.model.name, "device": base.device.name, "plan": plan.digest,
@@ -209,18 +224,7 @@ impl<'a> Recommendation<'a> {
         format!("# {}\n# {}\n{values}", terminal(&self.question()), self.answer())
     }
 
-    pub fn save(&self, dir: &Path) -> Result<()> {
-        let write = || -> std::io::Result<()> {
-            std::fs::create_dir_all(dir)?;
-            match self.best() {
-                Some(best) => std::fs::write(dir.join("values.yaml"), self.helm_values(best))?,
-                // Those of an earlier search would look like this one's.
-                None if dir.join("size.json").exists() => _ = std::fs::remove_file(dir.join("values.yaml")),
-                None => {}
-            }
-            std::fs::write(dir.join("size.html"), self.page())?;
-            std::fs::write(dir.join("size.json"), format!("{:#}\n", self.json()))
-        };
-        write().with_context(|| dir.display().to_string())
+    pub fn files(&self) -> Files {
+        Files { values: self.best().map(|best| self.helm_values(best)), page: self.page(), json: self.json() }
     }
 }

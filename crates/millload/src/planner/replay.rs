@@ -83,6 +83,14 @@ impl<'a> Replay<'a> {
         }
     }
 
+    /// Starts the users of a closed loop evenly over this time, instead of all at once.
+    pub fn ramp_up(mut self, us: u64) -> Self {
+        let gap_us = us / self.due.len().max(1) as u64;
+        let firsts = self.due.into_sorted_vec().into_iter().rev();
+        self.due = (0..).zip(firsts).map(|(user, Reverse((_, i)))| Reverse((user * gap_us, i))).collect();
+        self
+    }
+
     /// Runs to the plan's end, or until `on_end`, which sees each request as it ends, breaks. Returns all records, by number.
     pub fn run(mut self, mut on_end: impl FnMut(&Record) -> ControlFlow<()>) -> Vec<Record> {
         let mut faults = self.options.faults.iter().peekable();

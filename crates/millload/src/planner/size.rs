@@ -1,20 +1,23 @@
-//! `millload size`: chooses the families of layouts, searches each, and recommends the best.
+//! `millload size`: chooses the families of layouts, searches each for a request rate, and recommends the best. `agents` searches
+//! them for sessions.
 
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use clap::{Args, value_parser};
 use millload::command::Verdict;
-use millload::plan::{Plan, REQUESTS_MAX, Slo};
+use millload::plan::{REQUESTS_MAX, Slo};
 use millrace_checkpoint::spec::Parallel;
 use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::{Pool, Setup};
 
+use super::agents::{self, AgentArgs};
 use super::caveats;
 use super::flags::{NodeArgs, share};
 use super::layouts::{Family, Mode, Search, Trial};
 use super::length::{Found, Lengths, settle};
 use super::map_parallel;
+use super::prices::Prices;
 use super::recommendation::Recommendation;
 use super::workload::WorkloadArgs;
 
@@ -24,30 +27,33 @@ const PARALLEL_SIZES: [(usize, usize); 7] = [(1, 1), (2, 1), (4, 1), (8, 1), (8,
 const DATA_SIZES: [usize; 6] = [2, 4, 8, 16, 32, 64];
 /// So many of the smallest of each list that fit are tried.
 const SIZES_TRIED: usize = 2;
+const MODES: [Mode; 3] = [Mode::Elastic, Mode::Aggregated, Mode::Disaggregated];
 
 #[derive(Args, Debug)]
 #[command(
     mut_arg("gateways", |arg| arg.default_value("3").help("Coordinators that take requests in turn; the chart runs 1, 3, 5 or 7")),
     after_help = "Examples:\n  millload size conversation.jsonl --model llama-70b --device h100 --slo ttft=5s,tpot=30ms --speed 2\n  \
-    millload size conversation.jsonl --model llama-8b --slo ttft=2s,tpot=15ms --devices 8"
+    millload size conversation.jsonl --model llama-8b --slo ttft=2s,tpot=15ms --devices 8\n  \
+    millload size sessions.jsonl --model llama-70b --slo ttft=10s,tpot=40ms --sessions 64\n  \
+    millload size sessions.jsonl --model llama-70b --slo ttft=10s,tpot=40ms --sessions max --devices 16"
 )]
 pub struct SizeArgs {
     #[command(flatten)]
-    workload: WorkloadArgs,
+    pub workload: WorkloadArgs,
     /// Folder for size.json, size.html and values.yaml
     #[arg(short, long, default_value = "sizing", value_name = "DIR")]
-    out: PathBuf,
+    pub out: PathBuf,
     /// Share of the requests that must meet the SLO
     #[arg(long, default_value_t = 0.9, value_name = "SHARE", value_parser = share)]
-    attainment: f64,
-    /// Find the layout that serves the highest rate on so many GPUs, instead of the fewest GPUs for the trace's rate
+    pub attainment: f64,
+    /// Try only layouts of so many GPUs. Without --sessions, find the one that serves the highest rate
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1024), conflicts_with_all = ["devices_max", "speed"])]
-    devices: Option<u32>,
+    pub devices: Option<u32>,
     /// Most GPUs to try
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = value_parser!(u32).range(1..=8192))]
-    devices_max: u32,
-    /// Modes to try
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "elastic,aggregated,disaggregated")]
+    pub devices_max: u32,
+    /// Modes to try [default: elastic,aggregated, and without --sessions also disaggregated]
+    #[arg(long, value_enum, value_delimiter = ',')]
     modes: Vec<Mode>,
     #[arg(from_node = "tensor-parallel-size", value_delimiter = ',', default_value = None)]
     #[arg(help = "Sizes to try, such as 2,4,8 [default: the two smallest that hold the longest request]")]
@@ -67,32 +73,50 @@ pub struct SizeArgs {
     max_num_seqs: Option<u32>,
     /// Repeat the trace, with new tokens, until runs have at least so many requests
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u32).range(1..=REQUESTS_MAX as i64))]
-    requests_min: u32,
+    pub requests_min: u32,
     /// Runs are doubled until that changes the result by under 3 %, but not beyond so many requests
     #[arg(long, default_value_t = 50_000, value_name = "N", value_parser = value_parser!(u32).range(1..=REQUESTS_MAX as i64))]
-    requests_max: u32,
+    pub requests_max: u32,
     /// Show no progress
     #[arg(long)]
-    quiet: bool,
+    pub quiet: bool,
     /// Simulations that run at a time [default: one for each CPU]
     #[arg(short, long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
-    jobs: Option<u16>,
+    pub jobs: Option<u16>,
+    /// Rank the layouts by cost, at prices such as gpu=2.5/hour,host=3/GiB/month,disk=80/TB/month; `shared` prices shared storage
+    #[arg(long, value_name = "LIST", value_parser = Prices::parse)]
+    pub prices: Option<Prices>,
     #[command(flatten)]
-    nodes: NodeArgs,
+    pub agents: AgentArgs,
+    #[command(flatten)]
+    pub nodes: NodeArgs,
 }
 
 pub fn main(args: &SizeArgs) -> Result<Verdict> {
-    let plan = args.workload.plan()?;
+    let plan = args.agents.plan(&args.workload)?;
     let base = args.nodes.for_plan(&plan).setup(&args.workload.slo, args.largest_step())?;
     let has_slo = args.workload.slo != Slo::default() || plan.header.classes.iter().any(|class| class.slo != Slo::default());
     ensure!(has_slo, "give an SLO, such as --slo ttft=2s,tpot=30ms");
-    let search =
-        Search { base: &base, plan: &plan, workload: &args.workload, attainment: args.attainment, shows_progress: !args.quiet };
-    ensure!(plan.header.users.is_none() && search.rate().is_finite(), "sizing needs requests that arrive over time; give --rate");
     if args.nodes.gateways.is_multiple_of(2) {
         eprintln!("warning: the chart will refuse the values for --gateways {}; it runs an odd number", args.nodes.gateways);
     }
-    let families = args.families(&args.pools(&base, &plan)?);
+    if let Some(goal) = args.agents.goal(&plan)? {
+        return agents::main(args, goal, &plan, &base);
+    }
+    let search = Search {
+        base: &base,
+        plan: &plan,
+        workload: &args.workload,
+        attainment: args.attainment,
+        prices: args.prices,
+        shows_progress: !args.quiet,
+    };
+    ensure!(search.rate().is_finite(), "sizing needs requests that arrive over time; give --rate, or --sessions");
+    if let Some(prices) = &args.prices {
+        prices.check_tiers(&base, false)?;
+    }
+    let lengths = plan.requests.iter().map(|request| request.prompt_tokens() + u64::from(request.out));
+    let families = args.families(&MODES, &args.pools(&base, lengths.max().unwrap_or(0))?);
     let again = |search: &Search<'_>, winner: &Trial| match args.devices {
         None => Ok(Some(search.run(winner.layout, winner.speed)?).filter(|trial| trial.summary.is_some())),
         Some(_) => search.fastest(&[winner.layout], Some(winner.speed)),
@@ -102,7 +126,7 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
     let search = Search { plan: &settled.plan, ..search };
     let warnings = caveats::warnings(&search, &settled, args.devices.is_some())?;
     let recommendation = Recommendation::new(&search, &args.nodes, &settled, warnings);
-    recommendation.save(&args.out)?;
+    recommendation.files().save(&args.out)?;
     print!("{}", recommendation.text());
     println!("\nwritten {}", args.out.join("size.html").display());
     Ok(if recommendation.best().is_some() { Verdict::Holds } else { Verdict::Fails })
@@ -140,8 +164,8 @@ impl SizeArgs {
         self.steps().into_iter().max_by_key(|step| step.step_tokens.or(step.max_num_batched_tokens)).unwrap_or_default()
     }
 
-    /// One pool for each parallel size to try.
-    fn pools(&self, base: &Setup, plan: &Plan) -> Result<Vec<Pool>> {
+    /// One pool for each parallel size to try, for requests of up to `longest_tokens`.
+    pub fn pools(&self, base: &Setup, longest_tokens: u64) -> Result<Vec<Pool>> {
         let pool =
             |(tensor, stages), data| Pool::new(0, Parallel::new(tensor, stages, data > 1).with_data(data), base.decode.step_tokens);
         if !self.tensor_parallel_size.is_empty() || !self.data_parallel_size.is_empty() {
@@ -151,8 +175,7 @@ impl SizeArgs {
             let given = sizes(&self.tensor_parallel_size).into_iter().flat_map(with_data);
             return given.map(|pool| Ok(base.device_tokens(&pool).map(|_| pool)?)).collect();
         }
-        let lengths = plan.requests.iter().map(|request| request.prompt_tokens() + u64::from(request.out));
-        let longest = lengths.max().unwrap_or(0).min(base.model.spec.max_positions as u64);
+        let longest = longest_tokens.min(base.model.spec.max_positions as u64);
         let fits = |pool: &Pool| base.device_tokens(pool).is_ok_and(|tokens| tokens >= longest);
         let mut pools: Vec<_> = PARALLEL_SIZES.into_iter().map(|sizes| pool(sizes, 1)).filter(fits).take(SIZES_TRIED).collect();
         pools.extend(DATA_SIZES.into_iter().map(|data| pool((1, 1), data)).filter(fits).take(SIZES_TRIED));
@@ -165,9 +188,10 @@ impl SizeArgs {
         Ok(pools)
     }
 
-    fn families(&self, pools: &[Pool]) -> Vec<Family> {
+    pub fn families(&self, default_modes: &[Mode], pools: &[Pool]) -> Vec<Family> {
+        let modes = if self.modes.is_empty() { default_modes } else { &self.modes };
         let mut families = Vec::new();
-        for (&mode, &decode) in self.modes.iter().flat_map(|mode| pools.iter().map(move |pool| (mode, pool))) {
+        for (&mode, &decode) in modes.iter().flat_map(|mode| pools.iter().map(move |pool| (mode, pool))) {
             let family = Family { mode, prefill: decode, decode, step: self.largest_step() };
             match mode {
                 Mode::Elastic => families.push(family),

@@ -19,7 +19,7 @@ pub struct WorkloadArgs {
     /// A trace in Mooncake's form (JSON lines), agent sessions (a file or a folder), a usage log, an Azure, BurstGPT or Vidur table,
     /// or a plan from `millload plan`
     #[arg(value_name = "TRACE")]
-    file: PathBuf,
+    pub file: PathBuf,
     /// The SLO, for classes without their own: ttft=500ms,tpot=50ms
     #[arg(long, value_parser = Slo::parse, default_value = "")]
     pub slo: Slo,
@@ -41,7 +41,7 @@ pub struct WorkloadArgs {
     /// Hold so many sessions open: when one ends, the next begins. Implies --by-session
     #[arg(long, visible_alias = "users", value_name = "N", conflicts_with = "rate", help_heading = "Workload")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    max_concurrency: Option<u32>,
+    pub max_concurrency: Option<u32>,
     /// The max_tokens that requests state; outputs still end at their recorded length. 0 states that length, as `millload run` does
     #[arg(long, default_value_t = 32_000, value_name = "N", help_heading = "Workload")]
     max_tokens: u32,

@@ -12,6 +12,11 @@ const LEFT: f64 = 58.0;
 const RIGHT: f64 = 14.0;
 const TOP: f64 = 14.0;
 const BOTTOM: f64 = 40.0;
+/// The colours that a page's style has.
+const COLOURS: usize = 8;
+/// The entries of a row of a legend below a plot, and that row's height.
+const LEGEND_COLUMNS: usize = 3;
+const LEGEND_ROW: f64 = 16.0;
 
 /// How the vertical axis counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,6 +193,28 @@ impl Plot<'_> {
         out + "</svg>"
     }
 
+    /// The `svg` element for curves of a few points, each with a label. `labels` has a list for each series. The legend is below the
+    /// plot, so it can be long. Marks and limits are not drawn.
+    #[must_use]
+    pub fn draw_labelled(&self, labels: &[Vec<String>]) -> String {
+        let mut frame = Frame::new(self);
+        // Room for the labels of the outermost points.
+        frame.x.1 *= 1.05;
+        frame.y.1 *= 1.05;
+        let height = HEIGHT + LEGEND_ROW * (self.series.len().div_ceil(LEGEND_COLUMNS) as f64 + 0.5);
+        let mut out = format!(r#"<svg viewBox="0 0 {WIDTH} {height}" role="img">"#);
+        frame.axes(&mut out, self);
+        for (at, (series, labels)) in self.series.iter().zip(labels).enumerate() {
+            let colour = at % COLOURS;
+            series.draw_labelled(&mut out, &frame, colour, labels);
+            let x = LEFT + (at % LEGEND_COLUMNS) as f64 * (WIDTH - LEFT) / LEGEND_COLUMNS as f64;
+            let y = HEIGHT + 4.0 + (at / LEGEND_COLUMNS) as f64 * LEGEND_ROW;
+            let _ = write!(out, r#"<rect class="fill{colour}" x="{x:.1}" y="{y}" width="10" height="10" rx="2"/>"#);
+            let _ = write!(out, r#"<text class="tick" x="{:.1}" y="{}">{}</text>"#, x + 14.0, y + 9.0, escape(&series.name));
+        }
+        out + "</svg>"
+    }
+
     fn legend(&self, out: &mut String) {
         if self.series.len() < 2 {
             return;
@@ -202,6 +229,27 @@ impl Plot<'_> {
 }
 
 impl Series {
+    fn draw_labelled(&self, out: &mut String, frame: &Frame, colour: usize, labels: &[String]) {
+        let mut path = Vec::new();
+        for (&(x, y), label) in self.points.iter().zip(labels) {
+            if !x.is_finite() || !y.is_finite() {
+                continue;
+            }
+            let x = frame.across(x);
+            let y = frame.up(y);
+            path.push(format!("{x:.1},{y:.1}"));
+            let _ = write!(out, r#"<circle class="fill{colour}" cx="{x:.1}" cy="{y:.1}" r="3"/>"#);
+            let _ = write!(
+                out,
+                r#"<text style="fill:var(--c{colour})" x="{:.1}" y="{:.1}">{}</text>"#,
+                x + 4.0,
+                y - 4.0,
+                escape(label)
+            );
+        }
+        let _ = write!(out, r#"<polyline style="stroke:var(--c{colour})" points="{}"/>"#, path.join(" "));
+    }
+
     fn draw(&self, out: &mut String, frame: &Frame, at: usize) {
         let every = self.points.len().div_ceil(POINTS_MAX).max(1);
         let last = self.points.len().saturating_sub(1);

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 #![allow(deprecated)]
 
+mod agents;
 mod files;
 mod fit;
 mod helm;

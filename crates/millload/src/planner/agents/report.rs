@@ -1,0 +1,368 @@
+//! What sizing by sessions found, as a table, a page with the curves, JSON and Helm values.
+
+use std::fmt::Write;
+
+use millload::report::html::{card, document_head};
+use millload::report::svg::{Plot, Scale, Series, escape};
+use millload::report::text::percent;
+use millload::sessions::{Sessions, Steady};
+use millrace_files::escape::terminal;
+use serde_json::{Value, json};
+
+use super::search::{Finding, Question};
+use super::trial::{Cluster, Run, Trial, size};
+use super::{Goal, commands};
+use crate::planner::caveats;
+use crate::planner::helm::Values;
+use crate::planner::layouts::{describe_pool, describe_ranks};
+use crate::planner::output::{Files, describe_slo, gib, html_table, pool_json, text_table};
+use crate::planner::prices::money;
+
+const HEAD: [&str; 13] = [
+    "#",
+    "mode",
+    "prefill",
+    "decode",
+    "step tokens",
+    "GPUs",
+    "host/node",
+    "disk/node",
+    "agents",
+    "met SLO",
+    "turns/s",
+    "tokens/s/GPU",
+    "user tokens/s",
+];
+const COST_HEAD: [&str; 3] = ["cost/hour", "/agent-hour", "/M output"];
+const CURVE_HEAD: [&str; 8] =
+    ["#", "agents", "result", "met SLO", "turns/s", "tokens/s/GPU", "user tokens/s", "computed / unbounded"];
+
+pub struct Report<'a> {
+    question: &'a Question<'a>,
+    /// Best first.
+    findings: &'a [Finding],
+    /// See [`commands::shared_flags`].
+    shared_flags: Option<String>,
+    warnings: Vec<String>,
+}
+
+/// The rates of a complete run. Those that it lacks are NaN.
+struct Rates {
+    steady: Steady,
+    output_tokens_per_s_per_gpu: f64,
+    user_tokens_per_s_p90: f64,
+    computed_ratio: f64,
+}
+
+impl Rates {
+    fn of(trial: &Trial) -> Self {
+        let figures = trial.figures.as_ref();
+        let steady = figures.and_then(|figures| figures.steady).unwrap_or_default();
+        Self {
+            steady,
+            output_tokens_per_s_per_gpu: steady.output_tokens_per_s / f64::from(trial.run.cluster.layout.devices()),
+            user_tokens_per_s_p90: figures.and_then(|figures| figures.user_tokens_per_s_p90).unwrap_or(f64::NAN),
+            computed_ratio: figures.and_then(Sessions::computed_ratio).unwrap_or(f64::NAN),
+        }
+    }
+}
+
+fn fixed(value: f64, decimals: usize) -> String {
+    if value.is_finite() { format!("{value:.decimals$}") } else { "–".into() }
+}
+
+fn counted(count: u32, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// The cells that both tables have.
+fn figure_cells(trial: &Trial) -> [String; 4] {
+    let rates = Rates::of(trial);
+    [
+        percent(trial.counts.attainment()),
+        fixed(rates.steady.turns_per_s, 2),
+        fixed(rates.output_tokens_per_s_per_gpu, 1),
+        fixed(rates.user_tokens_per_s_p90, 1),
+    ]
+}
+
+impl<'a> Report<'a> {
+    pub fn new(question: &'a Question<'a>, findings: &'a [Finding], shared_flags: Option<String>) -> Self {
+        let runner = question.runner;
+        let mut warnings = runner.load.warnings.clone();
+        if let Some(best) = findings.first() {
+            let attained = best.trial.counts.attainment();
+            if question.goal == Goal::Most {
+                warnings.push("this is the cluster's limit, so it barely holds; plan for fewer agents".into());
+            } else if caveats::barely_passes(attained, runner.args.attainment) {
+                let attained = percent(attained);
+                warnings.push(format!("this layout barely holds: {attained} of the turns meet the SLO; size for more agents"));
+            }
+            if best.shorter.is_none() {
+                warnings.push("a longer run may change the result; raise --requests-max".into());
+            }
+            warnings.extend(caveats::of_cluster(&best.trial.run.cluster.setup(runner.base)));
+        }
+        Self { question, findings, shared_flags, warnings }
+    }
+
+    fn asked(&self) -> String {
+        let runner = self.question.runner;
+        format!(
+            "Simulated: {} on {}; {} of the turns must meet {}, sessions must finish, and new ones must not wait",
+            runner.base.model.name,
+            runner.base.device.name,
+            percent(runner.args.attainment),
+            describe_slo(&runner.args.workload.slo)
+        )
+    }
+
+    fn answer(&self) -> String {
+        let Some(best) = self.findings.first() else {
+            let agents = if let Goal::Exactly(sessions) = self.question.goal { sessions } else { 1 };
+            let advice = "Loosen the SLO, or allow more GPUs, more memory or a larger parallel size.";
+            return format!("No layout holds {}. {advice}", counted(agents, "agent"));
+        };
+        let Run { cluster, sessions, .. } = best.trial.run;
+        format!(
+            "Recommended: {} for {}: {}, each node with {}",
+            counted(cluster.layout.devices(), "GPU"),
+            counted(sessions, "agent"),
+            cluster.layout.name(),
+            cluster.memory()
+        )
+    }
+
+    /// Sentences about the best finding.
+    fn details(&self, best: &Finding) -> Vec<String> {
+        let Run { cluster, sessions, .. } = best.trial.run;
+        let nodes = u64::from(cluster.nodes());
+        let session_bytes = self.question.candidates[best.candidate].estimate.session_bytes;
+        let rates = Rates::of(&best.trial);
+        let mut lines = vec![
+            format!(
+                "In all: {} of host memory and {} of disk for KV. The open sessions hold about {}.",
+                gib(nodes * cluster.host_bytes),
+                gib(nodes * cluster.disk_bytes),
+                gib(u64::from(sessions) * session_bytes)
+            ),
+            format!("It computes {} times the prompt tokens of an unbounded cache.", fixed(rates.computed_ratio, 2)),
+        ];
+        lines.extend(self.question.cost(&cluster).map(|cost| cost.text()));
+        if let Some(shorter) = &best.shorter {
+            let change = 100.0 * (Rates::of(shorter).steady.turns_per_s / rates.steady.turns_per_s - 1.0);
+            lines.push(format!(
+                "Measured over {} turns. A run of half the length held {}, and its turns a second differ by {} %.",
+                best.trial.counts.turns,
+                counted(shorter.run.sessions, "agent"),
+                fixed(change.abs(), 0)
+            ));
+        }
+        lines
+    }
+
+    /// A sentence for each candidate without a finding, about its most favourable run.
+    fn failures(&self) -> Vec<String> {
+        let trials = self.question.runner.trials();
+        let mut lines = Vec::new();
+        for (at, candidate) in self.question.candidates.iter().enumerate() {
+            if self.findings.iter().any(|finding| finding.candidate == at) {
+                continue;
+            }
+            let family = candidate.family;
+            let is_own = |trial: &&Trial| {
+                let layout = trial.run.cluster.layout.with(0, 0);
+                !trial.holds() && layout.mode == family.mode && layout.decode == family.decode
+            };
+            let ease = |trial: &&Trial| (trial.run.cluster.layout.devices(), std::cmp::Reverse(trial.run.sessions));
+            lines.push(match trials.iter().filter(is_own).max_by_key(ease) {
+                Some(trial) => {
+                    let agents = counted(trial.run.sessions, "agent");
+                    format!("{}: {} with {agents}", trial.run.cluster.layout.name(), trial.verdict())
+                }
+                None => format!("{}, {}: needs more GPUs than --devices-max", family.mode_name(), describe_ranks(&family.decode)),
+            });
+        }
+        lines
+    }
+
+    /// The layouts, with their titles first.
+    fn table(&self) -> Vec<Vec<String>> {
+        let mut rows = vec![HEAD.map(String::from).to_vec()];
+        if self.question.runner.args.prices.is_some() {
+            rows[0].extend(COST_HEAD.map(String::from));
+        }
+        for (number, finding) in (1..).zip(self.findings) {
+            let Run { cluster, sessions, .. } = finding.trial.run;
+            let layout = cluster.layout;
+            let bound = if finding.has_least_memory { "" } else { "≤ " };
+            let memory = |bytes| if bytes == 0 { "none".into() } else { format!("{bound}{}", size(bytes)) };
+            let mut row =
+                vec![number.to_string(), layout.mode_name(), describe_pool(&layout.prefill), describe_pool(&layout.decode)];
+            row.extend([layout.decode.step_tokens.to_string(), layout.devices().to_string()]);
+            row.extend([memory(cluster.host_bytes), memory(cluster.disk_bytes), sessions.to_string()]);
+            row.extend(figure_cells(&finding.trial));
+            if let Some(cost) = self.question.cost(&cluster) {
+                let per_million = cost.per_million(Rates::of(&finding.trial).steady.output_tokens_per_s);
+                row.extend([cost.per_hour, cost.per_hour / f64::from(sessions), per_million].map(money));
+            }
+            rows.push(row);
+        }
+        rows
+    }
+
+    /// The points of the first so many curves, with their titles first.
+    fn curve_table(&self, curves: usize) -> Vec<Vec<String>> {
+        let mut rows = vec![CURVE_HEAD.map(String::from).to_vec()];
+        for (number, finding) in (1..).zip(self.findings).take(curves) {
+            for trial in &finding.curve {
+                let mut row = vec![number.to_string(), trial.run.sessions.to_string(), trial.verdict().into()];
+                row.extend(figure_cells(trial));
+                row.push(fixed(Rates::of(trial).computed_ratio, 2));
+                rows.push(row);
+            }
+        }
+        rows
+    }
+
+    fn simulate_command(&self, run: Run) -> Option<String> {
+        Some(commands::simulate(self.shared_flags.as_ref()?, run, self.question.runner.base.gateways))
+    }
+
+    fn commands(&self, run: Run) -> String {
+        let mut out = format!("Flags of each node:\n  {}\n", commands::node_flags(&run.cluster));
+        if let Some(command) = self.simulate_command(run) {
+            let _ = writeln!(out, "To replay the trace on this cluster:\n  {}", terminal(&command));
+        }
+        out
+    }
+
+    pub fn text(&self) -> String {
+        let mut out = format!("{}\n\n", terminal(&self.asked()));
+        if !self.findings.is_empty() {
+            out += &text_table(&self.table());
+        }
+        for line in self.failures() {
+            let _ = writeln!(out, "{line}");
+        }
+        let _ = writeln!(out, "\n{}", self.answer());
+        for line in self.findings.iter().take(1).flat_map(|best| self.details(best)) {
+            let _ = writeln!(out, "{line}");
+        }
+        for warning in &self.warnings {
+            let _ = writeln!(out, "warning: {warning}");
+        }
+        if let Some(best) = self.findings.first() {
+            let _ = write!(out, "\n{}\n{}", text_table(&self.curve_table(1)), self.commands(best.trial.run));
+        }
+        out
+    }
+
+    fn plot(&self) -> String {
+        let mut series = Vec::new();
+        let mut labels = Vec::new();
+        for (number, finding) in (1..).zip(self.findings) {
+            let layout = finding.trial.run.cluster.layout;
+            let name = format!("{number}. {} {}", layout.mode_name(), describe_ranks(&layout.decode));
+            let rates = finding.curve.iter().map(Rates::of);
+            let points = rates.map(|rates| (rates.user_tokens_per_s_p90, rates.output_tokens_per_s_per_gpu)).collect();
+            series.push(Series { name, points, dots: false });
+            let label =
+                |trial: &Trial| if trial.holds() { trial.run.sessions.to_string() } else { format!("({})", trial.run.sessions) };
+            labels.push(finding.curve.iter().map(label).collect());
+        }
+        let plot = Plot {
+            x: "output tokens/s per user, p90",
+            y: "output tokens/s per GPU",
+            scale: Scale::Linear,
+            series,
+            marks: Vec::new(),
+            limits: Vec::new(),
+        };
+        plot.draw_labelled(&labels)
+    }
+
+    fn page(&self) -> String {
+        let mut out = document_head("Simulated sizing by sessions");
+        let _ = write!(out, "<h1>Simulated sizing by sessions</h1><p>{}</p>", escape(&self.asked()));
+        let class = if self.findings.is_empty() { "bad" } else { "" };
+        let _ = write!(out, "<div class=\"verdict {class}\">{}</div>", escape(&self.answer()));
+        for line in self.findings.iter().take(1).flat_map(|best| self.details(best)).chain(self.failures()) {
+            let _ = write!(out, "<p>{}</p>", escape(&line));
+        }
+        for warning in &self.warnings {
+            let _ = write!(out, "<p><b>Warning:</b> {}</p>", escape(warning));
+        }
+        out.push_str("<div class=\"grid\">");
+        if let Some(best) = self.findings.first() {
+            let note =
+                "Each point has its number of agents, in brackets if the layout does not hold them. Layouts are numbered as below.";
+            card(&mut out, "Throughput against the speed that 90 % of the turns reach", note, &self.plot());
+            let values = self.helm_values(&best.trial.run.cluster);
+            card(&mut out, "Helm values", "Also in values.yaml.", &format!("<pre>{}</pre>", escape(&values)));
+            let commands = format!("<pre style=\"white-space:pre-wrap\">{}</pre>", escape(&self.commands(best.trial.run)));
+            card(&mut out, "Commands", "", &commands);
+            out += &html_table("Simulated layouts", &self.table());
+            out += &html_table("Points of the curves", &self.curve_table(usize::MAX));
+        }
+        let credit = escape(&self.question.runner.base.device.credit);
+        let _ = write!(out, "</div><p>Timing model: {credit}</p></main></body></html>");
+        out
+    }
+
+    fn helm_values(&self, cluster: &Cluster) -> String {
+        let runner = self.question.runner;
+        let values = Values::new(&cluster.layout, &cluster.setup(runner.base), &runner.args.nodes);
+        format!("# {}\n# {}\n{values}", terminal(&self.asked()), self.answer())
+    }
+
+    fn trial_json(trial: &Trial) -> Value {
+        let Run { cluster, sessions, .. } = trial.run;
+        let layout = cluster.layout;
+        let rates = Rates::of(trial);
+        json!({
+            "mode": layout.mode, "prefill": pool_json(layout.prefill), "decode": pool_json(layout.decode), "devices": layout.devices(),
+            "node_kv_host_bytes": cluster.host_bytes, "node_kv_disk_bytes": cluster.disk_bytes, "sessions": sessions,
+            "holds": trial.holds(), "shortfall": trial.shortfall, "attainment": trial.counts.attainment(), "counts": trial.counts,
+            "output_tokens_per_s_per_device": trial.figures.as_ref().map(|_| rates.output_tokens_per_s_per_gpu),
+            "user_tokens_per_s_p90": rates.user_tokens_per_s_p90, "figures": trial.figures,
+        })
+    }
+
+    fn finding_json(&self, finding: &Finding) -> Value {
+        let run = finding.trial.run;
+        let mut layout = Self::trial_json(&finding.trial);
+        layout["has_least_memory"] = json!(finding.has_least_memory);
+        layout["session_kv_bytes"] = json!(self.question.candidates[finding.candidate].estimate.session_bytes);
+        layout["half_length"] = json!(finding.shorter.as_ref().map(Self::trial_json));
+        layout["curve"] = finding.curve.iter().map(Self::trial_json).collect();
+        layout["node_flags"] = json!(commands::node_flags(&run.cluster));
+        layout["simulate"] = json!(self.simulate_command(run));
+        if let Some(cost) = self.question.cost(&run.cluster) {
+            let steady = Rates::of(&finding.trial).steady;
+            layout["cost"] = cost.json(steady.prompt_tokens_per_s, steady.output_tokens_per_s);
+            layout["cost"]["per_agent_hour"] = json!(cost.per_hour / f64::from(run.sessions));
+        }
+        layout
+    }
+
+    fn json(&self) -> Value {
+        let runner = self.question.runner;
+        let sessions = match self.question.goal {
+            Goal::Most => json!("max"),
+            Goal::Exactly(sessions) => json!(sessions),
+        };
+        json!({
+            "millload_size": 1, "simulated": true, "sessions": sessions, "model": runner.base.model.name,
+            "device": runner.base.device.name, "plan": runner.load.trace.digest, "slo": runner.args.workload.slo,
+            "attainment": runner.args.attainment, "prices": runner.args.prices, "warnings": self.warnings,
+            "layouts": self.findings.iter().map(|finding| self.finding_json(finding)).collect::<Vec<_>>(),
+            "runs": runner.trials().iter().map(Self::trial_json).collect::<Vec<_>>(),
+        })
+    }
+
+    pub fn files(&self) -> Files {
+        let values = self.findings.first().map(|best| self.helm_values(&best.trial.run.cluster));
+        Files { values, page: self.page(), json: self.json() }
+    }
+}

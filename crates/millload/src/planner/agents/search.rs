@@ -1,0 +1,349 @@
+//! The searches by sessions: for the most agents on a cluster, and for the fewest GPUs and then the least memory for some agents.
+//!
+//! They assume that more nodes, more memory and fewer agents never hurt. Only the winner is checked on longer runs.
+
+use anyhow::Result;
+use millrace_core::cluster::NODES_MAX;
+
+use super::bracket::Bracket;
+use super::estimate::Estimate;
+use super::trial::{Cluster, Run, Runner, Trial};
+use super::{Goal, SESSIONS_MAX};
+use crate::planner::layouts::{Family, Mode};
+use crate::planner::map_parallel;
+use crate::planner::prices::Cost;
+
+/// Numbers of agents are found to within this factor, and sizes of memory to within the other.
+const SESSIONS_RESOLUTION: f64 = 1.05;
+const MEMORY_RESOLUTION: f64 = 1.3;
+/// The factor between the estimate of a number of agents or nodes, and the second try.
+const STRIDE: f64 = 1.2;
+/// While the GPUs are counted, nodes have this many times the cache that the estimate asks for, so that memory is no limit.
+const AMPLE: f64 = 2.0;
+/// A curve has points at about these multiples of its layout's agents. A run within [`CURVE_NEAR`] of one stands for it.
+const CURVE_POINTS: [f64; 3] = [1.0 / 3.0, 2.0 / 3.0, 4.0 / 3.0];
+const CURVE_NEAR: f64 = 0.15;
+
+/// A family of layouts that is searched.
+pub struct Candidate {
+    pub family: Family,
+    pub estimate: Estimate,
+    /// Its only layout, if the flags state the cluster.
+    given: Option<Family>,
+    replicas_max: u32,
+}
+
+pub struct Question<'a> {
+    pub runner: &'a Runner<'a>,
+    pub goal: Goal,
+    pub candidates: Vec<Candidate>,
+    pub host_bytes_per_gpu_max: u64,
+}
+
+/// A cluster that holds its agents.
+#[derive(Clone)]
+pub struct Finding {
+    /// An index into [`Question::candidates`].
+    pub candidate: usize,
+    pub trial: Trial,
+    /// False if less memory was not tried, because another layout has fewer GPUs.
+    pub has_least_memory: bool,
+    /// The same search on runs of half the length, if it gave the same answer.
+    pub shorter: Option<Trial>,
+    /// Complete runs of the cluster, by their number of agents.
+    pub curve: Vec<Trial>,
+}
+
+impl Candidate {
+    pub fn new(family: Family, estimate: Estimate, devices_max: u32) -> Self {
+        let replicas_max = (devices_max / family.with(0, 1).devices()).min((NODES_MAX / family.decode.parallel.data) as u32);
+        Self { family, estimate, given: None, replicas_max }
+    }
+
+    /// Allows only this layout.
+    pub const fn fix(&mut self, layout: Family) {
+        self.given = Some(layout);
+        self.replicas_max = replicas(&layout);
+    }
+
+    pub fn replicas_min(&self) -> u32 {
+        match (self.given, self.family.mode) {
+            (Some(layout), _) => replicas(&layout),
+            (None, Mode::Disaggregated | Mode::Pinned) => 2,
+            (None, Mode::Elastic | Mode::Aggregated) => 1,
+        }
+    }
+
+    /// Fixed pools are divided as the estimate divides a node's time.
+    pub fn layout(&self, replicas: u32) -> Family {
+        let prefill = match self.family.mode {
+            Mode::Aggregated => 0,
+            Mode::Elastic => replicas / 3,
+            Mode::Disaggregated | Mode::Pinned => {
+                ((f64::from(replicas) * self.estimate.prefill_share).round() as u32).clamp(1, replicas - 1)
+            }
+        };
+        self.given.unwrap_or(self.family.with(prefill, replicas - prefill))
+    }
+}
+
+const fn replicas(layout: &Family) -> u32 {
+    layout.prefill.replicas + layout.decode.replicas
+}
+
+/// Rounds a size up to four significant bits, and to whole MiB.
+fn rounded(bytes: u64) -> u64 {
+    bytes.next_multiple_of(1 << bytes.max(1).ilog2().saturating_sub(3).max(20))
+}
+
+impl Finding {
+    const fn new(candidate: usize, trial: Trial, has_least_memory: bool) -> Self {
+        Self { candidate, trial, has_least_memory, shorter: None, curve: Vec::new() }
+    }
+
+    const fn devices(&self) -> u32 {
+        self.trial.run.cluster.layout.devices()
+    }
+}
+
+impl Question<'_> {
+    fn searches_host(&self) -> bool {
+        self.goal != Goal::Most && self.runner.args.nodes.kv_host_size.is_none()
+    }
+
+    pub fn searches_disk(&self) -> bool {
+        self.goal != Goal::Most && self.runner.args.nodes.kv_disk_size.is_none()
+    }
+
+    pub fn cost(&self, cluster: &Cluster) -> Option<Cost> {
+        Some(self.runner.args.prices?.cost(&cluster.setup(self.runner.base)))
+    }
+
+    /// The clusters that hold their agents, best first.
+    pub fn answer(&self) -> Result<Vec<Finding>> {
+        let jobs = self.runner.args.jobs;
+        let all: Vec<usize> = (0..self.candidates.len()).collect();
+        let mut findings: Vec<Finding> = map_parallel(&all, jobs, |at| self.search(*at, None))?.into_iter().flatten().collect();
+        loop {
+            findings = self.with_least_memory(&findings)?;
+            self.rank(&mut findings);
+            let Some(best) = findings.first().filter(|best| best.shorter.is_none()).cloned() else { break };
+            let longer = Run { doublings: best.trial.run.doublings + 1, ..best.trial.run };
+            if self.runner.requests(longer, &self.candidates[best.candidate].estimate) > self.runner.args.requests_max as usize {
+                break;
+            }
+            self.lengthen(&mut findings, best, longer)?;
+        }
+        let with_curve = |finding: &Finding| Ok(Finding { curve: self.curve(finding)?, ..finding.clone() });
+        map_parallel(&findings, jobs, with_curve)
+    }
+
+    /// Repeats the best finding on a longer run. If that does not hold, searches its candidate again at that length.
+    fn lengthen(&self, findings: &mut Vec<Finding>, best: Finding, longer: Run) -> Result<()> {
+        let trial = self.runner.judge(longer, &self.candidates[best.candidate].estimate)?;
+        if trial.holds() {
+            findings[0] = Finding { trial, shorter: Some(best.trial), ..best };
+            return Ok(());
+        }
+        findings.retain(|finding| finding.candidate != best.candidate);
+        if let Some(mut finding) = self.search(best.candidate, Some(longer))? {
+            let one_step_fewer = (f64::from(longer.sessions) / SESSIONS_RESOLUTION).floor();
+            if self.goal == Goal::Most && f64::from(finding.trial.run.sessions) >= one_step_fewer {
+                finding.shorter = Some(best.trial);
+            }
+            findings.push(finding);
+        }
+        Ok(())
+    }
+
+    /// By the cost of an agent, or without prices by its GPUs. Of equals, one without a disk comes first, then the least memory.
+    fn rank(&self, findings: &mut [Finding]) {
+        let key = |Finding { trial, .. }: &Finding| {
+            let Run { cluster, sessions, .. } = trial.run;
+            let price = self.cost(&cluster).map_or(cluster.layout.devices().into(), |cost| cost.per_hour);
+            let [disk, host] = [cluster.disk_bytes, cluster.host_bytes].map(|bytes| bytes as f64 * f64::from(cluster.nodes()));
+            [price / f64::from(sessions), disk, host, -trial.counts.attainment()]
+        };
+        findings.sort_by(|a, b| key(a).partial_cmp(&key(b)).unwrap_or(std::cmp::Ordering::Equal));
+    }
+
+    /// Searches a candidate from its estimate, or from a run that has failed and at that run's length.
+    fn search(&self, at: usize, failed: Option<Run>) -> Result<Option<Finding>> {
+        let candidate = &self.candidates[at];
+        let best = match self.goal {
+            Goal::Most => self.most_sessions(candidate, failed)?,
+            Goal::Exactly(sessions) => self.fewest_nodes(candidate, sessions, failed)?,
+        };
+        Ok(best.map(|trial| Finding::new(at, trial, !self.searches_host() && !self.searches_disk())))
+    }
+
+    /// The memory that the flags state, or a node's defaults.
+    fn as_stated(&self, layout: Family) -> Result<Cluster> {
+        let setup = layout.setup(self.runner.base);
+        Ok(Cluster { layout, host_bytes: setup.pool_bytes(&layout.decode)?.host, disk_bytes: setup.disk_bytes })
+    }
+
+    /// The least host memory, which is a copy of the GPUs' pool, and the most that may be tried.
+    fn host_bytes_range(&self, layout: Family) -> Result<(u64, u64)> {
+        let setup = layout.setup(self.runner.base);
+        let bytes = setup.pool_bytes(&layout.decode)?;
+        if !self.searches_host() {
+            return Ok((bytes.host, bytes.host));
+        }
+        // With offloading, the default is what holds the longest context.
+        let least = if setup.kv_offload { bytes.host } else { bytes.device };
+        let most = self.host_bytes_per_gpu_max.saturating_mul(layout.decode.parallel.node_ranks() as u64);
+        Ok((least, most.max(least)))
+    }
+
+    /// The agents that arithmetic expects a cluster to hold. A disk has copies of what host memory holds.
+    fn expected_sessions(&self, candidate: &Candidate, cluster: &Cluster) -> f64 {
+        let nodes = f64::from(cluster.nodes());
+        let cache_bytes = nodes * cluster.host_bytes.max(cluster.disk_bytes) as f64 + self.runner.base.shared_bytes as f64;
+        candidate.estimate.sessions_in(cache_bytes).min(nodes * candidate.estimate.sessions_per_node)
+    }
+
+    fn most_sessions(&self, candidate: &Candidate, failed: Option<Run>) -> Result<Option<Trial>> {
+        let cluster = self.as_stated(candidate.layout(candidate.replicas_max))?;
+        let bracket = Bracket {
+            range: 1..=SESSIONS_MAX.into(),
+            first: failed.map_or(self.expected_sessions(candidate, &cluster) as u64, |run| run.sessions.into()),
+            stride: if failed.is_some() { SESSIONS_RESOLUTION } else { STRIDE },
+            resolution: SESSIONS_RESOLUTION,
+        };
+        let doublings = failed.map_or(0, |run| run.doublings);
+        let mut best = None;
+        bracket.search(|sessions| {
+            let run = Run { cluster, sessions: sessions as u32, doublings };
+            Ok(!self.keep_if_it_holds(run, candidate, &mut best)?)
+        })?;
+        Ok(best)
+    }
+
+    fn keep_if_it_holds(&self, run: Run, candidate: &Candidate, best: &mut Option<Trial>) -> Result<bool> {
+        let trial = self.runner.judge(run, &candidate.estimate)?;
+        let holds = trial.holds();
+        if holds {
+            *best = Some(trial);
+        }
+        Ok(holds)
+    }
+
+    /// The cache that the estimate asks of each node of a cluster.
+    fn expected_bytes(candidate: &Candidate, cluster: &Cluster, sessions: u32) -> u64 {
+        let bytes = candidate.estimate.cache_bytes(f64::from(sessions) / f64::from(cluster.nodes()));
+        (bytes as u64).max(candidate.estimate.longest_bytes)
+    }
+
+    fn ample_bytes(candidate: &Candidate, cluster: &Cluster, sessions: u32) -> u64 {
+        rounded((AMPLE * Self::expected_bytes(candidate, cluster, sessions) as f64) as u64)
+    }
+
+    /// The layout with ample host memory, and with an ample disk if it cannot have that.
+    fn with_ample_memory(&self, candidate: &Candidate, replicas: u32, sessions: u32) -> Result<Cluster> {
+        let mut cluster = self.as_stated(candidate.layout(replicas))?;
+        let ample = Self::ample_bytes(candidate, &cluster, sessions);
+        let (least, most) = self.host_bytes_range(cluster.layout)?;
+        cluster.host_bytes = rounded(ample.max(cluster.host_bytes)).clamp(least, most);
+        if self.searches_disk() && cluster.host_bytes < ample {
+            cluster.disk_bytes = ample;
+        }
+        Ok(cluster)
+    }
+
+    fn fewest_nodes(&self, candidate: &Candidate, sessions: u32, failed: Option<Run>) -> Result<Option<Trial>> {
+        let min = failed.map_or(candidate.replicas_min(), |run| replicas(&run.cluster.layout));
+        let mut first = min;
+        while failed.is_none() && first < candidate.replicas_max {
+            if self.expected_sessions(candidate, &self.with_ample_memory(candidate, first, sessions)?) >= sessions.into() {
+                break;
+            }
+            first += 1;
+        }
+        let bracket = Bracket {
+            range: min.into()..=candidate.replicas_max.into(),
+            first: first.into(),
+            stride: STRIDE,
+            resolution: SESSIONS_RESOLUTION,
+        };
+        let doublings = failed.map_or(0, |run| run.doublings);
+        let mut best = None;
+        bracket.search(|replicas| {
+            let cluster = self.with_ample_memory(candidate, replicas as u32, sessions)?;
+            self.keep_if_it_holds(Run { cluster, sessions, doublings }, candidate, &mut best)
+        })?;
+        Ok(best)
+    }
+
+    /// Lowers the memory of the findings whose rank depends on it: all with prices, and otherwise those with the fewest GPUs.
+    fn with_least_memory(&self, findings: &[Finding]) -> Result<Vec<Finding>> {
+        let fewest = findings.iter().map(Finding::devices).min();
+        let lowered = map_parallel(findings, self.runner.args.jobs, |finding| {
+            let may_win = self.runner.args.prices.is_some() || Some(finding.devices()) == fewest;
+            if finding.has_least_memory || !may_win {
+                return Ok(vec![finding.clone()]);
+            }
+            let trials = self.least_memory(&self.candidates[finding.candidate], &finding.trial)?;
+            Ok(trials.into_iter().map(|trial| Finding::new(finding.candidate, trial, true)).collect())
+        })?;
+        Ok(lowered.into_iter().flatten().collect())
+    }
+
+    /// The least host memory without a disk, and if a disk saves some of that, the least disk. One of them exists, since `ample` holds.
+    fn least_memory(&self, candidate: &Candidate, ample: &Trial) -> Result<Vec<Trial>> {
+        let run = ample.run;
+        let stated = self.as_stated(run.cluster.layout)?;
+        let (least, _) = self.host_bytes_range(stated.layout)?;
+        let expected = Self::expected_bytes(candidate, &stated, run.sessions);
+        let hosts = |least: u64, first: u64| memory_bracket(least, run.cluster.host_bytes, first);
+        let with = |host_bytes, disk_bytes| Run { cluster: Cluster { host_bytes, disk_bytes, ..stated }, ..run };
+        let plain = self.least(candidate, hosts(least, expected), |bytes| with(bytes, stated.disk_bytes))?;
+        let mut trials = Vec::from_iter(plain);
+        // A node loads from its disk into host memory, so it keeps at least its default pool beside one.
+        let default = stated.host_bytes.min(run.cluster.host_bytes);
+        let plain_bytes = trials.first().map(|plain| plain.run.cluster.host_bytes);
+        if !self.searches_disk() || plain_bytes.is_some_and(|bytes| bytes <= rounded(default)) {
+            return Ok(trials);
+        }
+        let disk_max = Self::ample_bytes(candidate, &stated, run.sessions);
+        let hosts = if plain_bytes.is_some() { memory_bracket(default, default, default) } else { hosts(default, default) };
+        if let Some(found) = self.least(candidate, hosts, |bytes| with(bytes, disk_max))? {
+            let host_bytes = found.run.cluster.host_bytes;
+            let disks = memory_bracket(expected.min(disk_max), disk_max, expected);
+            trials.extend(self.least(candidate, disks, |bytes| with(host_bytes, bytes))?);
+        }
+        Ok(trials)
+    }
+
+    /// The run that holds with the fewest bytes.
+    fn least(&self, candidate: &Candidate, bracket: Bracket, run: impl Fn(u64) -> Run) -> Result<Option<Trial>> {
+        let most = *bracket.range.end();
+        let mut best = None;
+        bracket.search(|bytes| self.keep_if_it_holds(run(rounded(bytes).min(most)), candidate, &mut best))?;
+        Ok(best)
+    }
+
+    /// The complete runs of a finding's cluster, and further ones where the search has left gaps.
+    fn curve(&self, finding: &Finding) -> Result<Vec<Trial>> {
+        let own = finding.trial.run;
+        let mut curve = self.runner.trials();
+        curve.retain(|trial| trial.run.cluster == own.cluster && trial.figures.is_some());
+        for share in CURVE_POINTS {
+            let wanted = share * f64::from(own.sessions);
+            let sessions = (if share < 1.0 { wanted.round() } else { wanted.ceil() } as u32).max(1);
+            if !curve.iter().any(|trial| f64::from(trial.run.sessions.abs_diff(sessions)) <= CURVE_NEAR * wanted) {
+                let run = Run { sessions, doublings: 0, ..own };
+                curve.push(self.runner.measure(run, &self.candidates[finding.candidate].estimate)?);
+            }
+        }
+        // A shorter run of more agents may have held, although the search has since found that they are too many.
+        curve.retain(|trial| self.goal != Goal::Most || trial.run.sessions <= own.sessions || !trial.holds());
+        curve.sort_by_key(|trial| (trial.run.sessions, std::cmp::Reverse(trial.run.doublings)));
+        curve.dedup_by_key(|trial| trial.run.sessions);
+        Ok(curve)
+    }
+}
+
+const fn memory_bracket(least: u64, most: u64, first: u64) -> Bracket {
+    Bracket { range: least..=most, first, stride: MEMORY_RESOLUTION, resolution: MEMORY_RESOLUTION + 0.01 }
+}

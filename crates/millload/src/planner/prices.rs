@@ -1,0 +1,163 @@
+//! `--prices`: what GPUs, host memory and storage cost, and from that what a cluster costs for each hour.
+
+use anyhow::{Result, ensure};
+use bytesize::ByteSize;
+use millrace_simulator::Setup;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+const EXAMPLE: &str = "gpu=2.5/hour,host=3/GiB/month,disk=80/TB/month";
+/// Larger prices are taken for mistakes.
+const PRICE_MAX: f64 = 1e12;
+
+/// In any one currency.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Prices {
+    gpu_hour: f64,
+    host_byte_hour: f64,
+    disk_byte_hour: Option<f64>,
+    shared_byte_hour: Option<f64>,
+}
+
+/// What a cluster costs.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Cost {
+    pub per_hour: f64,
+    gpus_per_hour: f64,
+    host_memory_per_hour: f64,
+    disks_per_hour: f64,
+    shared_storage_per_hour: f64,
+}
+
+impl Prices {
+    /// Reads a list such as [`EXAMPLE`].
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let [mut gpu, mut host, mut disk, mut shared] = [None; 4];
+        for part in text.split(',').map(str::trim) {
+            let (name, value) = part.split_once('=').ok_or_else(|| format!("{part:?}: expected NAME=PRICE, as in {EXAMPLE}"))?;
+            let (place, price) = match name.trim() {
+                "gpu" => (&mut gpu, gpu_price(value)),
+                "host" => (&mut host, byte_price(value)),
+                "disk" => (&mut disk, byte_price(value)),
+                "shared" => (&mut shared, byte_price(value)),
+                other => return Err(format!("{other:?}: expected gpu, host, disk or shared")),
+            };
+            if place.replace(price.map_err(|cause| format!("{part:?}: {cause}"))?).is_some() {
+                return Err(format!("{name} has two prices"));
+            }
+        }
+        Ok(Self {
+            gpu_hour: gpu.ok_or("no price for gpu; add one such as gpu=2.5/hour")?,
+            host_byte_hour: host
+                .ok_or("no price for host; add one such as host=3/GiB/month, or host=0 if the GPU's includes it")?,
+            disk_byte_hour: disk,
+            shared_byte_hour: shared,
+        })
+    }
+
+    /// Refuses prices that lack a tier which the layouts may have.
+    pub fn check_tiers(&self, base: &Setup, searches_disk: bool) -> Result<()> {
+        let needs_disk = searches_disk || base.disk_bytes > 0;
+        ensure!(
+            !needs_disk || self.disk_byte_hour.is_some(),
+            "--prices has no price for disk; add one such as disk=80/TB/month, or give --kv-disk-size 0"
+        );
+        ensure!(
+            base.shared_bytes == 0 || self.shared_byte_hour.is_some(),
+            "--prices has no price for shared, which --kv-shared-size needs; add one such as shared=150/TB/month"
+        );
+        Ok(())
+    }
+
+    /// Only the memory and storage for KV count.
+    pub fn cost(&self, setup: &Setup) -> Cost {
+        let mut host_bytes = 0.0;
+        let mut disk_bytes = 0.0;
+        for pool in [setup.prefill, setup.decode] {
+            host_bytes += f64::from(pool.nodes()) * setup.pool_bytes(&pool).unwrap_or_default().host as f64;
+            disk_bytes += f64::from(pool.nodes()) * setup.disk_bytes as f64;
+        }
+        let gpus_per_hour = self.gpu_hour * f64::from(setup.devices());
+        let host_memory_per_hour = self.host_byte_hour * host_bytes;
+        let disks_per_hour = self.disk_byte_hour.unwrap_or(0.0) * disk_bytes;
+        let shared_storage_per_hour = self.shared_byte_hour.unwrap_or(0.0) * setup.shared_bytes as f64;
+        let per_hour = gpus_per_hour + host_memory_per_hour + disks_per_hour + shared_storage_per_hour;
+        Cost { per_hour, gpus_per_hour, host_memory_per_hour, disks_per_hour, shared_storage_per_hour }
+    }
+}
+
+impl Cost {
+    /// The cost of a million tokens, if the cluster serves so many a second.
+    pub fn per_million(&self, tokens_per_s: f64) -> f64 {
+        self.per_hour / 3600.0 / tokens_per_s * 1e6
+    }
+
+    /// The cost, its parts, and the cost of tokens at these rates. Prompt tokens count whether they were cached or not.
+    pub fn json(&self, prompt_tokens_per_s: f64, output_tokens_per_s: f64) -> Value {
+        let mut cost = json!(self);
+        cost["per_million_output_tokens"] = json!(self.per_million(output_tokens_per_s));
+        cost["per_million_tokens"] = json!(self.per_million(prompt_tokens_per_s + output_tokens_per_s));
+        cost
+    }
+
+    /// The cost and its parts, in a sentence.
+    pub fn text(&self) -> String {
+        let parts = [
+            ("GPUs", self.gpus_per_hour),
+            ("host memory", self.host_memory_per_hour),
+            ("disks", self.disks_per_hour),
+            ("shared storage", self.shared_storage_per_hour),
+        ];
+        let paid = parts.into_iter().filter(|(_, cost)| *cost > 0.0);
+        let parts: Vec<String> = paid.map(|(name, cost)| format!("{} for {name}", money(cost))).collect();
+        format!("An hour costs {}: {}.", money(self.per_hour), parts.join(", "))
+    }
+}
+
+/// With two decimals, or as many as three significant digits need.
+pub fn money(amount: f64) -> String {
+    if !amount.is_finite() {
+        return "–".into();
+    }
+    let decimals = (2.0 - amount.log10().floor()).clamp(2.0, 9.0) as usize;
+    format!("{amount:.decimals$}")
+}
+
+/// Reads `PRICE/TIME`, or a price for an hour.
+fn gpu_price(text: &str) -> Result<f64, String> {
+    let (price, time) = text.split_once('/').unwrap_or((text, "hour"));
+    let price = number(price)? / hours(time)?;
+    if price > 0.0 { Ok(price) } else { Err("a GPU's price must be above 0".into()) }
+}
+
+/// Reads `PRICE/SIZE/TIME` or `PRICE/SIZE-TIME`. A price of 0 needs no units.
+fn byte_price(text: &str) -> Result<f64, String> {
+    let (price, units) = text.split_once('/').unwrap_or((text, ""));
+    let price = number(price)?;
+    if price == 0.0 && units.is_empty() {
+        return Ok(0.0);
+    }
+    let (size, time) = units.split_once(['/', '-']).ok_or("expected PRICE/SIZE/TIME, such as 3/GiB/month")?;
+    let size = size.trim();
+    let unknown = || format!("{size:?} is no unit of size, such as GB, GiB or TB");
+    if !size.starts_with(char::is_alphabetic) {
+        return Err(unknown());
+    }
+    let bytes: ByteSize = format!("1{size}").parse().map_err(|_| unknown())?;
+    Ok(price / bytes.as_u64() as f64 / hours(time)?)
+}
+
+fn number(text: &str) -> Result<f64, String> {
+    let price = text.trim().parse().ok().filter(|price| (0.0..=PRICE_MAX).contains(price));
+    price.ok_or_else(|| format!("{text:?} is no price; expected a number from 0 to 1e12, without a currency"))
+}
+
+fn hours(unit: &str) -> Result<f64, String> {
+    match unit.trim() {
+        "h" | "hr" | "hour" => Ok(1.0),
+        "day" => Ok(24.0),
+        "month" => Ok(730.0),
+        "year" => Ok(8760.0),
+        other => Err(format!("{other:?} is no unit of time; expected hour, day, month or year")),
+    }
+}
