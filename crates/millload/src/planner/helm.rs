@@ -128,13 +128,9 @@ impl<'a> Values<'a> {
         let (Setup { model, device, link_bytes_per_s, .. }, pool) = (&self.setup, self.layout.prefill);
         let (shape, mut work) = (Shape::new(model, pool.parallel.tensor).with_data(pool.parallel.data), Work::default());
         work.prefill(&shape, 0.0, pool.step_tokens.into(), true);
-        let step_bytes = self.block_bytes() as f64 * f64::from(pool.step_tokens) / f64::from(model.layout.block_tokens);
+        let step_bytes = self.setup.history_bytes(pool.step_tokens.into()) as f64;
         let bytes_per_s = (step_bytes * 1e6 * pool.parallel.pipeline as f64 / shape.step_us(device, &work)).min(*link_bytes_per_s);
         ((bytes_per_s / CONNECTION_BYTES_PER_S).ceil() as u32).clamp(1, CONNECTIONS_MAX)
-    }
-
-    fn block_bytes(&self) -> u64 {
-        self.setup.block_bytes()
     }
 
     /// The KV pool on the GPUs of one node.

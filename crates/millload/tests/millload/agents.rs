@@ -159,7 +159,7 @@ fn a_cluster_that_ends_sessions_or_keeps_new_ones_waiting_does_not_hold_them() {
     fs::write(dir.path().join("s.jsonl"), classed.collect::<String>()).unwrap();
     run(&dir, 0, plan);
     let words = "size p.jsonl --sessions 100 --devices 1 --modes aggregated --kv-host-size 96GiB --kv-disk-size 0 --attainment 0.8";
-    assert!(run(&dir, 1, &format!("{words} {NODES}")).contains("new sessions wait with 100 agents"));
+    assert!(run(&dir, 1, &format!("{words} {NODES}")).contains("with 100 agents, new sessions wait"));
     let found = read_json(&dir.path().join("sizing/size.json"));
     assert!(number(&found["runs"][0]["attainment"]) >= 0.8, "{found}");
 }

@@ -8,7 +8,7 @@ use crate::planner::Planner;
 use crate::planner::layouts::Mode;
 
 /// Flags of both `size` and `simulate` whose values come from the result.
-const FOUND: [&str; 12] = [
+const FOUND: [&str; 11] = [
     "out",
     "max-concurrency",
     "prefill",
@@ -20,7 +20,6 @@ const FOUND: [&str; 12] = [
     "kv-host-size",
     "kv-disk-size",
     "gateways",
-    "quiet",
 ];
 
 /// The trace and the other flags of this process's `size` that `simulate` takes too.

@@ -4,8 +4,9 @@ use anyhow::{Result, ensure};
 use millload::plan::{Header, Plan, Planned};
 use millload::rng::mix;
 
-/// The most requests of one run, which bounds the memory of its plan.
+/// The most requests of one run, and the most pieces of their prompts. They bound the memory of its plan to a few GiB.
 const RUN_REQUESTS_MAX: usize = 1_000_000;
+const RUN_PIECES_MAX: usize = 1 << 28;
 /// The multiples of the golden ratio spread evenly over the unit interval, however many are taken.
 const GOLDEN_RATIO: f64 = 0.618_033_988_749_895;
 
@@ -64,6 +65,12 @@ impl<'a> Load<'a> {
         self.sessions.iter().flatten().map(|turn| tokens(turn)).max().unwrap_or(0)
     }
 
+    /// The most requests that a run can have.
+    pub fn run_requests_max(&self) -> usize {
+        let pieces: usize = self.sessions.iter().flatten().map(|turn| turn.prompt.len()).sum();
+        RUN_REQUESTS_MAX.min(RUN_PIECES_MAX / pieces.div_ceil(self.turns()))
+    }
+
     /// The turns of the first `sessions` sessions of a run.
     pub fn turns_of(&self, sessions: usize) -> usize {
         let rest = &self.sessions[..sessions % self.sessions.len()];
@@ -73,7 +80,11 @@ impl<'a> Load<'a> {
     /// A closed loop of `users` over so many sessions. The trace repeats, and each lap has its own tokens.
     pub fn plan(&self, users: u32, sessions: usize) -> Result<Plan> {
         let count = self.turns_of(sessions);
-        ensure!(count <= RUN_REQUESTS_MAX, "a run of {users} sessions needs {count} requests, and the limit is {RUN_REQUESTS_MAX}");
+        let most = self.run_requests_max();
+        ensure!(
+            count <= most,
+            "a run of {users} agents needs {count} requests, over the limit of {most}; size a part of the cluster"
+        );
         let mut requests = Vec::with_capacity(count);
         for (session, turns) in self.sessions.iter().cycle().take(sessions).enumerate() {
             let lap = session / self.sessions.len();

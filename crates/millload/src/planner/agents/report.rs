@@ -10,6 +10,7 @@ use millrace_files::escape::terminal;
 use serde_json::{Value, json};
 
 use super::search::{Finding, Question};
+use super::tally::Shortfall;
 use super::trial::{Cluster, Run, Trial, size};
 use super::{Goal, commands};
 use crate::planner::caveats;
@@ -148,6 +149,9 @@ impl<'a> Report<'a> {
             ),
             format!("It computes {} times the prompt tokens of an unbounded cache.", fixed(rates.computed_ratio, 2)),
         ];
+        if let Some(failure) = self.question.first_failure(best) {
+            lines.push(format!("With {} agents, {}.", failure.run.sessions, self.cause(&failure)));
+        }
         lines.extend(self.question.cost(&cluster).map(|cost| cost.text()));
         if let Some(shorter) = &best.shorter {
             let change = 100.0 * (Rates::of(shorter).steady.turns_per_s / rates.steady.turns_per_s - 1.0);
@@ -159,6 +163,12 @@ impl<'a> Report<'a> {
             ));
         }
         lines
+    }
+
+    fn cause(&self, failure: &Trial) -> String {
+        let may_be_refused = failure.shortfall == Some(Shortfall::SessionsFail) && !self.question.runner.base.serves_late;
+        let hint = if may_be_refused { " (--serve-late serves turns that are refused for the SLO)" } else { "" };
+        format!("{}{hint}", failure.verdict())
     }
 
     /// A sentence for each candidate without a finding, about its most favourable run.
@@ -178,7 +188,7 @@ impl<'a> Report<'a> {
             lines.push(match trials.iter().filter(is_own).max_by_key(ease) {
                 Some(trial) => {
                     let agents = counted(trial.run.sessions, "agent");
-                    format!("{}: {} with {agents}", trial.run.cluster.layout.name(), trial.verdict())
+                    format!("{}: with {agents}, {}", trial.run.cluster.layout.name(), self.cause(trial))
                 }
                 None => format!("{}, {}: needs more GPUs than --devices-max", family.mode_name(), describe_ranks(&family.decode)),
             });
@@ -230,7 +240,10 @@ impl<'a> Report<'a> {
     }
 
     fn commands(&self, run: Run) -> String {
-        let mut out = format!("Flags of each node:\n  {}\n", commands::node_flags(&run.cluster));
+        let mut out = format!(
+            "Flags for the ranks and the memory of each node (values.yaml has all settings):\n  {}\n",
+            commands::node_flags(&run.cluster)
+        );
         if let Some(command) = self.simulate_command(run) {
             let _ = writeln!(out, "To replay the trace on this cluster:\n  {}", terminal(&command));
         }

@@ -3,6 +3,7 @@
 //! They assume that more nodes, more memory and fewer agents never hurt. Only the winner is checked on longer runs.
 
 use anyhow::Result;
+use bytesize::GIB;
 use millrace_core::cluster::NODES_MAX;
 
 use super::bracket::Bracket;
@@ -129,7 +130,7 @@ impl Question<'_> {
             self.rank(&mut findings);
             let Some(best) = findings.first().filter(|best| best.shorter.is_none()).cloned() else { break };
             let longer = Run { doublings: best.trial.run.doublings + 1, ..best.trial.run };
-            if self.runner.requests(longer, &self.candidates[best.candidate].estimate) > self.runner.args.requests_max as usize {
+            if self.runner.is_too_long(longer, &self.candidates[best.candidate].estimate) {
                 break;
             }
             self.lengthen(&mut findings, best, longer)?;
@@ -177,10 +178,14 @@ impl Question<'_> {
         Ok(best.map(|trial| Finding::new(at, trial, !self.searches_host() && !self.searches_disk())))
     }
 
-    /// The memory that the flags state, or a node's defaults.
+    /// The memory that the flags state, or a node's defaults in whole GiB.
     fn as_stated(&self, layout: Family) -> Result<Cluster> {
         let setup = layout.setup(self.runner.base);
-        Ok(Cluster { layout, host_bytes: setup.pool_bytes(&layout.decode)?.host, disk_bytes: setup.disk_bytes })
+        let mut host_bytes = setup.pool_bytes(&layout.decode)?.host;
+        if setup.host_bytes.is_none() && host_bytes > GIB {
+            host_bytes = host_bytes.next_multiple_of(GIB);
+        }
+        Ok(Cluster { layout, host_bytes, disk_bytes: setup.disk_bytes })
     }
 
     /// The least host memory, which is a copy of the GPUs' pool, and the most that may be tried.
@@ -321,6 +326,14 @@ impl Question<'_> {
         let mut best = None;
         bracket.search(|bytes| self.keep_if_it_holds(run(rounded(bytes).min(most)), candidate, &mut best))?;
         Ok(best)
+    }
+
+    /// The run of the fewest further agents that a finding's cluster does not hold.
+    pub fn first_failure(&self, finding: &Finding) -> Option<Trial> {
+        let own = finding.trial.run;
+        let mut trials = self.runner.trials();
+        trials.retain(|trial| trial.run.cluster == own.cluster && trial.run.sessions > own.sessions && !trial.holds());
+        trials.into_iter().min_by_key(|trial| trial.run.sessions)
     }
 
     /// The complete runs of a finding's cluster, and further ones where the search has left gaps.

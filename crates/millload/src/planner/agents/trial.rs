@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::Result;
+use bytesize::{GB, GIB, MIB, TB, TIB};
 use millload::sessions::Sessions;
 use millload::summary::About;
 use millrace_simulator::{Setup, Simulator};
@@ -19,6 +20,7 @@ use crate::planner::size::SizeArgs;
 /// A run measures at least so many sessions, and so many turns if the trace has them.
 const SESSIONS_MIN: usize = 8;
 const TURNS_MIN: usize = 1000;
+const UNITS: [(&str, u64); 4] = [("TiB", TIB), ("TB", TB), ("GiB", GIB), ("GB", GB)];
 
 /// A layout with the memory of each node.
 #[derive(Clone, Copy, Debug)]
@@ -84,12 +86,9 @@ impl Cluster {
 
 /// A size as flags take it, in the largest unit of which it is a multiple. Other sizes are rounded up to MiB.
 pub fn size(bytes: u64) -> String {
-    let mib = bytes.div_ceil(1 << 20);
-    match mib.trailing_zeros() {
-        _ if mib == 0 => "0".into(),
-        20.. => format!("{}TiB", mib >> 20),
-        10.. => format!("{}GiB", mib >> 10),
-        _ => format!("{mib}MiB"),
+    match UNITS.iter().find(|(_, unit)| bytes >= *unit && bytes.is_multiple_of(*unit)) {
+        Some((name, unit)) => format!("{}{name}", bytes / unit),
+        None => format!("{}MiB", bytes.div_ceil(MIB)),
     }
 }
 
@@ -124,10 +123,11 @@ impl<'a> Runner<'a> {
         trials
     }
 
-    /// The requests that a run may send.
-    pub fn requests(&self, run: Run, estimate: &Estimate) -> usize {
+    /// Whether a run could send more requests than it may.
+    pub fn is_too_long(&self, run: Run, estimate: &Estimate) -> bool {
         let length = self.length(run, estimate);
-        self.load.turns_of(length.warm_up + length.measured + run.sessions as usize)
+        let requests = self.load.turns_of(length.warm_up + length.measured + run.sessions as usize);
+        requests > self.load.run_requests_max().min(self.args.requests_max as usize)
     }
 
     /// Each agent ends a session, on average, in the measured part.
