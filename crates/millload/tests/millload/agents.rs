@@ -58,6 +58,8 @@ fn a_cluster_holds_the_agents_whose_histories_fit_and_each_layout_has_a_curve() 
     let agents = small["sessions"].as_u64().unwrap();
     assert!((5..=12).contains(&agents) && small["half_length"].is_object(), "{text}");
     assert!(list(&found["runs"]).iter().any(|run| run["sessions"] == agents + 1 && run["holds"] == false), "{text}");
+    let rate = |run: &Value| number(&run["figures"]["steady"]["turns_per_s"]) / number(&run["sessions"]);
+    assert!((rate(&small["half_length"]) / rate(small) - 1.0).abs() < 0.03, "{text}");
     assert!(list(&found["runs"]).len() <= 12, "the search starts near its answer: {text}");
 
     let (text, found) = most("--devices 1 --kv-host-size 16GiB");

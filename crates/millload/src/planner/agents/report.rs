@@ -38,6 +38,9 @@ const COST_HEAD: [&str; 3] = ["cost/hour", "/agent-hour", "/M output"];
 const CURVE_HEAD: [&str; 8] =
     ["#", "agents", "result", "met SLO", "turns/s", "tokens/s/GPU", "user tokens/s", "computed / unbounded"];
 
+/// The labelled points of a curve are at least this share of its layout's agents apart.
+const LABEL_GAP: f64 = 0.15;
+
 pub struct Report<'a> {
     question: &'a Question<'a>,
     /// Best first.
@@ -87,6 +90,24 @@ fn figure_cells(trial: &Trial) -> [String; 4] {
     ]
 }
 
+/// The number of agents at each point of a curve. Points too near to the finding's own, or to the label before, get none.
+fn point_labels(finding: &Finding) -> Vec<String> {
+    let own = finding.trial.run.sessions;
+    let is_near = |a: u32, b: u32| f64::from(a.abs_diff(b)) < LABEL_GAP * f64::from(own);
+    let mut labelled = None;
+    let mut labels = Vec::new();
+    for trial in &finding.curve {
+        let sessions = trial.run.sessions;
+        if sessions != own && (is_near(sessions, own) || labelled.is_some_and(|last| is_near(sessions, last))) {
+            labels.push(String::new());
+            continue;
+        }
+        labelled = Some(sessions);
+        labels.push(if trial.holds() { sessions.to_string() } else { format!("({sessions})") });
+    }
+    labels
+}
+
 impl<'a> Report<'a> {
     pub fn new(question: &'a Question<'a>, findings: &'a [Finding], shared_flags: Option<String>) -> Self {
         let runner = question.runner;
@@ -101,6 +122,9 @@ impl<'a> Report<'a> {
             }
             if best.shorter.is_none() {
                 warnings.push("a longer run may change the result; raise --requests-max".into());
+            }
+            if question.exceeds_host_max(&best.trial.run.cluster) {
+                warnings.push("the host memory exceeds --kv-host-max, because it must hold a copy of the GPUs' KV pool".into());
             }
             warnings.extend(caveats::of_cluster(&best.trial.run.cluster.setup(runner.base)));
         }
@@ -154,12 +178,11 @@ impl<'a> Report<'a> {
         }
         lines.extend(self.question.cost(&cluster).map(|cost| cost.text()));
         if let Some(shorter) = &best.shorter {
-            let change = 100.0 * (Rates::of(shorter).steady.turns_per_s / rates.steady.turns_per_s - 1.0);
             lines.push(format!(
-                "Measured over {} turns. A run of half the length held {}, and its turns a second differ by {} %.",
+                "Measured over {} turns. A run of half the length held {}, and an agent's turns a second differ by {} %.",
                 best.trial.counts.turns,
                 counted(shorter.run.sessions, "agent"),
-                fixed(change.abs(), 0)
+                fixed(100.0 * best.trial.rate_change(shorter), 1)
             ));
         }
         lines
@@ -280,9 +303,7 @@ impl<'a> Report<'a> {
             let rates = finding.curve.iter().map(Rates::of);
             let points = rates.map(|rates| (rates.user_tokens_per_s_p90, rates.output_tokens_per_s_per_gpu)).collect();
             series.push(Series { name, points, dots: false });
-            let label =
-                |trial: &Trial| if trial.holds() { trial.run.sessions.to_string() } else { format!("({})", trial.run.sessions) };
-            labels.push(finding.curve.iter().map(label).collect());
+            labels.push(point_labels(finding));
         }
         let plot = Plot {
             x: "output tokens/s per user, p90",
@@ -308,14 +329,14 @@ impl<'a> Report<'a> {
         }
         out.push_str("<div class=\"grid\">");
         if let Some(best) = self.findings.first() {
-            let note =
-                "Each point has its number of agents, in brackets if the layout does not hold them. Layouts are numbered as below.";
-            card(&mut out, "Throughput against the speed that 90 % of the turns reach", note, &self.plot());
+            let title = "Throughput against the speed that 90 % of the turns reach";
+            let note = "Labels are numbers of agents, in brackets if the layout does not hold them. Layouts are numbered as below.";
+            let _ = write!(out, "<section class=\"card wide\"><h2>{title}</h2><p>{note}</p>{}</section>", self.plot());
+            out += &html_table("Simulated layouts", &self.table());
             let values = self.helm_values(&best.trial.run.cluster);
             card(&mut out, "Helm values", "Also in values.yaml.", &format!("<pre>{}</pre>", escape(&values)));
             let commands = format!("<pre style=\"white-space:pre-wrap\">{}</pre>", escape(&self.commands(best.trial.run)));
             card(&mut out, "Commands", "", &commands);
-            out += &html_table("Simulated layouts", &self.table());
             out += &html_table("Points of the curves", &self.curve_table(usize::MAX));
         }
         let credit = escape(&self.question.runner.base.device.credit);

@@ -11,6 +11,7 @@ use super::estimate::Estimate;
 use super::trial::{Cluster, Run, Runner, Trial};
 use super::{Goal, SESSIONS_MAX};
 use crate::planner::layouts::{Family, Mode};
+use crate::planner::length::CHANGE_MAX;
 use crate::planner::map_parallel;
 use crate::planner::prices::Cost;
 
@@ -49,7 +50,7 @@ pub struct Finding {
     pub trial: Trial,
     /// False if less memory was not tried, because another layout has fewer GPUs.
     pub has_least_memory: bool,
-    /// The same search on runs of half the length, if it gave the same answer.
+    /// The same search on runs of half the length, if it gave the same answer and nearly the same rate of turns.
     pub shorter: Option<Trial>,
     /// Complete runs of the cluster, by their number of agents.
     pub curve: Vec<Trial>,
@@ -116,6 +117,15 @@ impl Question<'_> {
         self.goal != Goal::Most && self.runner.args.nodes.kv_disk_size.is_none()
     }
 
+    /// Whether a cluster has more host memory than the search may give it, because a node cannot run with less.
+    pub fn exceeds_host_max(&self, cluster: &Cluster) -> bool {
+        self.searches_host() && cluster.host_bytes > self.host_bytes_max(&cluster.layout)
+    }
+
+    fn host_bytes_max(&self, layout: &Family) -> u64 {
+        self.host_bytes_per_gpu_max.saturating_mul(layout.decode.parallel.node_ranks() as u64)
+    }
+
     pub fn cost(&self, cluster: &Cluster) -> Option<Cost> {
         Some(self.runner.args.prices?.cost(&cluster.setup(self.runner.base)))
     }
@@ -143,13 +153,15 @@ impl Question<'_> {
     fn lengthen(&self, findings: &mut Vec<Finding>, best: Finding, longer: Run) -> Result<()> {
         let trial = self.runner.judge(longer, &self.candidates[best.candidate].estimate)?;
         if trial.holds() {
-            findings[0] = Finding { trial, shorter: Some(best.trial), ..best };
+            let is_settled = trial.rate_change(&best.trial) < CHANGE_MAX;
+            findings[0] = Finding { trial, shorter: is_settled.then_some(best.trial), ..best };
             return Ok(());
         }
         findings.retain(|finding| finding.candidate != best.candidate);
         if let Some(mut finding) = self.search(best.candidate, Some(longer))? {
             let one_step_fewer = (f64::from(longer.sessions) / SESSIONS_RESOLUTION).floor();
-            if self.goal == Goal::Most && f64::from(finding.trial.run.sessions) >= one_step_fewer {
+            let is_near = self.goal == Goal::Most && f64::from(finding.trial.run.sessions) >= one_step_fewer;
+            if is_near && finding.trial.rate_change(&best.trial) < CHANGE_MAX {
                 finding.shorter = Some(best.trial);
             }
             findings.push(finding);
@@ -197,8 +209,7 @@ impl Question<'_> {
         }
         // With offloading, the default is what holds the longest context.
         let least = if setup.kv_offload { bytes.host } else { bytes.device };
-        let most = self.host_bytes_per_gpu_max.saturating_mul(layout.decode.parallel.node_ranks() as u64);
-        Ok((least, most.max(least)))
+        Ok((least, self.host_bytes_max(&layout).max(least)))
     }
 
     /// The agents that arithmetic expects a cluster to hold. A disk has copies of what host memory holds.

@@ -97,6 +97,15 @@ impl Trial {
         self.shortfall.is_none()
     }
 
+    /// By what share an agent's turns a second differ in another run. NaN if either has no rate.
+    pub fn rate_change(&self, other: &Self) -> f64 {
+        let rate = |trial: &Self| {
+            let steady = trial.figures.as_ref().and_then(|figures| figures.steady);
+            steady.map_or(f64::NAN, |steady| steady.turns_per_s) / f64::from(trial.run.sessions)
+        };
+        (rate(other) / rate(self) - 1.0).abs()
+    }
+
     pub fn verdict(&self) -> &'static str {
         self.shortfall.map_or("holds", Shortfall::text)
     }
