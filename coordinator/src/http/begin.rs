@@ -8,7 +8,7 @@ use millrace_api::adapters::{Api, Head, Writer};
 use millrace_api::generation::{Accepted, Generation};
 use millrace_api::transcript::{Counts, Transcript};
 use millrace_checkpoint::Checkpoint;
-use millrace_control::types::{Admission, RequestSpec};
+use millrace_control::types::{Admission, RequestSpec, SessionHold};
 use millrace_core::message::Scores;
 
 use super::answer::{Choice, Run};
@@ -125,6 +125,7 @@ impl Begin {
         let (mut answer, places) = (carried.then_some(head.id), Places::new(dispatcher));
         let (mut sent_bytes, paced_until) = (0, Instant::now() + PACING_MAX);
         let admission = (parts.len() > 1).then(Admission::default);
+        let hold = SessionHold::default();
         for (index, (mut transcript, given)) in parts.into_iter().enumerate() {
             let first = index % generation.n == 0;
             if first {
@@ -141,6 +142,7 @@ impl Begin {
                 let mut spec = spec(&generation, index, client, given);
                 (spec.answer, spec.trace, spec.beside, spec.session) = (answer, call.trace.to_bytes(), beside.clone(), session);
                 spec.admission.clone_from(&admission);
+                spec.session_hold = (index == 0).then(|| hold.clone());
                 let Some(place) = places.try_take() else {
                     open.push((index, Run::Waiting(Box::new(spec), places.clone()), transcript));
                     continue;
@@ -161,7 +163,7 @@ impl Begin {
         let open = open.into_iter().map(choice).collect();
         let Generation { n, stream, timings, .. } = generation;
         let call = (timings || generation.extras.compared.is_some()).then(|| call.clone());
-        Ok((Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed, keeper, call }, open))
+        Ok((Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed, hold, keeper, call }, open))
     }
 }
 

@@ -16,7 +16,7 @@ use futures_util::stream::{self, Peekable, Stream, StreamExt};
 use millrace_api::adapters::{Answer, Api, Event, Head, Writer};
 use millrace_api::generation::RESPONSE_SCORES_MAX;
 use millrace_api::transcript::{Counts, End, Token};
-use millrace_control::types::RequestStats;
+use millrace_control::types::{RequestStats, SessionHold};
 use millrace_core::route::policy::Fallback;
 use millrace_memory::Hold;
 use serde_json::{Value, json};
@@ -60,6 +60,7 @@ pub struct Reply {
     pub noted: bool,
     /// The client has its beginning.
     pub resumed: bool,
+    pub(super) hold: SessionHold,
     /// Stores it before its end is sent.
     pub(super) keeper: Option<Keeper>,
     /// Its record, if the response tells of the cache miss.
@@ -114,7 +115,7 @@ impl Reply {
             stream::unfold(choice, move |mut choice| async move { Some(((index, choice.next().await?), choice)) }).boxed()
         };
         let pieces = stream::select_all(choices.into_iter().map(each));
-        let pieces = if self.resumed { pieces.peekable() } else { begun(pieces, SILENCE_MAX).await? };
+        let pieces = if self.resumed { pieces.peekable() } else { begun(pieces, SILENCE_MAX, &self.hold).await? };
         self.diagnose();
         let opening = if self.resumed { Vec::new() } else { self.writer.open(&self.head) };
         let opening = self.group(None::<Note>, opening);
@@ -260,13 +261,20 @@ async fn collect(mut choice: Choice, scores: &AtomicUsize, memory: &Hold) -> Res
     }
 }
 
-/// Waits a while for the first piece: clients try again by the status, and an error after it is too late for that.
-async fn begun<S: Stream<Item = (usize, Piece)> + Unpin>(pieces: S, wait_max: Duration) -> Result<Peekable<S>, ApiError> {
+/// Waits a while for the first piece: clients try again by the status, and an error after it is too late for that. The wait goes
+/// on while the request's session is held.
+async fn begun<S>(pieces: S, wait_max: Duration, hold: &SessionHold) -> Result<Peekable<S>, ApiError>
+where
+    S: Stream<Item = (usize, Piece)> + Unpin,
+{
     let mut pieces = pieces.peekable();
-    if let Ok(Some((_, Piece::Failed(error)))) = timeout(wait_max, Pin::new(&mut pieces).peek()).await {
-        return Err(error.clone());
+    loop {
+        match timeout(wait_max, Pin::new(&mut pieces).peek()).await {
+            Ok(Some((_, Piece::Failed(error)))) => return Err(error.clone()),
+            Err(_) if hold.is_held() => {}
+            _ => return Ok(pieces),
+        }
     }
-    Ok(pieces)
 }
 
 /// The same events, and a [`PING`] whenever none has come for `silence_max`.
@@ -313,12 +321,16 @@ mod tests {
     #[tokio::test]
     async fn an_answer_that_never_begins_has_the_status_of_its_error() {
         let full = || (0, Piece::Failed(ApiError::failed(FailureKind::NoCapacity, "every pool is full")));
-        let refused = begun(stream::iter([full()]), SILENCE_MAX).await.err().unwrap();
+        let hold = SessionHold::default();
+        let refused = begun(stream::iter([full()]), SILENCE_MAX, &hold).await.err().unwrap();
         assert_eq!((refused.status, refused.retry_after_s), (StatusCode::TOO_MANY_REQUESTS, Some(1)));
         let token = Token { id: 1, deltas: Vec::new(), offset: 0, counts: Counts::default(), scores: Default::default() };
-        let broken = begun(stream::iter([(0, Piece::Token(token)), full()]), SILENCE_MAX).await.unwrap();
+        let broken = begun(stream::iter([(0, Piece::Token(token)), full()]), SILENCE_MAX, &hold).await.unwrap();
         assert_eq!(broken.count().await, 2, "what has begun fails in its events");
-        assert!(begun(stream::pending(), Duration::ZERO).await.is_ok(), "what takes long begins without its first piece");
+        assert!(begun(stream::pending(), Duration::ZERO, &hold).await.is_ok(), "what takes long begins without its first piece");
+        hold.set(true);
+        let late = Box::pin(stream::once(tokio::time::sleep(Duration::from_millis(20))).map(|()| full()));
+        assert!(begun(late, Duration::from_millis(1), &hold).await.is_err(), "a held session keeps its status open");
     }
 
     #[tokio::test]

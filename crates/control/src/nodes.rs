@@ -84,6 +84,7 @@ pub(crate) struct Look<'a> {
     pub role: Option<RoleReport>,
     /// With its age.
     pub work: Option<(&'a Work, Duration)>,
+    pub cache: Option<millrace_core::message::CacheLoad>,
     pub group: Option<u64>,
     pub kv_offload: Option<millrace_core::device::KvOffload>,
 }
@@ -122,6 +123,8 @@ struct Process {
     details: NodeDetails,
     role: Option<RoleReport>,
     work: Option<work::Reported>,
+    /// Without its sessions.
+    cache: Option<millrace_core::message::CacheUse>,
     loaded: Instant,
     heard: Instant,
     answered: Instant,
@@ -223,6 +226,7 @@ impl Nodes {
                     details: NodeDetails::default(),
                     role: None,
                     work: None,
+                    cache: None,
                     linked,
                     load,
                     loaded,
@@ -293,6 +297,7 @@ impl Nodes {
                     tiers: process.tiers.as_ref(),
                     role: process.role,
                     work,
+                    cache: process.cache.as_ref().map(|cache| cache.load),
                     group,
                     kv_offload: process.details.kv_offload,
                 }

@@ -257,6 +257,7 @@ impl Gateway {
         });
         (assignment.options, assignment.priority) = (spec.options.clone(), spec.priority.clamp(-PRIORITY_MAX, PRIORITY_MAX));
         assignment.granted_priority = self.cluster.read().granted_priority(&spec.tenant, assignment.priority);
+        assignment.session = request.session().cloned();
         (assignment.light, assignment.suspicion) = (request.is_light(), request.deaths.suspicion());
         assignment
     }
@@ -368,6 +369,7 @@ impl Gateway {
             if let Some((node, look)) = nodes.last_mut().zip(look) {
                 node.tiers = look.tiers.map(|load| TierView::new(member.node, 0, look.seen.usable(), load.clone()));
                 (node.report, node.group, node.kv_offload) = (look.role.filter(|_| is_elastic), look.group, look.kv_offload);
+                node.cache = look.cache;
                 (node.work, node.work_age_us) = look.work.map_or((None, 0), |(work, age)| (Some(*work), age.as_micros() as u64));
             }
         });

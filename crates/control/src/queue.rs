@@ -5,6 +5,8 @@
 
 mod fair;
 #[cfg(test)]
+mod session_tests;
+#[cfg(test)]
 mod tests;
 mod window;
 
@@ -13,10 +15,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Cluster;
+use millrace_core::cluster::{Cluster, Node};
 use millrace_core::identity::TenantKey;
-use millrace_core::ids::{BlockHash, RequestId};
-use millrace_core::message::{Role, TokenOut};
+use millrace_core::ids::{BlockHash, NodeId, RequestId};
+use millrace_core::message::{Role, SessionReport, TokenOut};
 use millrace_core::route::NoPlace;
 use parking_lot::Mutex;
 
@@ -118,13 +120,17 @@ impl Gateway {
             return false;
         }
         self.update_capacity(now);
-        let (arrival, slo) = self.arrival(request, names);
+        let (arrival, slo) = self.arrival(request, key, names);
         self.served.splitter.lock().offer(arrival.tokens);
         let arrive = |queue: &mut FairQueue| {
             queue.identify(arrival.tenant, key);
-            (queue.arrive(now, arrival), queue.last_try(request.id()))
+            (queue.arrive(now, arrival), queue.last_try(request.id()), queue.turn(request.id()).cloned())
         };
-        match queues.change(self.served.name(), arrive) {
+        let (verdict, last_try, turn) = queues.change(self.served.name(), arrive);
+        if let Some(turn) = turn {
+            request.set_turn(&turn);
+        }
+        match (verdict, last_try) {
             (Verdict::Go(grant), _) => request.granted(grant),
             (Verdict::Wait, Some(last_try)) => request.wait(QUEUE_WAIT_MAX.max(2 * slo.unwrap_or_default()), last_try),
             // The other half of an SLO is for the nodes.
@@ -165,6 +171,11 @@ impl Gateway {
             return;
         }
         self.update_capacity(now);
+        if request.is_queued()
+            && let Some(reason) = self.look_at_hold(now, request)
+        {
+            return request.refuse_session(&reason);
+        }
         if request.is_queued() && request.spec().is_admitted() {
             request.wait(QUEUE_WAIT_MAX, None);
         }
@@ -182,6 +193,34 @@ impl Gateway {
         }
     }
 
+    /// Ends a request's wait for its session if that is due. Returns the reason if it is to be refused.
+    fn look_at_hold(&self, now: Instant, request: &RequestState) -> Option<String> {
+        self.routing.queues.change(self.served.name(), |queue| {
+            // Another choice of the same request has begun.
+            if request.spec().is_admitted() {
+                queue.admit_session(now, request.id());
+            }
+            let refusal = queue.refuse_session(now, request.id());
+            if let Some(hold) = &request.spec().session_hold {
+                hold.set(queue.is_held(request.id()));
+            }
+            refusal
+        })
+    }
+
+    /// A node has reported turns of its model's sessions.
+    pub(crate) fn hear_sessions(&self, now: Instant, node: NodeId, reports: Vec<SessionReport>) {
+        let served = self.cluster.read().node(node).and_then(|node| self.models.of_node(&node.model)).cloned();
+        let Some(served) = served.filter(|_| self.routing.queues.wake.get().is_some()) else { return };
+        let is_due = self.routing.queues.change(served.name(), |queue| {
+            queue.hear_sessions(now, reports);
+            queue.is_due(now)
+        });
+        if is_due && let Ok(bound) = self.bind(&served, None) {
+            bound.update_queue(now);
+        }
+    }
+
     /// Whether the request's node reports that it waits for its adapter.
     fn awaits_adapter(&self, request: &RequestState) -> bool {
         let waiting = request.spec().options.adapter.as_ref().filter(|_| request.delivered() <= 1);
@@ -193,7 +232,7 @@ impl Gateway {
     }
 
     /// The request as the queue sees it, and its TTFT SLO.
-    fn arrival<'a>(&self, request: &'a RequestState, names: &'a [BlockHash]) -> (Arrival<'a>, Option<Duration>) {
+    fn arrival<'a>(&self, request: &'a RequestState, key: TenantKey, names: &'a [BlockHash]) -> (Arrival<'a>, Option<Duration>) {
         let (spec, running, cluster) = (request.spec(), self.registry.running(), self.cluster.read());
         let objective = objective(cluster.config(), spec.ttft_max).filter(|_| request.delivered() == 0);
         let slo = objective.filter(|slo| slo.ttft_us < u64::MAX).map(|slo| Duration::from_micros(slo.ttft_us));
@@ -201,6 +240,7 @@ impl Gateway {
         let arrival = Arrival {
             id: request.id(),
             tenant: &spec.tenant,
+            owner: key.owner(),
             weight: cluster.tenant_weight(&spec.tenant),
             names,
             tokens: spec.tokens.len() as u32 + request.delivered(),
@@ -210,7 +250,11 @@ impl Gateway {
             max_new: spec.sampling.max_new,
             priority: spec.priority,
             is_granted: cluster.granted_priority(&spec.tenant, spec.priority) < 0,
-            limit: objective.map(|_| Limit { ttft: slo, serves_late: self.serves_late(request) }),
+            limit: objective.map(|_| Limit {
+                ttft: slo,
+                serves_late: self.serves_late(request),
+                is_clients: spec.ttft_max.is_some(),
+            }),
             has_rivals,
             // A tenant leaves the others as many places as it has requests waiting.
             waiting_max: if has_rivals { cluster.config().running_max().saturating_sub(running).max(1) } else { usize::MAX },
@@ -221,25 +265,53 @@ impl Gateway {
 
     /// O(nodes) a few times a second, else O(1).
     fn update_capacity(&self, now: Instant) {
-        let (queues, model) = (&self.routing.queues, self.served.name());
-        if queues.change(model, |queue| queue.is_due(now)) {
-            let cluster = self.cluster.read();
-            let capacity = self.capacity(now, &cluster);
-            queues.change(model, |queue| queue.update(now, capacity, |names| cached_blocks(&cluster, names)));
+        if self.routing.queues.change(self.served.name(), |queue| queue.is_due(now)) {
+            self.update_queue(now);
         }
+    }
+
+    /// O(nodes + tenants).
+    fn update_queue(&self, now: Instant) {
+        let cluster = self.cluster.read();
+        let capacity = self.capacity(now, &cluster);
+        let weights = cluster.policy().tenants().map(|(name, tenant)| (tenant.key.owner(), cluster.tenant_weight(name))).collect();
+        let update = |queue: &mut FairQueue| queue.update(now, capacity, &weights, |names| cached_blocks(&cluster, names));
+        self.routing.queues.change(self.served.name(), update);
+    }
+
+    /// The blocks that the caches of usable nodes hold for sessions. A history is on the node that decoded it, and a pinned prefill
+    /// node has a copy at most. Shared storage has what the nodes have.
+    fn cache_blocks(&self, usable: &[&Node]) -> Option<u64> {
+        let mut decode_blocks = 0;
+        let mut prefill_blocks = 0;
+        let mut shared_blocks = 0;
+        for node in usable {
+            let cache = self.nodes.cache(node)?;
+            if self.may_decode(node) {
+                decode_blocks += cache.load.capacity_blocks;
+            } else {
+                prefill_blocks += cache.load.capacity_blocks;
+            }
+            shared_blocks = cache.shared_capacity_blocks.max(shared_blocks);
+        }
+        Some(decode_blocks.max(prefill_blocks).max(shared_blocks)).filter(|blocks| *blocks > 0)
     }
 
     fn capacity(&self, now: Instant, cluster: &Cluster) -> Capacity {
         let mut capacity = Capacity { gateways: cluster.replicas().count(), ..Capacity::default() };
         capacity.split = self.candidates(now, cluster, &[]).1;
+        capacity.block_tokens = self.block_tokens() as u32;
         let mut waiting = [Vec::new(), Vec::new()];
+        let mut usable = Vec::new();
         for node in self.pool(cluster) {
             let Some((Seen { load, .. }, true)) = self.nodes.look(now, node) else { continue };
+            usable.push(node);
             capacity.add(&load, self.block_tokens() as u64);
             waiting[usize::from(self.role_of(node) == Role::Prefill)].push(load.waiting);
             capacity.has_shared_storage |= self.nodes.tiers(&node.name, node.epoch).is_some_and(|tiers| tiers.shared.is_some());
         }
         waiting.into_iter().for_each(|role| capacity.add_role(role));
+        capacity.cache_blocks = self.cache_blocks(&usable);
         capacity
     }
 }

@@ -212,6 +212,13 @@ impl Registry {
                 work.used_blocks = work.used_blocks.saturating_add(blocks);
             }
             let comes = if prefill == decode { is_new } else { !entry.is_expected };
+            let decode_node = ids.binary_search(&decode.0).ok().filter(|_| comes).map(|at| &mut nodes[at]);
+            if let Some(cache) = decode_node.and_then(|node| node.cache.as_mut()) {
+                let held_blocks = if prefill == decode { decision.prefill_cached_blocks } else { decision.decode_cached_blocks };
+                let added_blocks = u64::from(blocks.saturating_sub(held_blocks));
+                cache.working_set_blocks += added_blocks;
+                cache.spare_blocks = cache.spare_blocks.saturating_sub(added_blocks);
+            }
             let Some(work) = comes.then(|| nodes[ids.binary_search(&decode.0).ok()?].work.as_mut()).flatten() else { continue };
             (work.sequences, work.context_tokens) =
                 (work.sequences.saturating_add(1), work.context_tokens.saturating_add((*tokens).into()));

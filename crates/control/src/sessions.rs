@@ -1,21 +1,27 @@
-//! Agent sessions of one model at one gateway: which requests are turns of one conversation, how long their KV is retained between
-//! turns, and which sessions fit in memory together.
+//! The agent sessions of one model: which requests are turns of one conversation, and which sessions the cluster can take.
 //!
-//! When sessions outgrow the KV pools, LRU evicts each shortly before it returns. So once recomputing their KV takes a good part
-//! of the nodes' time, the blocks of the remaining ones become a limit, and a session without KV waits until it fits (ThunderAgent,
-//! arXiv 2602.13692). The limit is measured, not derived: it then holds for copies on several nodes, disks and other gateways' sessions.
+//! Nodes report every turn to every gateway, so each gateway has the cluster's sessions and their working set. `table` lists one
+//! tenant's sessions, `gaps` finds how long an idle one counts, `sharing` and `working_set` how much, and `admit` decides which turns
+//! wait. See `docs/design/sessions.md`.
 
+mod admit;
 mod gaps;
+mod sharing;
+mod table;
+mod working_set;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::BlockHash;
-use millrace_core::planted::{QueueBug, planted_queue};
+use millrace_core::identity::Owner;
+use millrace_core::ids::{BlockHash, RequestId};
+use millrace_core::message::{SessionReport, SessionTurn};
+use millrace_core::sampling::mix;
 
 use crate::queue::Capacity;
-use gaps::{GAP_MAX, Gaps};
+pub(crate) use admit::{HOLD_MAX, Obstacle};
+use table::{Session, Stage, Table};
+use working_set::{Usage, prompt_blocks};
 
 /// Sessions that are remembered. At more, the tenant with the most loses the one that has been idle longest.
 const SESSIONS_MAX: usize = 1 << 16;
@@ -23,49 +29,88 @@ const SESSIONS_MAX: usize = 1 << 16;
 const MARKS: [usize; 5] = [0, 1, 4, 16, 64];
 /// How long the KV index may lack the blocks of a turn that has ended.
 const INDEX_LAG: Duration = Duration::from_millis(500);
-/// Losses lower the limit while recomputing takes this share of the nodes' time, averaged over about so long.
-const WASTE_MAX: f64 = 0.15;
-const WASTE_WINDOW: Duration = Duration::from_secs(10);
-/// The limit is at least this part of the pools. A loss below it has another cause, such as a node's failure.
-const LIMIT_MIN_DIVISOR: u64 = 4;
-/// The limit grows by its own size in this time, to find memory that has become free.
-const LIMIT_GROWTH: Duration = Duration::from_secs(200);
-/// It ends after this time without a loss.
-const LIMIT_AGE_MAX: Duration = Duration::from_secs(300);
+/// A prompt is short if it has fewer tokens than this, and the sessions that fill the caches are so many times as long.
+const SHORT_TOKENS: u64 = 8192;
+const SHORT_DIVISOR: u64 = 4;
 
 /// A request's prompt.
 pub(crate) struct Prompt<'a> {
-    /// The client's session id, or 0.
-    pub session: u64,
-    pub names: &'a [BlockHash],
-    pub block_tokens: u32,
-    pub cached_blocks: u32,
+    pub request: RequestId,
+    pub owner: Owner,
     pub weight: u32,
+    /// A hash of the client's session id, or 0.
+    pub client_id: u64,
+    pub hashes: &'a [BlockHash],
+    pub block_tokens: u32,
+    /// The longest prefix that any node holds.
+    pub cached_blocks: u32,
+}
+
+/// What a request is to admission.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A short prompt, in a session or not.
+    Short,
+    /// A long prompt that is not expected to have a next turn.
+    OneShot,
+    /// The first turn of a session.
+    New,
+    /// A later turn whose history the cluster no longer holds.
+    Returning,
+    /// Any other later turn.
+    Running,
 }
 
 /// A request as a turn of a session.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Turn {
-    number: u64,
+    request: RequestId,
+    pub owner: Owner,
+    pub kind: Kind,
+    /// The session's last turn was refused or cancelled at this gateway.
+    is_retry: bool,
+    record: SessionTurn,
+    arrived: Instant,
+}
+
+impl Turn {
     /// How long its KV is retained after it ends.
-    pub keep_s: u32,
+    pub const fn keep_s(&self) -> u32 {
+        self.record.keep_s
+    }
+
+    /// What its session adds to the working set.
+    pub fn blocks(&self) -> u64 {
+        working_set::grown_blocks(&self.record)
+    }
+
+    /// What its nodes tell the other gateways. They need not hear of a short request that is no session.
+    pub fn announcement(&self) -> Option<SessionTurn> {
+        (self.kind != Kind::Short || self.record.is_continued).then(|| self.record.clone())
+    }
+
+    /// Whether it is served late instead of being refused for the cluster's SLO, so that its session does not end. A prompt without a
+    /// session id may only look like a turn, so it is refused until its client tries again.
+    pub const fn is_served_late(&self) -> bool {
+        matches!(self.kind, Kind::Returning | Kind::Running) && (self.record.client_id != 0 || self.is_retry)
+    }
 }
 
 /// The sessions of one model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SessionStats {
-    /// Sessions with a turn running, or retained for the next.
+    /// The active sessions whose last turn came through this gateway. An active session has a turn running, or is expected back.
     pub active: u64,
-    /// Their KV blocks, without shared prefixes.
+    /// The cluster's working set: the KV blocks of its active sessions without shared prefixes, and the growth expected of new ones.
     pub blocks: u64,
-    /// The limit of those blocks, while memory is short.
+    /// The working set at which new sessions wait; `None` until the nodes have reported their caches.
     pub blocks_max: Option<u64>,
     /// Turns that continued a session, since the start.
     pub turns: u64,
     /// Those that came in time and found their KV evicted.
     pub evicted: u64,
-    /// Turns that had to wait for memory.
+    /// Turns that had to wait for the cluster to take their session.
     pub delayed: u64,
     /// The active sessions of all gateways.
     pub cluster_active: u64,
@@ -77,263 +122,190 @@ pub struct SessionStats {
     pub refused: u64,
     /// The time that delayed turns have waited.
     pub delayed_us: u64,
-}
-
-#[derive(Debug, Default)]
-struct Session {
-    id: u64,
-    marks: Vec<BlockHash>,
-    /// Leading blocks that were cached before its first turn, such as a system prompt.
-    shared: u32,
-    /// The blocks after those.
-    blocks: u64,
-    /// It has an id or a second turn. Any request may be a first turn, and is neither retained nor delayed for that.
-    is_known: bool,
-    /// It was let in, and has not lost its KV since.
-    is_resident: bool,
-    /// Its blocks count against the limit.
-    is_active: bool,
-    /// When its last turn ended, and its retention does. `None` during a turn.
-    idle: Option<(Instant, Instant)>,
-}
-
-#[derive(Debug, Default)]
-struct Tenant {
-    weight: u32,
-    sessions: BTreeMap<u64, Session>,
-    by_id: BTreeMap<u64, u64>,
-    by_mark: BTreeMap<BlockHash, u64>,
-    /// Idle sessions by the end of their last turn, and the active ones among them by the end of their retention.
-    idle: BTreeSet<(Instant, u64)>,
-    retained: BTreeSet<(Instant, u64)>,
-    active_blocks: u64,
-    gaps: Gaps,
-}
-
-/// The last time that a session lost its KV.
-#[derive(Clone, Copy, Debug)]
-struct Loss {
-    at: Instant,
-    /// The active blocks then, as a share of the pools, so that the limit follows the cluster's size.
-    share: f64,
+    /// What the sessions that wait here would add to the working set.
+    pub held_blocks: u64,
+    /// The sessions that wait here for compute, and not for the working set.
+    pub held_for_compute: u64,
+    /// Those of the refused sessions that had waited for compute.
+    pub refused_for_compute: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    tenants: BTreeMap<Arc<str>, Tenant>,
-    count: usize,
-    numbers: u64,
+    tenants: BTreeMap<Owner, Table>,
+    /// The sum over the tenants.
+    usage: Usage,
     capacity: Capacity,
-    loss: Option<Loss>,
-    /// The share of the nodes' time that went to recomputing, as of the last eviction.
-    waste: Option<(f64, Instant)>,
-    blocks_max: Option<u64>,
+    /// When the working set last had no room for a session of the mean size.
+    was_full: Option<Instant>,
+    updated: Option<Instant>,
     turns: u64,
     evicted: u64,
 }
 
 impl Sessions {
-    /// Finds or begins the session of a prompt; `None` for one without a full block. `is_busy` says that prefill is the bottleneck.
-    /// O(blocks x log sessions).
-    pub fn arrive(&mut self, now: Instant, name: &Arc<str>, prompt: &Prompt, is_busy: bool) -> Option<Turn> {
-        prompt.names.first()?;
-        self.make_room();
-        let tenant = self.tenants.entry(name.clone()).or_default();
-        tenant.weight = prompt.weight;
-        let found = tenant.find(prompt);
-        let number = found.map_or(self.numbers + 1, |(number, _)| number);
-        let (mut session, mut lost_blocks) = (Session { shared: prompt.cached_blocks, ..Session::default() }, 0);
-        if let Some((_, common)) = found {
-            session = tenant.remove(number);
-            let (ended, retained) = session.idle.take().expect("only idle sessions are continued");
-            tenant.gaps.returned(now.saturating_duration_since(ended));
-            session.shared = session.shared.min(if common > 0 { common } else { prompt.cached_blocks });
-            let is_gone = now >= ended + INDEX_LAG && common > 0 && prompt.cached_blocks < u32::midpoint(session.shared, common);
-            if is_gone && session.is_resident && now < retained {
-                lost_blocks = common - prompt.cached_blocks;
+    /// Finds the session of a prompt, or names a new one; `None` for a prompt without a full block. The turn counts only from
+    /// [`Self::begin`]. O(blocks x log sessions).
+    pub fn recognise(&mut self, now: Instant, prompt: &Prompt) -> Option<Turn> {
+        prompt.hashes.first()?;
+        let is_short = self.is_short(prompt.hashes.len() as u64, prompt.block_tokens);
+        let table = self.tenants.entry(prompt.owner).or_default();
+        table.weight = prompt.weight;
+        let mut record = SessionTurn::default();
+        let mut is_retry = false;
+        let kind = match table.find(prompt) {
+            Some((session, common_blocks)) => {
+                record.session = session.record.session;
+                record.turn = session.record.turn.saturating_add(1);
+                record.root = session.record.root;
+                is_retry = session.was_refused;
+                // Shared storage is not in the KV index, so a history that the index lacks may still be there.
+                let is_lost = !self.capacity.has_shared_storage && has_lost_history(now, session, common_blocks, prompt);
+                self.turns += 1;
+                self.evicted += u64::from(is_lost && session.is_active);
+                if is_lost { Kind::Returning } else { Kind::Running }
             }
-            session.is_resident &= !is_gone;
-            self.turns += 1;
-        } else {
-            (self.numbers, self.count) = (number, self.count + 1);
+            None => first_sight(table, prompt, &mut record),
+        };
+        record.client_id = prompt.client_id;
+        record.is_continued = kind != Kind::OneShot && !(is_short && kind == Kind::New && prompt.client_id == 0);
+        if record.is_continued {
+            record.keep_s = table.gaps.keep_s(self.capacity.refill());
+            record.shared_blocks = record.shared_blocks.max(table.shared_blocks(record.session, prompt.hashes));
         }
-        session.is_known = found.is_some() || prompt.session != 0;
-        let keep_s = if session.is_known { tenant.gaps.keep_s(self.capacity.refill()) } else { 0 };
-        tenant.insert(number, session, prompt);
-        if lost_blocks > 0 {
-            self.evicted += 1;
-            let waste = self.add_waste(now, u64::from(lost_blocks) * u64::from(prompt.block_tokens));
-            if waste >= WASTE_MAX && (is_busy || self.blocks_max.is_some()) {
-                self.note_loss(now);
-            }
-        }
-        Some(Turn { number, keep_s })
+        set_prompt(&mut record, prompt.hashes);
+        record.growth_blocks = table.growth.expected_blocks(&record);
+        let kind = if is_short { Kind::Short } else { kind };
+        Some(Turn { request: prompt.request, owner: prompt.owner, kind, is_retry, record, arrived: now })
     }
 
-    /// Whether a turn may run now. A tenant within its weighted share of the limit always may, so nobody can keep it out.
-    pub fn admit(&self, name: &str, turn: Turn) -> bool {
-        let Some(blocks_max) = self.blocks_max.filter(|_| !planted_queue(QueueBug::SessionsThrash)) else { return true };
-        let tenant = &self.tenants[name];
-        let session = &tenant.sessions[&turn.number];
-        if session.is_resident || !session.is_known || tenant.active_blocks == 0 {
-            return true;
-        }
-        let weights: u64 = self.tenants.values().filter(|other| other.active_blocks > 0).map(|other| u64::from(other.weight)).sum();
-        let share = blocks_max.saturating_mul(tenant.weight.into()) / weights.max(1);
-        let is_within_share = tenant.active_blocks + session.blocks <= share && !planted_queue(QueueBug::SessionsUnshared);
-        is_within_share || self.active_blocks() + session.blocks <= blocks_max
+    /// The turn waits, so a history that its session has lost no longer counts.
+    pub fn hold(&mut self, turn: &Turn) {
+        self.change(turn.owner, |table| table.deactivate(turn.record.session));
     }
 
     /// The turn runs, or is queued to.
-    pub fn activate(&mut self, name: &str, turn: Turn) {
-        let tenant = self.tenants.get_mut(name).expect("a turn keeps its tenant");
-        let session = tenant.sessions.get_mut(&turn.number).expect("a turn keeps its session");
-        if session.is_known && !session.is_active {
-            (session.is_active, session.is_resident) = (true, true);
-            tenant.active_blocks += session.blocks;
-        }
+    pub fn begin(&mut self, turn: &Turn) {
+        self.forget_one_if_full();
+        let mut session = Session::new(turn.record.clone(), Stage::Here(turn.request), turn.kind == Kind::Short);
+        session.is_local = true;
+        session.is_unreported = matches!(turn.kind, Kind::New | Kind::Returning);
+        self.change(turn.owner, |table| table.put(turn.arrived, session));
     }
 
-    /// The turn has ended. One whose prompt was never computed has no KV to count or to lose.
-    pub fn end(&mut self, now: Instant, name: &str, turn: Turn, is_computed: bool) {
-        let tenant = self.tenants.get_mut(name).expect("a turn keeps its tenant");
-        if !is_computed {
-            tenant.deactivate(turn.number);
-        }
-        let session = tenant.sessions.get_mut(&turn.number).expect("a turn keeps its session");
-        let retained = now + Duration::from_secs(turn.keep_s.into());
-        session.is_resident &= is_computed;
-        session.idle = Some((now, retained));
-        tenant.idle.insert((now, turn.number));
-        tenant.retained.extend(session.is_active.then_some((retained, turn.number)));
+    /// The turn has ended. One whose prompt was never computed has no KV to count.
+    pub fn end(&mut self, now: Instant, turn: &Turn, is_computed: bool) {
+        self.change(turn.owner, |table| table.end(now, turn.record.session, turn.request, is_computed));
     }
 
-    /// Takes the nodes' state, and acts on the time.
-    pub fn update(&mut self, now: Instant, capacity: Capacity) {
+    /// A node has reported a turn.
+    pub fn hear(&mut self, now: Instant, report: SessionReport) {
+        self.forget_one_if_full();
+        let stage = match report.idle_us {
+            Some(idle_us) => Stage::Idle(now.checked_sub(Duration::from_micros(idle_us)).unwrap_or(now)),
+            None => Stage::Elsewhere(now),
+        };
+        let is_short = self.is_short(prompt_blocks(&report.turn), self.capacity.block_tokens);
+        let session = Session::new(report.turn, stage, is_short);
+        self.change(report.owner, |table| table.hear(now, session));
+    }
+
+    /// Takes the nodes' state and each tenant's weight, and acts on the time. `queueing` has each tenant's turns that wait for compute.
+    pub fn update(&mut self, now: Instant, capacity: Capacity, weights: &BTreeMap<Owner, u32>, queueing: &BTreeMap<Owner, usize>) {
+        let passed = self.updated.replace(now).map_or(Duration::ZERO, |then| now.saturating_duration_since(then));
         self.capacity = capacity;
-        self.tenants.values_mut().for_each(|tenant| tenant.expire(now));
-        self.tenants.retain(|_, tenant| !tenant.sessions.is_empty());
-        self.count = self.tenants.values().map(|tenant| tenant.sessions.len()).sum();
-        self.loss.take_if(|loss| now.saturating_duration_since(loss.at) >= LIMIT_AGE_MAX);
-        self.blocks_max = self.loss.map(|loss| {
-            let growth = 1.0 + now.saturating_duration_since(loss.at).div_duration_f64(LIMIT_GROWTH);
-            (loss.share * growth * capacity.blocks as f64) as u64
+        self.usage = Usage::default();
+        self.tenants.retain(|owner, table| {
+            let Some(weight) = weights.get(owner) else { return false };
+            table.weight = *weight;
+            table.expire(now);
+            table.note_queueing(passed, queueing.get(owner).map_or(0, |turns| turns * capacity.gateways.max(1)));
+            self.usage.add(&table.usage());
+            table.usage().known > 0
         });
-    }
-
-    pub fn knows(&self, name: &str) -> bool {
-        self.tenants.contains_key(name)
-    }
-
-    /// Forgets the idle sessions of a deleted tenant, and how soon they used to return.
-    pub fn forget(&mut self, name: &str) {
-        let Some(tenant) = self.tenants.get_mut(name) else { return };
-        while let Some(&(_, number)) = tenant.idle.first() {
-            tenant.remove(number);
-            self.count -= 1;
+        if self.is_full() {
+            self.was_full = Some(now);
         }
-        tenant.gaps = Gaps::default();
     }
 
     pub fn describe(&self, stats: &mut SessionStats) {
-        let sessions = self.tenants.values().flat_map(|tenant| tenant.sessions.values());
-        stats.active = sessions.filter(|session| session.is_active).count() as u64;
-        (stats.blocks, stats.blocks_max, stats.turns, stats.evicted) =
-            (self.active_blocks(), self.blocks_max, self.turns, self.evicted);
+        stats.active = self.usage.local;
+        stats.cluster_active = self.usage.active;
+        stats.blocks = self.usage.blocks;
+        stats.blocks_max = self.limit_blocks();
+        stats.capacity_blocks = self.capacity.cache_blocks.unwrap_or(0);
+        stats.block_tokens = self.capacity.block_tokens;
+        stats.turns = self.turns;
+        stats.evicted = self.evicted;
     }
 
-    fn active_blocks(&self) -> u64 {
-        self.tenants.values().map(|tenant| tenant.active_blocks).sum()
+    fn is_short(&self, prompt_blocks: u64, block_tokens: u32) -> bool {
+        let is_far_shorter = self.usage.typical_blocks().is_none_or(|typical| prompt_blocks * SHORT_DIVISOR < typical);
+        prompt_blocks * u64::from(block_tokens) < SHORT_TOKENS && is_far_shorter
     }
 
-    /// Counts tokens that must be recomputed, and gives the new [`Self::waste`].
-    fn add_waste(&mut self, now: Instant, tokens: u64) -> f64 {
-        let faded =
-            |(share, then): (f64, Instant)| share / (1.0 + now.saturating_duration_since(then).div_duration_f64(WASTE_WINDOW));
-        let time = Duration::from_nanos(tokens.saturating_mul(self.capacity.ns_per_token()));
-        let share = self.waste.map_or(0.0, faded) + time.div_duration_f64(WASTE_WINDOW) / self.capacity.nodes.max(1) as f64;
-        self.waste = Some((share, now));
-        share
+    /// Changes a tenant's table, and keeps the sums right.
+    fn change(&mut self, owner: Owner, change: impl FnOnce(&mut Table)) {
+        let table = self.tenants.entry(owner).or_default();
+        self.usage.subtract(&table.usage());
+        change(table);
+        self.usage.add(&table.usage());
     }
 
-    /// Shared storage is not in the KV index, and a session that is read from there has lost nothing.
-    fn note_loss(&mut self, now: Instant) {
-        let blocks = self.active_blocks().min(self.blocks_max.unwrap_or(u64::MAX));
-        if blocks >= self.capacity.blocks / LIMIT_MIN_DIVISOR && !self.capacity.has_shared_storage {
-            let share = blocks as f64 / self.capacity.blocks.max(1) as f64;
-            (self.loss, self.blocks_max) = (Some(Loss { at: now, share }), Some(blocks));
-        }
-    }
-
-    fn make_room(&mut self) {
-        if self.count >= SESSIONS_MAX
-            && let Some(tenant) = self.tenants.values_mut().max_by_key(|tenant| tenant.idle.len())
-            && let Some(&(_, number)) = tenant.idle.first()
+    fn forget_one_if_full(&mut self) {
+        if self.usage.known >= SESSIONS_MAX as u64
+            && let Some((&owner, _)) = self.tenants.iter().max_by_key(|(_, table)| table.idle_sessions())
         {
-            tenant.remove(number);
-            self.count -= 1;
+            self.change(owner, Table::forget_longest_idle);
         }
     }
 }
 
-impl Tenant {
-    /// The idle session that a prompt continues, and the blocks that they are known to have in common. The prefix counts before the
-    /// id, because agents send side requests under their session's id; the id finds a session whose history was rewritten.
-    fn find(&self, prompt: &Prompt) -> Option<(u64, u32)> {
-        let is_idle = |number: &&u64| self.sessions[*number].idle.is_some();
-        let continues = |number: &&u64| {
-            let session = &self.sessions[*number];
-            session.id == prompt.session && u64::from(session.shared) + session.blocks <= prompt.names.len() as u64
-        };
-        let marked =
-            |(at, name): (usize, &BlockHash)| Some((*self.by_mark.get(name).filter(is_idle).filter(continues)?, at as u32 + 1));
-        let by_prefix = prompt.names.iter().enumerate().rev().find_map(marked);
-        by_prefix.or_else(|| Some((*self.by_id.get(&prompt.session).filter(is_idle)?, 0)))
+/// Fills in the record of a prompt that continues no known session.
+fn first_sight(table: &Table, prompt: &Prompt, record: &mut SessionTurn) -> Kind {
+    record.session = mix(prompt.request.0 as u64) ^ (prompt.request.0 >> 64) as u64;
+    record.root = prompt.last_cached();
+    // Prompts behind one system prompt have the same last cached block. A history's last block is its own.
+    let is_shared = record.root.is_some_and(|root| table.is_root(&root));
+    if !is_shared && 2 * prompt.cached_blocks as usize > prompt.hashes.len() {
+        record.turn = 1;
+        return Kind::Running;
     }
-
-    /// Lists a session under the prompt of its new turn.
-    fn insert(&mut self, number: u64, mut session: Session, prompt: &Prompt) {
-        let own = prompt.names.get(session.shared as usize..).unwrap_or_default();
-        (session.id, session.blocks) = (prompt.session, own.len() as u64);
-        session.marks = MARKS.iter().filter_map(|back| own.iter().nth_back(*back).copied()).collect();
-        self.by_mark.extend(session.marks.iter().map(|mark| (*mark, number)));
-        self.by_id.extend((session.id != 0).then_some((session.id, number)));
-        self.sessions.insert(number, session);
+    record.shared_blocks = prompt.cached_blocks;
+    // An agent sends this beside a turn that is running.
+    if table.knows_id(prompt.client_id) {
+        record.turn = 1;
+        return Kind::Running;
     }
+    if table.expects_second_turn(prompt.client_id != 0) { Kind::New } else { Kind::OneShot }
+}
 
-    /// Takes an idle session out of every list.
-    fn remove(&mut self, number: u64) -> Session {
-        self.deactivate(number);
-        let session = self.sessions.remove(&number).expect("listed sessions exist");
-        for mark in &session.marks {
-            if self.by_mark.get(mark) == Some(&number) {
-                self.by_mark.remove(mark);
-            }
-        }
-        if self.by_id.get(&session.id) == Some(&number) {
-            self.by_id.remove(&session.id);
-        }
-        session.idle.into_iter().for_each(|(ended, _)| _ = self.idle.remove(&(ended, number)));
-        session
+/// Whether most of the blocks that a prompt has in common with its session's last one are gone.
+fn has_lost_history(now: Instant, session: &Session, common_blocks: Option<u32>, prompt: &Prompt) -> bool {
+    let Stage::Idle(ended) = session.stage else { return false };
+    let shared_blocks = session.record.shared_blocks;
+    match common_blocks {
+        _ if now < ended + INDEX_LAG => false,
+        Some(common_blocks) => prompt.cached_blocks < u32::midpoint(shared_blocks.min(common_blocks), common_blocks),
+        // A rewritten history takes the place of the old one, if that still has a place.
+        None => !session.is_active && 2 * (prompt.cached_blocks as usize) < prompt.hashes.len(),
     }
+}
 
-    fn deactivate(&mut self, number: u64) {
-        let session = self.sessions.get_mut(&number).expect("listed sessions exist");
-        if std::mem::take(&mut session.is_active) {
-            self.active_blocks -= session.blocks;
+fn set_prompt(record: &mut SessionTurn, hashes: &[BlockHash]) {
+    let shared_blocks = hashes.len().min(record.shared_blocks as usize);
+    record.own_blocks = (hashes.len() - shared_blocks) as u32;
+    for back in MARKS {
+        if back < record.own_blocks as usize {
+            let length = hashes.len() - back;
+            record.marks.push((hashes[length - 1], length as u32));
         }
-        session.idle.into_iter().for_each(|(_, retained)| _ = self.retained.remove(&(retained, number)));
     }
+}
 
-    fn expire(&mut self, now: Instant) {
-        while let Some(&(_, number)) = self.retained.first().filter(|(until, _)| *until <= now) {
-            self.deactivate(number);
-        }
-        while let Some(&(_, number)) = self.idle.first().filter(|(ended, _)| *ended + GAP_MAX <= now) {
-            if self.remove(number).is_known {
-                self.gaps.never_returned();
-            }
-        }
+impl Prompt<'_> {
+    fn last_cached(&self) -> Option<BlockHash> {
+        self.hashes.get((self.cached_blocks as usize).checked_sub(1)?).copied()
     }
 }
 
@@ -343,17 +315,22 @@ mod tests {
 
     #[test]
     fn sessions_and_their_indexes_are_bounded_and_expire() {
-        let (mut sessions, name, now) = (Sessions::default(), Arc::from("a"), Instant::now());
-        for session in 1..=SESSIONS_MAX as u64 + 100 {
-            let names = [BlockHash(u128::from(session).to_le_bytes())];
-            let prompt = Prompt { session, names: &names, block_tokens: 16, cached_blocks: 0, weight: 1 };
-            let turn = sessions.arrive(now, &name, &prompt, false).unwrap();
-            sessions.activate(&name, turn);
-            sessions.end(now, &name, turn, true);
+        let mut sessions = Sessions::default();
+        let now = Instant::now();
+        for number in 1..=SESSIONS_MAX as u64 + 100 {
+            let mut record = SessionTurn::default();
+            record.session = number;
+            record.client_id = number;
+            record.is_continued = true;
+            record.root = Some(BlockHash([1; 16]));
+            set_prompt(&mut record, &[BlockHash(u128::from(number).to_le_bytes())]);
+            let owner = Owner(u64::from(number > 10));
+            sessions.hear(now, SessionReport::new(owner, record, Some(0)));
         }
-        let Tenant { sessions: all, by_id, by_mark, idle, retained, .. } = &sessions.tenants["a"];
-        assert_eq!([all.len(), by_id.len(), by_mark.len(), idle.len(), retained.len()], [SESSIONS_MAX; 5]);
-        sessions.update(now + GAP_MAX, Capacity::default());
-        assert_eq!((sessions.count, sessions.tenants.len()), (0, 0));
+        let entries = [0, 1].map(|owner| sessions.tenants[&Owner(owner)].entries());
+        assert_eq!(entries, [10, SESSIONS_MAX - 10], "the tenant with the most sessions loses its own");
+        let weights = BTreeMap::from([(Owner(0), 1), (Owner(1), 1)]);
+        sessions.update(now + Duration::from_secs(5 * 3600), Capacity::default(), &weights, &BTreeMap::new());
+        assert_eq!((sessions.usage.known, sessions.tenants.len()), (0, 0));
     }
 }

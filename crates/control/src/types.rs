@@ -84,11 +84,29 @@ pub struct RequestSpec {
     /// Where the block hashes of earlier prompts are kept. Without it, every block is hashed.
     #[doc(hidden)]
     pub hash_cache: Option<HashCache>,
+    /// Tells the caller while the request waits for the cluster to take its session.
+    #[doc(hidden)]
+    pub session_hold: Option<SessionHold>,
 }
 
 /// Admits the parts of one client's request together. Once one of them has a place, no other is refused for an SLO.
 #[derive(Clone, Debug, Default)]
 pub struct Admission(Arc<AtomicBool>);
+
+/// Whether a request waits for the cluster to take its session. That wait may end in a 429, so no response should begin before it.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct SessionHold(Arc<AtomicBool>);
+
+impl SessionHold {
+    pub fn is_held(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub fn set(&self, is_held: bool) {
+        self.0.store(is_held, Ordering::Relaxed);
+    }
+}
 
 impl RequestSpec {
     /// Whether a part of the same client's request has had a place.
@@ -128,6 +146,7 @@ impl RequestSpec {
             admission: None,
             outline: None,
             hash_cache: None,
+            session_hold: None,
         }
     }
 

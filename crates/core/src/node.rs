@@ -8,9 +8,11 @@
 //! Outputs are to be carried out in the order in which they are polled, since they lean on it: a gate is closed before a step or another gate
 //! may use its slots.
 
+mod ages;
 mod arriving;
 mod asked;
 mod batching;
+mod cache_use;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 mod details;
@@ -32,6 +34,7 @@ mod preloads;
 mod rates;
 mod roles;
 mod serving;
+mod sessions;
 mod setup;
 mod startup;
 mod succession;
@@ -138,6 +141,8 @@ pub struct Node {
     rates: Rates,
     roles: Option<roles::Roles>,
     reports: work::WorkReports,
+    sessions: sessions::Sessions,
+    cache_use: cache_use::CacheUseReports,
     watchdog: Watchdog,
     /// Sequences that have failed in the engine since its last token; `None` if the node does not check its engine.
     engine_failures: Option<u32>,
@@ -236,7 +241,7 @@ impl Node {
         let stop = self.stopping.filter(|_| !self.has_drained()).map(|stopping| stopping.deadline(self.may_leave()));
         let parts = [self.batch.deadline(), self.peers.doubts.deadline(), self.upkeep.deadline(self.now), self.tiers_deadline()];
         let all = [Some(self.uplinks.deadline()), leaving, arriving, stop, self.watchdog.deadline()].into_iter().chain(parts);
-        let all = all.chain([self.reports.deadline(), self.migrating.deadline()]);
+        let all = all.chain([self.reports.deadline(), self.cache_use.deadline(), self.migrating.deadline()]);
         all.flatten().min().unwrap_or(self.now)
     }
 
@@ -321,6 +326,7 @@ impl Node {
             Some(replica) => {
                 self.uplinks.down(replica);
                 self.reports.forget(replica);
+                self.cache_use.forget(replica);
                 self.cancel_all_of(replica);
             }
             None => self.on_peer_down(link),
@@ -339,6 +345,7 @@ impl Node {
             (Frame::Trial(attempt, Trial::Begin), Some(_)) => self.batch.feed(self.now, SchedulerInput::BeginTrial(attempt)),
             (Frame::RoleChange(RoleChange::REPORT_WORK), Some(replica)) => self.on_work_asked(replica, link),
             (Frame::RoleChange(_), Some(_)) => {}
+            (Frame::ReportCacheUse, Some(replica)) => self.on_cache_use_asked(replica, link),
             (Frame::FirstToken(attempt), Some(_)) => self.batch.feed(self.now, SchedulerInput::FirstToken(attempt)),
             (Frame::SameHead(id), None) if from_node => self.on_same_head(link, id),
             (Frame::Migration(attempt, step), Some(replica)) if self.gateways.get(&attempt) == Some(&replica) => {
@@ -396,6 +403,8 @@ impl Node {
         self.publish();
         self.report_role();
         self.report_work();
+        self.turn_sessions();
+        self.report_cache_use();
         self.note_freed();
         let has_stopped = self.stopped();
         if self.may_exit(has_stopped) {

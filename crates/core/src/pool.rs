@@ -6,6 +6,7 @@
 //! The pool knows nothing of tokens, sequences or bytes. Idea: vLLM's block pool and SGLang's radix cache, one table for both.
 
 mod ends;
+mod left;
 mod tiers;
 mod upkeep;
 mod windows;
@@ -71,6 +72,12 @@ struct Cached {
     children: u32,
     /// Those of them that are in use.
     busy_children: u32,
+    /// Its children, as a doubly linked list of slots.
+    first_child: Option<u32>,
+    next_sibling: Option<u32>,
+    previous_sibling: Option<u32>,
+    /// Its session has moved to another node.
+    is_left: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -116,6 +123,8 @@ pub struct Pool {
     pinned_idle: u32,
     /// Names to be evicted last, cached or not.
     retained: HashSet<BlockHash>,
+    /// Blocks that their sessions have left.
+    left: u32,
     clock: u64,
     stale_refs: u64,
     ops: VecDeque<BlockOp>,
@@ -138,6 +147,7 @@ impl Pool {
             pinned: 0,
             pinned_idle: 0,
             retained: HashSet::new(),
+            left: 0,
             clock: 0,
             stale_refs: 0,
             ops: VecDeque::new(),
@@ -172,6 +182,7 @@ impl Pool {
 
     /// Takes an evictable leaf out of the cache; its slot is the caller's.
     fn take_out(&mut self, slot: u32) {
+        self.unmark_left(slot);
         let entry = &mut self.entries[slot as usize];
         let block = entry.block.take().expect("leaves are cached");
         self.leaves.remove(&(entry.used, slot));
@@ -182,6 +193,7 @@ impl Pool {
             self.ops.push_back(BlockOp::Evicted(block.name));
         }
         if let Some(parent) = block.parent {
+            self.unlink(parent, &block);
             let entry = &mut self.entries[parent as usize];
             entry.block.as_mut().expect("a parent outlives its children").children -= 1;
             if !entry.busy() && entry.leaf() {
@@ -235,11 +247,24 @@ impl Pool {
         let depth = parent.and_then(|parent| self.entries[parent as usize].block).map_or(0, |parent| parent.depth + 1);
         let entry = &mut self.entries[slot as usize];
         assert!(entry.block.is_none(), "slot {slot} holds another block already: content never changes within a generation");
-        entry.block = Some(Cached { name, owner, pinned, parent, depth, children: 0, busy_children: 0 });
+        entry.block = Some(Cached {
+            name,
+            owner,
+            pinned,
+            parent,
+            depth,
+            children: 0,
+            busy_children: 0,
+            first_child: None,
+            next_sibling: None,
+            previous_sibling: None,
+            is_left: false,
+        });
         self.by_name.insert(name, slot);
         self.ops.push_back(BlockOp::Stored(name));
         self.requeue_window(slot);
         if let Some(parent) = parent {
+            self.link(parent, slot);
             let entry = &mut self.entries[parent as usize];
             entry.block.as_mut().expect("parents are cached").children += 1;
             if entry.gain_busy_child() {
@@ -285,6 +310,7 @@ impl Pool {
         let mut next = Some(slot);
         while let Some(slot) = next {
             self.evictable -= 1;
+            self.unmark_left(slot);
             let entry = &self.entries[slot as usize];
             if !planted(Bug::EvictInUse) {
                 self.leaves.remove(&(entry.used, slot));
@@ -379,5 +405,6 @@ impl Pool {
         let in_use = self.entries.iter().filter(|e| e.busy()).count() as u32;
         assert_eq!(stats.in_use + stats.pinned, in_use, "conservation: {stats:?}");
         self.check_pins();
+        self.check_left();
     }
 }

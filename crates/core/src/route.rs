@@ -12,6 +12,7 @@ mod choose;
 mod compat;
 pub mod correct;
 pub mod deadline;
+mod evict;
 pub mod groups;
 pub mod hot;
 pub mod order;
@@ -33,7 +34,7 @@ pub use speed::{CostModel, Speed};
 use alloc::vec::Vec;
 
 use crate::ids::{Epoch, NodeId};
-use crate::message::{Load, Role, RoleReport, Work};
+use crate::message::{CacheLoad, Load, Role, RoleReport, Work};
 use crate::planted::{Bug, planted};
 use correct::Correction;
 use hot::Hot;
@@ -121,6 +122,8 @@ pub struct Candidate {
     pub can_send: bool,
     /// `Some` if it takes sequences that are larger than its device.
     pub kv_offload: Option<crate::device::KvOffload>,
+    /// How full its cache is, with the sessions that this gateway has sent there since its report.
+    pub cache: Option<CacheLoad>,
 }
 
 impl Candidate {
@@ -134,6 +137,7 @@ impl Candidate {
             zone,
             can_send: true,
             kv_offload: None,
+            cache: None,
             tiers: None,
             reach: None,
             report: None,

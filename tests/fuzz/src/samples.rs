@@ -219,6 +219,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(deadline_frames(ticket))
         .chain(head_frames(ticket))
         .chain(migration_frames(ticket))
+        .chain(session_frames(ticket))
         .collect()
 }
 
@@ -237,6 +238,33 @@ fn deadline_frames(ticket: &Ticket) -> [Frame; 3] {
     (assignment.step_target_us, assignment.ttft_slo_us, assignment.waited_us, assignment.short_answer_tokens) = (1, 2, 3, 4);
     (work.times, work.sequences, work.backlog_us) = (millrace_core::message::StepTimes::linear(7_000, 100, 25), 5, 6);
     [Frame::Assignment(assignment), Frame::Work(work, vec![ticket.attempt]), Frame::FirstToken(ticket.attempt)]
+}
+
+fn session_frames(ticket: &Ticket) -> [Frame; 4] {
+    use millrace_core::message::{CacheUse, SessionReport, SessionTurn};
+    let mut turn = SessionTurn::default();
+    turn.session = 1;
+    turn.turn = 2;
+    turn.client_id = 3;
+    turn.marks = vec![(block(4), 11)];
+    turn.root = Some(block(5));
+    turn.shared_blocks = 5;
+    turn.own_blocks = 6;
+    turn.growth_blocks = 7;
+    turn.keep_s = 8;
+    turn.is_continued = true;
+    let mut assignment = Assignment::new(ticket.clone());
+    assignment.session = Some(turn.clone());
+    let mut details = NodeDetails::default();
+    details.reports_cache_use = true;
+    let mut cache = CacheUse::default();
+    cache.load.capacity_blocks = 100;
+    cache.load.working_set_blocks = 60;
+    cache.load.spare_blocks = 10;
+    cache.load.eviction_age_us = 7;
+    cache.shared_capacity_blocks = 1000;
+    cache.sessions = vec![SessionReport::new(ticket.tenant_key.owner(), turn, Some(9))];
+    [Frame::Assignment(assignment), Frame::NodeDetails(details), Frame::ReportCacheUse, Frame::CacheUse(cache)]
 }
 
 fn migration_frames(ticket: &Ticket) -> [Frame; 6] {

@@ -52,7 +52,9 @@ fn service(records: &[Record], tenant: usize, from_s: u64) -> f64 {
 
 /// The longest time to a first token among some requests, seconds. One that has none counts until `end_s`.
 fn ttft_max_s<'a>(records: impl Iterator<Item = &'a Record>, end_s: u64) -> f64 {
-    let ttft_us = |record: &Record| record.tokens.first().copied().unwrap_or(Time(end_s * SECOND_US)).since(record.sent);
+    let ttft_us = |record: &Record| {
+        record.tokens.first().copied().or(record.held_until).unwrap_or(Time(end_s * SECOND_US)).since(record.sent)
+    };
     records.map(ttft_us).max().expect("some requests were sent") as f64 / 1e6
 }
 
@@ -164,7 +166,7 @@ pub fn sessions_of_two_tenants(seed: u64) -> String {
     let records = simulate(seed, &agent_shape(&[1, 1]), &[vec![endless; 60], vec![late; 6]].concat(), 200);
     let [first, second] = [0, 1].map(|tenant| ttft_max_s(records.iter().filter(|record| record.tenant == tenant), 200));
     assert!(second < 15.0, "I15: a tenant within its share waits for {second:.0} s");
-    // The gateway holds a turn for 120 s, and then it queues like any other.
+    // The gateway holds a turn for 120 s. It is then refused, or queues like any other.
     assert!(first < 140.0, "I15: a session waits for {first:.0} s");
     format!("longest TTFT {first:.1} s for the tenant that fills the pool, {second:.1} s for the other")
 }

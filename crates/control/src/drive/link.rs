@@ -103,6 +103,8 @@ pub struct NodeLink {
     outbox: FrameOutbox,
     joining: Option<Joining>,
     told: Told,
+    /// The node can report its sessions.
+    reports_cache_use: bool,
     indexed: Option<Indexed>,
     next_ping: Instant,
     /// When to check again for an entry that this replica has not applied yet.
@@ -114,6 +116,7 @@ pub struct NodeLink {
 #[derive(Default)]
 struct Told {
     wants_work: bool,
+    wants_cache_use: bool,
     tenants: bool,
     /// Log index of the storage policy.
     policy: Option<u64>,
@@ -148,6 +151,7 @@ impl NodeLinks {
             outbox,
             joining: None,
             told: Told::default(),
+            reports_cache_use: false,
             indexed: None,
             next_ping: now,
             next_poll: None,
@@ -201,6 +205,7 @@ impl NodeLink {
             Frame::Message(Message::Heartbeat { node, epoch, load }) => {
                 if self.speaks_for_itself(node) {
                     self.shared.gateway.nodes.heartbeat(now, &self.who.name, self.id, (node, epoch), load);
+                    self.ask_for_cache_use(node);
                 }
             }
             Frame::Message(message) => self.on_message(now, message),
@@ -213,6 +218,7 @@ impl NodeLink {
             Frame::Indexed(epoch, seq) => self.indexed = Some(Indexed { epoch, seq, until: now + APPLY_TIMEOUT }),
             Frame::NodeDetails(mut details) => {
                 self.shared.gateway.hear_zone(now, &mut details);
+                self.reports_cache_use = details.reports_cache_use;
                 nodes.reported_details(name, self.id, details);
             }
             Frame::RoleReport(report) => {
@@ -224,8 +230,22 @@ impl NodeLink {
                 nodes.reported_work(now, name, self.id, work);
                 self.shared.gateway.heard_work(now, &expected);
             }
+            Frame::CacheUse(mut cache) => {
+                let sessions = std::mem::take(&mut cache.sessions);
+                nodes.reported_cache(name, self.id, cache);
+                if let Some((node, _)) = self.member() {
+                    self.shared.gateway.hear_sessions(now, node, sessions);
+                }
+            }
             Frame::Tiers(tiers) => nodes.reported_tiers(name, self.id, tiers),
             _ => debug!(target: LOG, node = name, "unexpected frame from a node"),
+        }
+    }
+
+    /// The node sends its sessions only once, so this waits until the applied state has the node and its model.
+    fn ask_for_cache_use(&mut self, node: NodeId) {
+        if self.reports_cache_use && !self.told.wants_cache_use && self.shared.gateway.cluster.read().node(node).is_some() {
+            self.told.wants_cache_use = self.send(Frame::ReportCacheUse);
         }
     }
 

@@ -1,9 +1,9 @@
-//! The work that nodes report, for scheduling by deadline.
+//! The work that nodes report for scheduling by deadline, and how full their caches are.
 
 use std::time::{Duration, Instant};
 
 use millrace_core::cluster::Node;
-use millrace_core::message::Work;
+use millrace_core::message::{CacheUse, Work};
 
 use super::{LinkId, Nodes};
 
@@ -29,6 +29,16 @@ impl Nodes {
     /// What a member last reported of its work. Nodes of release 0.2 and older report none.
     pub fn work(&self, node: &Node) -> Option<Work> {
         Some(self.table.read().process(&node.name, node.epoch)?.work.as_ref()?.work)
+    }
+
+    /// The process on this link reported its cache.
+    pub(crate) fn reported_cache(&self, name: &str, link: LinkId, cache: CacheUse) {
+        self.with_link(name, link, |process| process.cache = Some(cache));
+    }
+
+    /// What a member last reported of its cache. Nodes of release 0.4 and older report none.
+    pub(crate) fn cache(&self, node: &Node) -> Option<CacheUse> {
+        self.table.read().process(&node.name, node.epoch)?.cache.clone()
     }
 
     /// True once for each report of the node.

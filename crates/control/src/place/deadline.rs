@@ -63,6 +63,7 @@ impl Gateway {
     /// Without a split, only the weights of the cost apply.
     pub(super) fn goal(&self, split: Option<Split>, slo: Option<Slo>, request: Option<&RequestState>) -> Goal {
         let (mut goal, (per_token, mean)) = (Goal::default(), *self.served.answers.0.lock());
+        goal.is_session = request.and_then(RequestState::session).is_some_and(|session| session.is_continued);
         let Some(split) = split else { return goal };
         goal.period_us = split.period_us.filter(|_| slo.is_some_and(|slo| slo.tpot_us < u64::MAX));
         (goal.per_token, goal.answer_tokens) = (per_token.into(), mean.map(|mean| mean as u32));
@@ -73,8 +74,8 @@ impl Gateway {
 
     /// Whether the request is served late instead of being refused. A client that names its own SLO wants the refusal.
     pub(crate) fn serves_late(&self, request: &RequestState) -> bool {
-        let by_operator = self.routing.serves_late() && request.spec().ttft_max.is_none();
-        request.spec().is_admitted() || by_operator && !planted_schedule(ScheduleBug::LateRefused)
+        let by_cluster = (self.routing.serves_late() || request.is_turn_served_late()) && request.spec().ttft_max.is_none();
+        request.spec().is_admitted() || by_cluster && !planted_schedule(ScheduleBug::LateRefused)
     }
 
     /// Tells the decode node of a disaggregated attempt when the first token has come.

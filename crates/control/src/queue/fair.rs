@@ -3,6 +3,7 @@
 //! Service is counted as in VTC (arXiv 2401.00588), without cached tokens as in DLPM (arXiv 2501.14312). Tenants share no blocks, so
 //! ordering by cached prefix only matters within a tenant, and DLPM's quantum can be a single request.
 
+mod held;
 mod offers;
 mod refusals;
 
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_core::batch::OVERDUE_US;
-use millrace_core::identity::TenantKey;
+use millrace_core::identity::{Owner, TenantKey};
 use millrace_core::ids::{BlockHash, RequestId};
 use millrace_core::message::TokenOut;
 use millrace_core::planted::{QueueBug, planted_queue};
@@ -37,13 +38,12 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 const REFRESHED_MAX: usize = 64;
 /// A tenant without requests keeps its account for so long.
 const ACCOUNT_IDLE_MAX: Duration = Duration::from_secs(60);
-/// A session waits at most this long for memory, and then joins the queue.
-const HOLD_MAX: Duration = Duration::from_secs(120);
 
 /// A new request.
 pub(super) struct Arrival<'a> {
     pub id: RequestId,
     pub tenant: &'a str,
+    pub owner: Owner,
     pub weight: u32,
     pub names: &'a [BlockHash],
     /// The prompt, and the output that another gateway has delivered.
@@ -63,6 +63,20 @@ pub(super) struct Arrival<'a> {
     pub waiting_max: usize,
     /// The client's session id, or 0. `None` for a request that is no turn of a session.
     pub session: Option<u64>,
+}
+
+impl Arrival<'_> {
+    fn prompt(&self) -> Option<Prompt<'_>> {
+        Some(Prompt {
+            request: self.id,
+            owner: self.owner,
+            weight: self.weight,
+            client_id: self.session?,
+            hashes: self.names,
+            block_tokens: self.block_tokens,
+            cached_blocks: self.cached_blocks,
+        })
+    }
 }
 
 /// How a request leaves the queue.
@@ -112,7 +126,7 @@ impl QueueStats {
 pub struct TenantStats {
     /// Requests that wait.
     pub waiting: u64,
-    /// Those of them whose session waits for memory.
+    /// Those of them that wait for the cluster to take their session.
     pub held: u64,
     /// Their uncached prompt tokens.
     pub waiting_tokens: u64,
@@ -157,7 +171,7 @@ impl Account {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Its session waits for memory.
+    /// It waits for the cluster to take its session.
     Held,
     Waiting,
     Released(Pass),
@@ -193,6 +207,8 @@ struct Entry {
     produced: u32,
     paid: u32,
     turn: Option<Turn>,
+    /// Set while it is held.
+    hold: Option<held::Hold>,
     /// Set if it is scheduled by deadline, and not by the window.
     due: Option<offers::Due>,
 }
@@ -207,7 +223,7 @@ impl Entry {
 pub(super) struct FairQueue {
     entries: BTreeMap<RequestId, Entry>,
     accounts: BTreeMap<Arc<str>, Account>,
-    /// The secret of each tenant that has an account or sessions.
+    /// The secret of each tenant that has an account.
     keys: BTreeMap<String, TenantKey>,
     /// Tenants with waiting requests.
     backlogged: BTreeSet<Arc<str>>,
@@ -239,32 +255,30 @@ impl FairQueue {
     /// `None` while the request waits.
     pub fn grant(&self, id: RequestId) -> Option<Grant> {
         let entry = self.entries.get(&id)?;
-        let (offer, keep_s) = (entry.due.and_then(|due| due.offer), entry.turn.map_or(0, |turn| turn.keep_s));
+        let (offer, keep_s) = (entry.due.and_then(|due| due.offer), entry.turn.as_ref().map_or(0, Turn::keep_s));
         let is_light = entry.stage == Stage::Released(Pass::Light);
         (offer.is_some() || matches!(entry.stage, Stage::Released(_))).then_some(Grant { is_light, keep_s, offer })
     }
 
-    /// Says which tenant has this name now. A new one inherits neither the service nor the sessions of a deleted one.
+    /// Says which tenant has this name now. A new one does not inherit the service of a deleted one.
     pub fn identify(&mut self, tenant: &str, key: TenantKey) {
         if self.keys.get(tenant) != Some(&key) && self.keys.insert(tenant.to_owned(), key).is_some() {
             self.accounts.get_mut(tenant).into_iter().for_each(|account| account.service = self.clock);
-            self.sessions.forget(tenant);
         }
     }
 
     /// O(blocks + tenants + the tenant's waiting requests).
-    pub fn arrive(&mut self, now: Instant, arrival: Arrival) -> Verdict {
+    pub fn arrive(&mut self, now: Instant, mut arrival: Arrival) -> Verdict {
         let (id, tenant) = (arrival.id, self.open_account(now, &arrival));
         let (account, pass) = (&self.accounts[&tenant], self.pass(&tenant, &arrival));
         if pass.is_none() && account.waiting.len() + account.held >= arrival.waiting_max {
             return Verdict::Refuse;
         }
-        let (names, cached_blocks, weight) = (arrival.names, arrival.cached_blocks, arrival.weight);
-        let prompt =
-            arrival.session.map(|session| Prompt { session, names, block_tokens: arrival.block_tokens, cached_blocks, weight });
-        let turn = prompt.and_then(|prompt| self.sessions.arrive(now, &tenant, &prompt, self.window.has_backlog()));
-        let may_be_held = pass.is_none() && arrival.delivered == 0 && !self.has_slo_alone(&tenant, &arrival);
-        let is_held = may_be_held && turn.is_some_and(|turn| !self.sessions.admit(&tenant, turn));
+        let names = arrival.names;
+        let turn = arrival.prompt().and_then(|prompt| self.sessions.recognise(now, &prompt));
+        if let Some(limit) = &mut arrival.limit {
+            limit.serves_late |= !limit.is_clients && turn.as_ref().is_some_and(Turn::is_served_late);
+        }
         self.arrivals += 1;
         let mut entry = Entry {
             tenant: tenant.clone(),
@@ -281,16 +295,22 @@ impl FairQueue {
             produced: arrival.delivered,
             paid: arrival.max_new.min(arrival.delivered.saturating_add(ADVANCE_TOKENS)).max(arrival.delivered),
             turn,
+            hold: None,
             due: None,
         };
-        entry.found_cached(cached_blocks);
-        entry.due = arrival.limit.filter(|_| pass.is_none()).and_then(|limit| self.due(&entry, limit, names));
+        entry.found_cached(arrival.cached_blocks);
+        entry.due = arrival.limit.and_then(|limit| self.due(&entry, limit, names));
+        entry.hold = self.hold(now, &entry, &arrival);
+        let is_held = entry.hold.is_some();
+        if pass.is_some() && !is_held {
+            entry.due = None;
+        }
         self.entries.insert(id, entry);
         self.held.insert(self.arrivals, id);
         self.account(&tenant).held += 1;
         match pass {
+            _ if is_held => {}
             Some(pass) => self.release(now, id, pass),
-            None if is_held => self.totals.sessions.delayed += 1,
             None => self.enqueue(id),
         }
         self.offer_on_arrival(now, id);
@@ -338,6 +358,7 @@ impl FairQueue {
         if !self.knows(id) {
             return;
         }
+        self.end_hold(now, id);
         self.unlist(id);
         let entry = self.entries.remove(&id).expect("it is known");
         let account = self.account(&entry.tenant);
@@ -354,8 +375,8 @@ impl FairQueue {
             }
             self.window.ended(id);
         }
-        if let Some(turn) = entry.turn {
-            self.sessions.end(now, &entry.tenant, turn, entry.is_prefilled);
+        if let Some(turn) = &entry.turn {
+            self.sessions.end(now, turn, entry.is_prefilled);
         }
         self.dispatch(now);
     }
@@ -370,11 +391,17 @@ impl FairQueue {
     }
 
     /// Takes the nodes' state, and acts on the time. `cached_blocks` looks a prompt up in the KV index.
-    pub fn update(&mut self, now: Instant, capacity: Capacity, cached_blocks: impl Fn(&[BlockHash]) -> u32) {
+    pub fn update(
+        &mut self,
+        now: Instant,
+        capacity: Capacity,
+        weights: &BTreeMap<Owner, u32>,
+        cached_blocks: impl Fn(&[BlockHash]) -> u32,
+    ) {
         self.window.update(now, capacity, !self.backlogged.is_empty());
-        self.sessions.update(now, capacity);
+        self.sessions.update(now, capacity, weights, &self.queueing_turns(now));
         self.accounts.retain(|_, account| account.requests() > 0 || now.saturating_duration_since(account.used) < ACCOUNT_IDLE_MAX);
-        self.keys.retain(|tenant, _| self.accounts.contains_key(&tenant[..]) || self.sessions.knows(tenant));
+        self.keys.retain(|tenant, _| self.accounts.contains_key(&tenant[..]));
         let waiting = self.entries.range_mut(self.refreshed..).filter(|(_, entry)| !entry.names.is_empty());
         self.refreshed = RequestId::default();
         for (count, (id, entry)) in waiting.take(REFRESHED_MAX).enumerate() {
@@ -392,6 +419,7 @@ impl FairQueue {
     pub fn stats(&self, now: Instant) -> QueueStats {
         let mut stats = self.totals.clone();
         self.sessions.describe(&mut stats.sessions);
+        self.describe_held(&mut stats.sessions);
         stats.tenants = self.accounts.keys().map(|tenant| (tenant.to_string(), TenantStats::default())).collect();
         for entry in self.entries.values() {
             let tenant = stats.tenants.get_mut(&*entry.tenant).expect("a tenant with requests has an account");
@@ -436,14 +464,20 @@ impl FairQueue {
     /// Why a request need not wait, if there is a reason.
     fn pass(&self, tenant: &Arc<str>, arrival: &Arrival) -> Option<Pass> {
         let (account, capacity) = (&self.accounts[tenant], &self.window.capacity);
-        let fits_nowhere = (1..u64::from(arrival.tokens)).contains(&capacity.largest_pool_tokens);
         if arrival.has_rivals && self.is_light(tenant) {
             Some(Pass::Light)
-        } else if arrival.is_granted || fits_nowhere || capacity.split.is_none() && self.has_slo_alone(tenant, arrival) {
+        } else if arrival.is_granted
+            || self.fits_nowhere(arrival)
+            || capacity.split.is_none() && self.has_slo_alone(tenant, arrival)
+        {
             Some(Pass::Exempt)
         } else {
             account.displaces_own(arrival.priority).then_some(Pass::OwnPriority)
         }
+    }
+
+    fn fits_nowhere(&self, arrival: &Arrival) -> bool {
+        (1..u64::from(arrival.tokens)).contains(&self.window.capacity.largest_pool_tokens)
     }
 
     /// Whether the request has a TTFT SLO, and no other tenant has a request here.
@@ -466,30 +500,23 @@ impl FairQueue {
         is_light && !planted_queue(QueueBug::LightWaits)
     }
 
-    /// Lets held sessions into the queue, each tenant's in the order of their arrival.
-    fn admit_sessions(&mut self, now: Instant) {
-        let mut blocked = BTreeSet::new();
-        for id in self.held.values().copied().collect::<Vec<_>>() {
-            let entry = &self.entries[&id];
-            let is_overdue = now.saturating_duration_since(entry.arrived) >= HOLD_MAX && !planted_queue(QueueBug::HeldForGood);
-            let fits = !blocked.contains(&entry.tenant) && entry.turn.is_none_or(|turn| self.sessions.admit(&entry.tenant, turn));
-            if fits || is_overdue {
-                self.enqueue(id);
-            } else {
-                blocked.insert(entry.tenant.clone());
-            }
-        }
-    }
-
     fn enqueue(&mut self, id: RequestId) {
+        self.begin_turn(id);
         self.unlist(id);
         let entry = self.entry(id);
         entry.stage = Stage::Waiting;
-        let (tenant, number, turn) = (entry.tenant.clone(), entry.number, entry.turn);
-        turn.into_iter().for_each(|turn| self.sessions.activate(&tenant, turn));
+        let (tenant, number) = (entry.tenant.clone(), entry.number);
         self.lift(&tenant);
         self.account(&tenant).waiting.insert(number, id);
         self.backlogged.insert(tenant);
+    }
+
+    /// A request's turn counts from when it leaves the held ones.
+    fn begin_turn(&mut self, id: RequestId) {
+        let entry = &self.entries[&id];
+        if let Some(turn) = entry.turn.as_ref().filter(|_| entry.stage == Stage::Held) {
+            self.sessions.begin(turn);
+        }
     }
 
     /// Takes a request out of the list that its stage names.
@@ -533,6 +560,7 @@ impl FairQueue {
     fn release(&mut self, now: Instant, id: RequestId, pass: Pass) {
         let entry = &self.entries[&id];
         let was_oldest = self.accounts[&entry.tenant].waiting.keys().next() == Some(&entry.number);
+        self.begin_turn(id);
         self.unlist(id);
         let entry = self.entries.get_mut(&id).expect("only known requests are released");
         (entry.stage, entry.names) = (Stage::Released(pass), Vec::new());
@@ -544,7 +572,6 @@ impl FairQueue {
         account.charge(i64::from(entry.uncached) + OUTPUT_COST * i64::from(entry.paid - entry.produced));
         account.running += 1;
         *if pass == Pass::OwnPriority { &mut account.passed } else { account.priorities.entry(entry.priority).or_default() } += 1;
-        entry.turn.into_iter().for_each(|turn| self.sessions.activate(&entry.tenant, turn));
         self.window.sent(id, entry.uncached);
         self.totals.light += u64::from(pass == Pass::Light);
         self.totals.waited += u64::from(now > entry.arrived);

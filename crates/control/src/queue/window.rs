@@ -33,8 +33,9 @@ pub(crate) struct Capacity {
     pub running: usize,
     /// Sequences that wait on each of three quarters of one role's nodes, at least. One slow node must not idle the others.
     pub waiting_each: u32,
-    /// Blocks that pins leave.
-    pub blocks: u64,
+    /// The blocks that the caches hold for sessions; `None` while a node does not report its cache.
+    pub cache_blocks: Option<u64>,
+    pub block_tokens: u32,
     pub largest_pool_tokens: u64,
     pub has_shared_storage: bool,
     /// Nodes that know their prefill speed, and the sum of their nanoseconds per token.
@@ -45,11 +46,9 @@ pub(crate) struct Capacity {
 
 impl Capacity {
     pub fn add(&mut self, load: &Load, block_tokens: u64) {
-        let blocks = u64::from(load.total_blocks.saturating_sub(load.pinned_blocks));
         self.nodes += 1;
         self.waiting += load.waiting as usize;
         self.running += load.running as usize;
-        self.blocks += blocks;
         self.largest_pool_tokens = self.largest_pool_tokens.max(u64::from(load.total_blocks) * block_tokens);
         self.measured.0 += u64::from(load.prefill_ns_per_token > 0);
         self.measured.1 = self.measured.1.saturating_add(load.prefill_ns_per_token);
@@ -64,6 +63,14 @@ impl Capacity {
     /// 0 while no node has measured it.
     pub fn ns_per_token(&self) -> u64 {
         self.measured.1 / self.measured.0.max(1)
+    }
+
+    /// How long an idle node takes for a prompt of `tokens` tokens, of which the first `cached_tokens` are cached.
+    pub fn prompt_time(&self, cached_tokens: u32, tokens: u32) -> Duration {
+        match self.split {
+            Some(split) => Duration::from_micros(split.times.prompt_us(cached_tokens.into(), tokens.into())),
+            None => Duration::from_nanos(u64::from(tokens - cached_tokens).saturating_mul(self.ns_per_token())),
+        }
     }
 
     /// How long a node takes to compute the KV that its pool holds.
@@ -118,7 +125,7 @@ impl Window {
     }
 
     /// Whether prefill is the bottleneck.
-    pub fn has_backlog(&self) -> bool {
+    fn has_backlog(&self) -> bool {
         self.starting.len() >= STARTING_MIN * self.capacity.nodes && self.is_backlog(self.tokens)
     }
 

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::BlockHash;
-use millrace_core::message::Retain;
+use millrace_core::message::{Retain, SessionTurn};
 
 use super::RequestState;
 use crate::queue::{Grant, Offer};
-use crate::types::FailureKind;
+use crate::sessions::Turn;
+use crate::types::{FailureKind, SESSIONS_FULL_PREFIX};
 
 /// What a request knows of the queue.
 #[derive(Debug, Default)]
@@ -27,6 +28,9 @@ pub(super) struct Queued {
     was_routed: bool,
     /// Its block hashes, between two tries.
     names: Option<Vec<BlockHash>>,
+    /// What its nodes are to report of its session.
+    session: Option<SessionTurn>,
+    is_turn_served_late: bool,
 }
 
 impl RequestState {
@@ -86,6 +90,26 @@ impl RequestState {
 
     pub(crate) fn refuse_queue(&mut self) {
         self.fail(FailureKind::NoCapacity, "the tenant's share of the gateway's queue is full".into());
+    }
+
+    pub(crate) fn refuse_session(&mut self, reason: &str) {
+        self.queued.until = None;
+        self.fail(FailureKind::NoCapacity, format!("{SESSIONS_FULL_PREFIX}{reason}"));
+    }
+
+    pub(crate) fn set_turn(&mut self, turn: &Turn) {
+        self.queued.session = turn.announcement();
+        self.queued.is_turn_served_late = turn.is_served_late();
+    }
+
+    /// What its nodes are to report of its session.
+    pub(crate) const fn session(&self) -> Option<&SessionTurn> {
+        self.queued.session.as_ref()
+    }
+
+    /// See [`Turn::is_served_late`].
+    pub(crate) const fn is_turn_served_late(&self) -> bool {
+        self.queued.is_turn_served_late
     }
 
     pub(crate) fn granted(&mut self, grant: Grant) {

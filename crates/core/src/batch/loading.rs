@@ -217,6 +217,18 @@ impl Batch {
         self.pool.set_retained(name, retained);
     }
 
+    /// See [`Pool::touch`].
+    pub(crate) fn touch(&mut self, attempt: AttemptId) {
+        if let Some(rank) = self.ranks.get(&attempt) {
+            self.pool.touch(&self.sequences[rank].names);
+        }
+    }
+
+    /// See [`Pool::leave`].
+    pub(crate) fn leave(&mut self, last: &BlockHash, shared_blocks: u32, is_wanted: impl Fn(&BlockHash) -> bool) {
+        self.pool.leave(last, shared_blocks, is_wanted);
+    }
+
     /// The sequences that compute or are about to.
     pub(super) fn seated(&self) -> impl Iterator<Item = (Rank, &super::Sequence)> {
         self.in_phase(Phase::Running).chain(self.in_phase(Phase::Loading))

@@ -67,8 +67,13 @@ impl Node {
         self.asking
             .insert(attempt, Asking { link, until: self.now.after(ticket.budget_us), has_head: self.shares_head(open.head) });
         self.claim_precopy(attempt.request);
+        let owner = open.assignment.ticket.tenant_key.owner();
+        let turn = open.assignment.session.clone();
         self.batch.feed(self.now, SchedulerInput::Reserve(open));
         self.note_use(attempt);
+        if let Some(turn) = turn {
+            self.begin_turn(attempt, owner, turn);
+        }
     }
 
     /// Whoever asks for slots gets none.

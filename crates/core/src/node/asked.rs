@@ -76,7 +76,12 @@ impl Node {
         if split {
             self.splitting.insert(attempt, assignment.clone());
         }
+        let owner = assignment.ticket.tenant_key.owner();
+        let turn = assignment.session.clone();
         self.enqueue(assignment);
+        if let Some(turn) = turn {
+            self.begin_turn(attempt, owner, turn);
+        }
     }
 
     /// The gateway's process or the way to it is gone: its clients are too, or it has made new tickets.

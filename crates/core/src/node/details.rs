@@ -10,6 +10,7 @@ pub(super) fn of_setup(setup: &NodeSetup) -> NodeDetails {
     capabilities.max_lora_rank = setup.max_lora_rank;
     capabilities.max_model_len = setup.batch.context_max;
     details.capabilities = Some(capabilities);
+    details.reports_cache_use = true;
     details.zone.clone_from(&setup.zone);
     details
 }

@@ -149,6 +149,7 @@ impl Node {
             }
             done @ Output::Done { .. } => {
                 let Some(stats) = leaving.stats(done) else { return };
+                self.sessions.transferred(attempt);
                 return self.tell_gateway(attempt, Message::Handover(stats));
             }
             Output::Failed(kind, detail) => {

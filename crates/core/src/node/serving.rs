@@ -194,8 +194,11 @@ impl Node {
             served.undrained += 1;
         }
         if !served.is_loading && (served.undrained == 0 || spans.is_empty() && planted_tier(TierBug::ServedFreedEarly)) {
-            self.tiers.serving.fetches.remove(&id);
+            let served = self.tiers.serving.fetches.remove(&id).expect("it is being served");
             self.batch.release(id);
+            if !served.failed {
+                self.on_history_fetched(&served.chain.names);
+            }
         }
     }
 }

@@ -174,6 +174,8 @@ impl Node {
             rates: Rates::default(),
             roles,
             reports: WorkReports::default(),
+            sessions: super::sessions::Sessions::default(),
+            cache_use: super::cache_use::CacheUseReports::default(),
             watchdog: Watchdog::new(step_timeout_us),
             engine_failures: checks_engine.then_some(0),
             in_flight: VecDeque::new(),

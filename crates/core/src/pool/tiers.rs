@@ -8,7 +8,7 @@ use crate::ids::{BlockHash, Slot};
 use crate::tier::Key;
 
 /// Set in a retained block's `used`, so that it sorts after all others.
-const RETAINED: u64 = 1 << 63;
+pub(super) const RETAINED: u64 = 1 << 63;
 
 impl Pool {
     /// A cached block's key and slot.
@@ -40,11 +40,9 @@ impl Pool {
     pub(crate) fn set_retained(&mut self, name: BlockHash, retained: bool) {
         _ = if retained { self.retained.insert(name) } else { self.retained.remove(&name) };
         let Some(&slot) = self.by_name.get(&name) else { return };
-        let before = self.entries[slot as usize].used;
-        let used = self.stamp(slot, before & !RETAINED);
-        self.entries[slot as usize].used = used;
-        if self.leaves.remove(&(before, slot)) {
-            self.leaves.insert((used, slot));
+        let entry = &self.entries[slot as usize];
+        if entry.block.is_some_and(|block| !block.is_left) {
+            self.reorder(slot, self.stamp(slot, entry.used & !RETAINED));
         }
         self.requeue_window(slot);
     }

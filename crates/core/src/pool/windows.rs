@@ -276,6 +276,14 @@ impl Pool {
         self.pages.as_ref().map_or(self.entries.len(), |pages| pages.total / pages.of(1, 1)) as u32
     }
 
+    /// The blocks without a window that fit into the free pages.
+    pub(super) fn free_history_blocks(&self) -> u32 {
+        let free_slots = self.free.len();
+        let Some(pages) = &self.pages else { return free_slots as u32 };
+        let free_pages = pages.total.saturating_sub(pages.of(self.entries.len() - free_slots, pages.present));
+        free_slots.min(free_pages / pages.of(1, 0).max(1)) as u32
+    }
+
     /// Evicts until the pages that `slot` has just been given exist.
     pub(super) fn back(&mut self, slot: u32) {
         while let Some(pages) = &mut self.pages {

@@ -1,4 +1,6 @@
-//! The choice among plans: free capacity and the SLO filter them, and one sum ranks the rest.
+//! The choice among plans: rows and the SLO filter them, and one sum ranks the rest.
+//!
+//! KV blocks are no filter. A GPU holds only a few long sequences, and a short wait for blocks costs less than a copy of the history.
 
 use alloc::vec::Vec;
 
@@ -14,7 +16,6 @@ use crate::sampling::mix;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Filter {
     sequence_waits: bool,
-    prompt_waits: bool,
     is_late: bool,
 }
 
@@ -71,8 +72,7 @@ impl Plans<'_> {
     fn decide(&self, mut plans: Vec<Plan>, alone_us: u64) -> (Plan, Decision) {
         let Context { ask, costs, goal, .. } = self.context;
         let filter = |plan: &Plan| Filter {
-            sequence_waits: !plan.fits,
-            prompt_waits: !self.nodes[plan.prefill].has_blocks,
+            sequence_waits: !plan.fits_but_for_blocks,
             is_late: goal.left_us.is_some_and(|left_us| with_margin(plan.cost.ttft_us, alone_us) > left_us),
         };
         let rank = |plan: &Plan| (filter(plan), plan.cost.total_us(), plan.prefill, plan.decode);

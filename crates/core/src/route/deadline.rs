@@ -22,6 +22,8 @@ pub struct Goal {
     pub left_us: Option<u64>,
     /// The mean tokens of recent answers.
     pub answer_tokens: Option<u32>,
+    /// The request is a turn of a session, so its blocks will stay in use on its decode node.
+    pub is_session: bool,
 }
 
 /// The best place, and what decides whether the request should go there now.

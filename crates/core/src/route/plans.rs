@@ -78,7 +78,7 @@ impl<'a> Plans<'a> {
         keepers.sort_unstable();
         keepers.dedup();
         keepers.retain(|at| self.may_prefill(&nodes[*at]));
-        let keepers = best(keepers, |node| (!node.takes(), node.as_prefill_us() + node.as_decode_us()));
+        let keepers = best(keepers, |node| (!node.has_row_and_time, node.as_prefill_us() + node.as_decode_us()));
         let mut plans: Vec<_> = keepers.into_iter().map(|at| self.plan(at, at)).collect();
         if ask.max_new <= 1 && self.context.goal.holder.is_none() {
             return plans;
@@ -87,8 +87,8 @@ impl<'a> Plans<'a> {
         let is_elastic = policy == Policy::Auto && nodes.iter().all(|node| node.candidate.timed().is_some());
         let sends = |node: &Terms| node.candidate.can_send && (is_elastic || node.role == Role::Prefill) && self.may_prefill(node);
         let receivers = decoders.into_iter().filter(|at| is_elastic || nodes[*at].role == Role::Decode).collect();
-        let receivers = best(receivers, |node| (!node.takes(), node.as_decode_us() + node.receive_us()));
-        for prefill in best(self.matching(sends), |node| (!node.has_blocks, node.as_prefill_us())) {
+        let receivers = best(receivers, |node| (!node.has_row_and_time, node.as_decode_us() + node.receive_us()));
+        for prefill in best(self.matching(sends), |node| (false, node.as_prefill_us() + node.block_wait_us())) {
             let is_reached = |decode: &&usize| **decode != prefill && nodes[prefill].zone().reaches(nodes[**decode].zone());
             plans.extend(receivers.iter().filter(is_reached).map(|decode| self.plan(prefill, *decode)));
         }

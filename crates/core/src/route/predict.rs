@@ -6,9 +6,9 @@
 //! queue   = backlog(p) / share(p)                    share: the prefill speed that p keeps beside its sequences
 //! prefill = (load - queue)+ + compute / share(p)     cached KV loads while the prompt waits
 //! tail    = the part of the KV transfer that prefill does not hide
-//! wait    = until enough sequences end on d to free a row and blocks
+//! wait    = until enough sequences end to free a row on d, and blocks on p and d
 //! decode  = w_tbt * answer * step(d)
-//! harm    = w_stall * compute * sequences(p) + w_tbt * answer * growth(d) * sequences(d) + link time + copies
+//! harm    = w_stall * compute * sequences(p) + w_tbt * answer * growth(d) * sequences(d) + link time + copies + evictions
 //! slo     = w_slo * (what exceeds the SLO + the risk of a KV transfer's pause)
 //! spread  = what a copy of a hot prefix will save; it is taken off
 //! ```
@@ -24,6 +24,7 @@ use alloc::vec::Vec;
 
 use super::correct::Ratio;
 use super::deadline::Goal;
+use super::evict::Eviction;
 use super::speed::{CostModel, Speed, percent, term};
 use super::zones::Zone;
 use super::{Ask, Candidate, LINK_HEADROOM, NodeView, Query};
@@ -41,6 +42,8 @@ const STALLED_PERIODS: f64 = 2.0;
 const PAUSE_US: f64 = 750_000.0;
 /// The factor on the predicted time of a fetch, which also waits for whatever else its holder sends.
 const FETCH_HEADROOM: u64 = 2;
+/// The weight of a wait for blocks. The sequences that hold them tend to have the longer answers.
+const BLOCK_WAIT_PERCENT: u32 = 150;
 
 /// A plan's predicted cost, term by term, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,7 +58,7 @@ pub struct Breakdown {
     pub wait_us: u64,
     /// Weighted: the answer's own steps.
     pub decode_us: u64,
-    /// Weighted: to sequences that are decoding already.
+    /// Weighted: to sequences that are decoding already, and to cached histories.
     pub harm_us: u64,
     /// Weighted: what exceeds the objective.
     pub slo_us: u64,
@@ -263,6 +266,9 @@ pub(super) struct Terms<'a> {
     /// The same if it held the hot prefix.
     compute_hot: Compute,
     copy_us: u64,
+    /// What the prompt's blocks would evict: if it is only computed here, and if its sequence is decoded here.
+    evict_passing_us: u64,
+    evict_staying_us: u64,
     pub wait_us: u64,
     /// After this long one sequence is expected to have ended.
     pub one_ends_us: u64,
@@ -354,8 +360,14 @@ impl<'a> Terms<'a> {
         let ending = if has_blocks && steps.used_blocks.is_some() { 0 } else { ended_first(view, lacks) };
         let gap_us = candidate.report.map_or(steps.step_us, |report| report.token_gap_us(steps.step_us, goal.period_us));
         let is_fast = steps.step_us as f64 <= context.period_us || planted_schedule(ScheduleBug::DecodeOverfilled);
+        let added_blocks = ask.blocks(1) - cached_blocks;
+        let eviction = |cache| Eviction::of(&cache, added_blocks, ask.blocks(1), goal.is_session);
+        let eviction = candidate.cache.map(eviction).unwrap_or_default();
+        let recompute_us = speed.prompt_us(0, tokens) as f64;
         Self {
             candidate,
+            evict_passing_us: term((eviction.passing * recompute_us) as u64),
+            evict_staying_us: term((eviction.staying * recompute_us) as u64),
             node: view.node,
             role: view.role,
             cached_blocks: cached_blocks as u32, // at most the prompt's, a u32
@@ -405,14 +417,19 @@ impl<'a> Terms<'a> {
         self.steps.used_blocks.is_some_and(|used| used > self.candidate.view.load.total_blocks.into())
     }
 
+    /// The cost of the wait for blocks there.
+    pub(super) fn block_wait_us(&self) -> u64 {
+        if self.has_blocks { 0 } else { percent(self.wait_us, BLOCK_WAIT_PERCENT) }
+    }
+
     /// The part of a plan's cost that is the prefill node's alone, at its least.
     pub(super) const fn as_prefill_us(&self) -> u64 {
-        self.queue_us + self.copy_us + self.compute_hot.prefill_us + self.compute_hot.stall_us
+        self.queue_us + self.copy_us + self.evict_passing_us + self.compute_hot.prefill_us + self.compute_hot.stall_us
     }
 
     /// The part that is the decode node's alone, without the KV transfer.
     pub(super) const fn as_decode_us(&self) -> u64 {
-        self.wait_us + self.decode_us + self.join_us
+        self.wait_us + self.decode_us + self.join_us + self.evict_staying_us
     }
 
     /// A KV transfer to it, at its own link's rate.
@@ -459,7 +476,9 @@ pub(super) fn predict(prefill: &Terms, decode: &Terms, context: &Context, spread
     let (own, side) = (&prefill.compute, spread.side(prefill.role));
     let saved_us = if side.percent == 0 { 0 } else { all_us(own).saturating_sub(all_us(&prefill.compute_hot)) };
     // The first token goes out before the KV transfer is done, and so without waiting for a row at `decode`.
-    let ttft_us = queue_us + own.prefill_us + if is_aggregated { prefill.wait_us } else { 0 };
+    let prompt_wait_us = if is_aggregated || !prefill.has_blocks { prefill.wait_us } else { 0 };
+    let ttft_us = queue_us + own.prefill_us + prompt_wait_us;
+    let evict_us = decode.evict_staying_us + if is_aggregated { 0 } else { prefill.evict_passing_us };
     let is_paused = !is_aggregated && decode.candidate.timed().is_some();
     let pause_us = if is_paused { (tail_us(own) + decode.steps.step_us / 2) as f64 * context.per_token } else { 0.0 };
     let tpot_us = term(decode.steps.step_us + pause_us as u64);
@@ -469,9 +488,9 @@ pub(super) fn predict(prefill: &Terms, decode: &Terms, context: &Context, spread
         queue_us,
         prefill_us: own.prefill_us,
         tail_us: tail_us(own),
-        wait_us: decode.wait_us,
+        wait_us: decode.wait_us.max(decode.block_wait_us()).max(prefill.block_wait_us()),
         decode_us: decode.decode_us,
-        harm_us: own.stall_us + decode.join_us + prefill.copy_us + if is_paused { send_us } else { 0 },
+        harm_us: own.stall_us + decode.join_us + prefill.copy_us + evict_us + if is_paused { send_us } else { 0 },
         slo_us: percent(ttft_us.saturating_sub(context.ttft_aim_us) + term(slow_us) + term(risk_us), costs.slo_percent),
         spread_us: side.worth_us(saved_us),
         ttft_us,

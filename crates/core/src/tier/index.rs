@@ -169,6 +169,15 @@ impl Index {
         self.all.bytes + self.strays.bytes
     }
 
+    pub(crate) const fn bytes_max(&self) -> u64 {
+        self.bytes_max
+    }
+
+    /// The index's clock, and its value at the last use of the run that is evicted next.
+    pub(crate) fn clock_and_oldest_use(&self) -> (u64, Option<u64>) {
+        (self.clock, self.all.leaves.first().map(|(_, used, _)| *used))
+    }
+
     /// Where a block's record is, and whether it has a window record too.
     pub(crate) fn locate(&self, name: &BlockHash) -> Option<(Location, bool)> {
         let place = self.runs.find(name)?;

@@ -278,6 +278,25 @@ impl Store {
         load
     }
 
+    /// The blocks without a window that the tier can hold; 0 while it is not in use.
+    pub fn capacity_blocks(&self) -> u64 {
+        if self.state != State::Up {
+            return 0;
+        }
+        let bytes = if self.medium == Medium::Disk { self.index.bytes_max() } else { self.limits.bytes };
+        bytes / self.history_block_bytes()
+    }
+
+    /// The blocks that a disk can take without an eviction, after those that wait for their write.
+    pub fn spare_blocks(&self) -> u64 {
+        let free_blocks = self.index.bytes_max().saturating_sub(self.index.bytes()) / self.history_block_bytes();
+        free_blocks.saturating_sub(self.unwritten_blocks() as u64)
+    }
+
+    fn history_block_bytes(&self) -> u64 {
+        self.bare_bytes.unwrap_or(self.record_bytes).max(1)
+    }
+
     /// Bytes a second, as measured or else as limited; 0 if unknown. An old measurement is forgotten, or storage that was slow once
     /// would never be read again.
     pub fn read_rate(&self, now: Time) -> u64 {

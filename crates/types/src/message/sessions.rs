@@ -28,6 +28,8 @@ pub struct SessionTurn {
     pub shared_blocks: u32,
     /// The prompt's blocks after those.
     pub own_blocks: u32,
+    /// The blocks that a young session is expected to add.
+    pub growth_blocks: u32,
     /// How long the session stays in the working set after this turn.
     pub keep_s: u32,
     /// Whether a further turn is expected. Otherwise the request is taken for a one-shot request, which is not in the working set.

@@ -10,7 +10,7 @@ use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
 use millrace_control::routing::Routing;
-use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec};
+use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSIONS_FULL_PREFIX};
 use millrace_core::batch::BatchConfig;
 use millrace_core::cluster::{Command, Entry, PolicyCommand, TenantSetting};
 use millrace_core::engine::{SampledToken, StepInput, StepOutput};
@@ -84,6 +84,8 @@ pub struct Record {
     pub tokens: Vec<Time>,
     pub ended: Option<Time>,
     pub is_refused: bool,
+    /// When it was refused as a new session.
+    pub(super) held_until: Option<Time>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "few are queued at a time")]
@@ -224,6 +226,8 @@ impl Fleet {
         self.hosts.push(Host { machine: Node::from_setup(setup), turn: None });
         for gateway in 0..self.gateways.len() {
             self.coordinate(gateway, |machine, now| machine.connect(now, LinkNo(node as u64), &join, Version::MAX));
+            let details = Frame::NodeDetails(self.hosts[node].machine.details());
+            self.schedule(0, Event::ToGateway { gateway, node, frame: details });
             self.schedule(0, Event::ToNode(node, NodeInput::UplinkUp(ReplicaId(gateway as u64 + 1), LinkNo(gateway as u64))));
         }
     }
@@ -335,6 +339,11 @@ impl Fleet {
             Output::Token { .. } => return record.tokens.push(self.now),
             Output::Finished { .. } => record.ended = Some(self.now),
             Output::Failed { kind: FailureKind::SlowClient, .. } => {}
+            Output::Failed { detail, .. } if detail.starts_with(SESSIONS_FULL_PREFIX) => {
+                record.is_refused = true;
+                record.held_until = Some(self.now);
+                self.clients[record.client].1.turn = 0;
+            }
             Output::Failed { kind: FailureKind::NoCapacity, .. } if self.has_slo => record.is_refused = true,
             other => panic!("I14: a request in a cluster without faults gets {other:?}"),
         }

@@ -28,6 +28,8 @@ pub(in crate::queue) struct Limit {
     /// `None` if it has only a TPOT SLO.
     pub ttft: Option<Duration>,
     pub serves_late: bool,
+    /// The client has named it, and so wants a refusal more than a late answer.
+    pub is_clients: bool,
 }
 
 /// A turn that a request may take.
@@ -83,7 +85,7 @@ impl Entry {
 
 impl Due {
     /// How long after its arrival even an idle node would be too late. `None` if it is served all the same.
-    fn last_try(&self) -> Option<Duration> {
+    pub(super) fn last_try(&self) -> Option<Duration> {
         let ttft = self.limit.ttft.filter(|_| !self.limit.serves_late && !self.is_protected)?;
         Some(ttft.checked_sub(self.alone)? + Duration::from_micros(1))
     }
@@ -105,6 +107,9 @@ impl FairQueue {
     pub(super) fn offer_on_arrival(&mut self, now: Instant, id: RequestId) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let (Some(mut due), Some(account)) = (entry.due, self.accounts.get_mut(&entry.tenant)) else { return };
+        if entry.stage == Stage::Held {
+            return;
+        }
         due.is_protected =
             due.limit.ttft.is_some_and(|ttft| due.alone <= ttft) && account.refusals.protect(id, &entry.prompt(due.mark));
         entry.due = Some(due);
@@ -160,7 +165,7 @@ impl FairQueue {
 
     /// For a request whose last try has come.
     pub fn offer_out_of_turn(&mut self, now: Instant, id: RequestId) -> Option<Grant> {
-        if self.grant(id).is_none() {
+        if self.grant(id).is_none() && self.entries.get(&id)?.stage != Stage::Held {
             self.offer(now, id, true);
             self.released.retain(|released| *released != id);
         }

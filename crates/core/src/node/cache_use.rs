@@ -1,0 +1,96 @@
+//! Reports how full the cache is, and the turns of its sessions, to the gateways that ask for it.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use core::iter::from_fn;
+
+use super::ages::Ages;
+use super::sessions::SessionKey;
+use super::{LinkNo, Node, NodeOutput};
+use crate::ids::{ReplicaId, Time};
+use crate::message::{CacheLoad, CacheUse, Frame};
+use crate::tier::{Medium, Store};
+
+/// The time between two reports: after a turn has begun or ended, and otherwise.
+const CHANGED_US: u64 = 10_000;
+const UNCHANGED_US: u64 = 500_000;
+/// Sessions in one frame.
+const SESSIONS_MAX: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct CacheUseReports {
+    /// Each gateway's link, and the sessions that it has yet to hear of.
+    links: BTreeMap<ReplicaId, (LinkNo, BTreeSet<SessionKey>)>,
+    sent: Time,
+    /// When the running turns were last repeated.
+    repeated: Time,
+    pool_ages: Ages,
+    disk_ages: Ages,
+}
+
+impl CacheUseReports {
+    pub(super) fn note_change(&mut self, key: SessionKey) {
+        for (_, unreported) in self.links.values_mut() {
+            unreported.insert(key);
+        }
+    }
+
+    pub(super) fn forget(&mut self, replica: ReplicaId) {
+        self.links.remove(&replica);
+    }
+
+    /// Reports without a change are left to the turns that heartbeats cause.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.links.values().any(|(_, unreported)| !unreported.is_empty()).then(|| self.sent.after(CHANGED_US))
+    }
+}
+
+impl Node {
+    pub(super) fn on_cache_use_asked(&mut self, replica: ReplicaId, link: LinkNo) {
+        self.cache_use.links.insert(replica, (link, self.sessions.keys().collect()));
+        self.cache_use.sent = Time(0);
+    }
+
+    /// O(active sessions), if a report is due.
+    pub(super) fn report_cache_use(&mut self) {
+        let due = self.cache_use.deadline().unwrap_or(self.cache_use.sent.after(UNCHANGED_US));
+        if self.cache_use.links.is_empty() || self.now < due {
+            return;
+        }
+        self.cache_use.sent = self.now;
+        if self.now.since(self.cache_use.repeated) >= CacheUse::REPEAT_US / 2 {
+            self.cache_use.repeated = self.now;
+            for key in self.sessions.running() {
+                self.cache_use.note_change(key);
+            }
+        }
+        let load = self.cache_load();
+        let shared_capacity_blocks = self.tiers.store(Medium::Shared).map_or(0, Store::capacity_blocks);
+        for (link, unreported) in self.cache_use.links.values_mut() {
+            let keys = from_fn(|| unreported.pop_first()).take(SESSIONS_MAX);
+            let mut report = CacheUse::default();
+            report.load = load;
+            report.shared_capacity_blocks = shared_capacity_blocks;
+            report.sessions = keys.filter_map(|key| self.sessions.report(self.now, key)).collect();
+            self.effects.push_back(NodeOutput::Send(*link, Frame::CacheUse(report)));
+        }
+    }
+
+    /// A disk has what the pool has, so a history is lost when the larger of the two evicts it.
+    fn cache_load(&mut self) -> CacheLoad {
+        let pool = self.batch.pool();
+        let stats = pool.stats();
+        let (clock, oldest_use) = pool.clock_and_oldest_use();
+        let mut load = CacheLoad::default();
+        load.working_set_blocks = self.sessions.working_set_blocks(self.now);
+        load.capacity_blocks = u64::from(stats.total - stats.pinned);
+        load.spare_blocks = u64::from(pool.spare_blocks());
+        load.eviction_age_us = self.cache_use.pool_ages.age_us(self.now, clock, oldest_use);
+        if let Some(disk) = self.tiers.store(Medium::Disk).filter(|disk| disk.capacity_blocks() > load.capacity_blocks) {
+            let (clock, oldest_use) = disk.index().clock_and_oldest_use();
+            load.capacity_blocks = disk.capacity_blocks();
+            load.spare_blocks = disk.spare_blocks();
+            load.eviction_age_us = self.cache_use.disk_ages.age_us(self.now, clock, oldest_use);
+        }
+        load
+    }
+}

@@ -1,0 +1,191 @@
+//! The sessions whose history is on this node. They make up its working set, and every gateway hears of their turns.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+
+use super::Node;
+use crate::identity::Owner;
+use crate::ids::{AttemptId, BlockHash, Time};
+use crate::message::{SessionReport, SessionTurn};
+
+/// Idle sessions that are remembered for gateways that start later. At more, the one that would expire first is forgotten.
+const IDLE_MAX: usize = 1 << 14;
+/// How long an idle session is remembered, and how long a request that was taken for a one-shot request is.
+const SESSION_MEMORY_US: u64 = 4 * 3_600_000_000;
+const ONE_SHOT_MEMORY_US: u64 = 60_000_000;
+
+pub(super) type SessionKey = (Owner, u64);
+
+#[derive(Debug)]
+struct Session {
+    turn: SessionTurn,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Running(AttemptId),
+    /// The attempt's KV has arrived at its decode node.
+    Transferred(AttemptId),
+    Idle(Time),
+}
+
+impl Session {
+    /// When an idle session is forgotten.
+    fn expiry(&self) -> Option<Time> {
+        let Stage::Idle(ended) = self.stage else { return None };
+        Some(ended.after(if self.turn.is_continued { SESSION_MEMORY_US } else { ONE_SHOT_MEMORY_US }))
+    }
+
+    fn is_in_working_set(&self, now: Time) -> bool {
+        match self.stage {
+            Stage::Idle(ended) => now.since(ended) < u64::from(self.turn.keep_s) * 1_000_000,
+            _ => true,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Sessions {
+    all: BTreeMap<SessionKey, Session>,
+    attempts: BTreeMap<AttemptId, SessionKey>,
+    by_mark: BTreeMap<BlockHash, SessionKey>,
+    by_expiry: BTreeSet<(Time, SessionKey)>,
+    /// The sessions of the working set, and some that have left it since the last look.
+    active: BTreeSet<SessionKey>,
+}
+
+impl Sessions {
+    pub(super) fn keys(&self) -> impl Iterator<Item = SessionKey> {
+        self.all.keys().copied()
+    }
+
+    pub(super) fn running(&self) -> impl Iterator<Item = SessionKey> {
+        self.attempts.values().copied()
+    }
+
+    pub(super) fn report(&self, now: Time, key: SessionKey) -> Option<SessionReport> {
+        let session = self.all.get(&key)?;
+        let idle_us = match session.stage {
+            Stage::Running(_) => None,
+            Stage::Transferred(_) => return None,
+            Stage::Idle(ended) => Some(now.since(ended)),
+        };
+        Some(SessionReport::new(key.0, session.turn.clone(), idle_us))
+    }
+
+    /// O(active sessions).
+    pub(super) fn working_set_blocks(&mut self, now: Time) -> u64 {
+        self.active.retain(|key| self.all[key].is_in_working_set(now));
+        self.active.iter().map(|key| u64::from(self.all[key].turn.own_blocks)).sum()
+    }
+
+    /// The decode node of an attempt has its KV.
+    pub(super) fn transferred(&mut self, attempt: AttemptId) {
+        if let Some(session) = self.attempts.get(&attempt).and_then(|key| self.all.get_mut(key))
+            && session.stage == Stage::Running(attempt)
+        {
+            session.stage = Stage::Transferred(attempt);
+        }
+    }
+
+    fn insert(&mut self, key: SessionKey, session: Session) {
+        self.remove(key);
+        for (mark, _) in &session.turn.marks {
+            self.by_mark.insert(*mark, key);
+        }
+        if let Some(expiry) = session.expiry() {
+            self.by_expiry.insert((expiry, key));
+        }
+        if session.turn.is_continued {
+            self.active.insert(key);
+        }
+        self.all.insert(key, session);
+    }
+
+    fn remove(&mut self, key: SessionKey) -> Option<Session> {
+        let session = self.all.remove(&key)?;
+        for (mark, _) in &session.turn.marks {
+            if self.by_mark.get(mark) == Some(&key) {
+                self.by_mark.remove(mark);
+            }
+        }
+        if let Some(expiry) = session.expiry() {
+            self.by_expiry.remove(&(expiry, key));
+        }
+        self.active.remove(&key);
+        Some(session)
+    }
+
+    fn expire(&mut self, now: Time) {
+        while let Some(&(expiry, key)) = self.by_expiry.first()
+            && (expiry <= now || self.by_expiry.len() > IDLE_MAX)
+        {
+            self.remove(key);
+        }
+    }
+}
+
+impl Node {
+    /// An attempt has arrived, to be computed or decoded here.
+    pub(super) fn begin_turn(&mut self, attempt: AttemptId, owner: Owner, turn: SessionTurn) {
+        let key = (owner, turn.session);
+        let is_decoded_elsewhere = self.splitting.contains_key(&attempt);
+        self.sessions.attempts.insert(attempt, key);
+        self.sessions.insert(key, Session { turn, stage: Stage::Running(attempt) });
+        if is_decoded_elsewhere {
+            self.sessions.active.remove(&key);
+        }
+        self.batch.touch(attempt);
+        self.cache_use.note_change(key);
+    }
+
+    /// Notes which turns have ended.
+    pub(super) fn turn_sessions(&mut self) {
+        let ended: Vec<_> = self.sessions.attempts.extract_if(.., |attempt, _| !self.gateways.contains_key(attempt)).collect();
+        for (attempt, key) in ended {
+            let Some(session) = self.sessions.all.get(&key) else { continue };
+            if session.stage == Stage::Running(attempt) {
+                self.end_turn(key);
+            } else if session.stage == Stage::Transferred(attempt) {
+                self.leave_session(key);
+            }
+        }
+        self.sessions.expire(self.now);
+    }
+
+    /// Another node has fetched `chain`. If that continues an idle session, the session has moved.
+    pub(super) fn on_history_fetched(&mut self, chain: &[BlockHash]) {
+        let Some(&key) = chain.iter().rev().find_map(|name| self.sessions.by_mark.get(name)) else { return };
+        let session = &self.sessions.all[&key];
+        let prompt_blocks = (session.turn.shared_blocks + session.turn.own_blocks) as usize;
+        // A template may rewrite the end of the last prompt, but a fork from further back is another session.
+        let is_whole = chain.len() >= prompt_blocks - prompt_blocks / 8;
+        if is_whole && matches!(session.stage, Stage::Idle(_)) {
+            self.leave_session(key);
+        }
+    }
+
+    fn end_turn(&mut self, key: SessionKey) {
+        let Some(mut session) = self.sessions.remove(key) else { return };
+        session.stage = Stage::Idle(self.now);
+        // A turn that was cancelled before its prefill must not reserve memory.
+        if !session.turn.marks.iter().any(|(mark, _)| self.batch.resident(mark).is_some()) {
+            session.turn.keep_s = 0;
+        }
+        self.sessions.insert(key, session);
+        self.cache_use.note_change(key);
+    }
+
+    /// The session goes on at another node. With storage the copy keeps its place in the eviction order, since its write may be due.
+    fn leave_session(&mut self, key: SessionKey) {
+        let Some(Session { turn, .. }) = self.sessions.remove(key) else { return };
+        let last = turn.marks.iter().find(|(mark, _)| self.batch.resident(mark).is_some());
+        if let Some((last, _)) = last
+            && turn.is_continued
+            && self.tiers.stores.is_empty()
+        {
+            self.batch.leave(last, turn.shared_blocks, |name| self.sessions.by_mark.contains_key(name));
+        }
+    }
+}
