@@ -21,7 +21,12 @@ pub(super) fn of_node(gateway: &Gateway, node: &Node) -> Value {
 /// For each role of the bound model: the nodes that have it now, the nodes' worth of work, and the recommended pool size.
 pub(super) fn pools(bound: &Gateway) -> Value {
     let pools = bound.pools(Instant::now());
-    let pool = |role, demand: f64| json!({"nodes": pools.nodes(role), "demand": (demand * 100.0).round() / 100.0, "recommended": pools.recommended(role)});
+    let pool = |role, demand: f64| {
+        json!({
+            "nodes": pools.nodes(role), "demand": (demand * 100.0).round() / 100.0, "recommended": pools.recommended(role),
+            "needed_for_sessions": pools.needed_for_sessions(role),
+        })
+    };
     json!({
         "prefill": pool(Role::Prefill, pools.demand.prefill),
         "decode": pool(Role::Decode, pools.demand.decode),

@@ -6,6 +6,7 @@
 mod compat;
 mod cores;
 mod demand;
+mod working_set;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,6 +22,7 @@ use millrace_core::route::split::Split;
 pub use compat::Balancer;
 use demand::Queued;
 pub use demand::{Demand, Member};
+use working_set::WorkingSet;
 
 use crate::gateway::Gateway;
 use crate::models::Served;
@@ -41,6 +43,9 @@ pub struct Pools {
     pub demand: Demand,
     prefill_nodes: usize,
     decode_nodes: usize,
+    /// Usable nodes with a prefill certificate. An autoscaler changes the pools of certificates, whatever roles their nodes have now.
+    prefill_pool_size: usize,
+    working_set: WorkingSet,
     /// The model may scale to zero.
     is_idle: bool,
 }
@@ -48,7 +53,13 @@ pub struct Pools {
 impl Pools {
     /// The size that the pool of a role should have; 0 only for an idle model that may scale to zero.
     pub fn recommended(&self, role: Role) -> u32 {
-        if self.is_idle { 0 } else { self.demand.recommended(role) }
+        if self.is_idle { 0 } else { self.demand.recommended(role).max(self.needed_for_sessions(role)) }
+    }
+
+    /// The size that the pool of a role needs for the KV of the sessions; 0 without any.
+    pub fn needed_for_sessions(&self, role: Role) -> u32 {
+        let decode_pool_size = self.prefill_nodes + self.decode_nodes - self.prefill_pool_size;
+        self.working_set.pool_size(if role == Role::Prefill { self.prefill_pool_size } else { decode_pool_size })
     }
 
     /// Usable nodes that have a role now.
@@ -77,14 +88,22 @@ impl Gateway {
     /// The demand on the bound model's nodes, and their split. Takes the state's lock. O(nodes).
     pub fn pools(&self, now: Instant) -> Pools {
         let (mut queued, is_idle) = (Queued::default(), self.is_idle(now, &self.served));
-        for tenant in self.queue_stats(now).get(self.served.name()).iter().flat_map(|stats| stats.tenants.values()) {
+        let queue = self.queue_stats(now).remove(self.served.name()).unwrap_or_default();
+        for tenant in queue.tenants.values() {
             (queued.requests, queued.tokens) = (queued.requests + tenant.waiting, queued.tokens + tenant.waiting_tokens);
         }
         let cluster = self.cluster.read();
         let (nodes, members): (Vec<&Node>, Vec<Member>) = self.members(now, &cluster).unzip();
         let prefill_nodes = nodes.iter().filter(|node| self.role_of(node) == Role::Prefill).count();
         let demand = Demand::of(&members, tpot_slo_us(cluster.config())).with_queued(&members, queued);
-        Pools { demand, prefill_nodes, decode_nodes: nodes.len() - prefill_nodes, is_idle }
+        Pools {
+            demand,
+            prefill_nodes,
+            decode_nodes: nodes.len() - prefill_nodes,
+            prefill_pool_size: nodes.iter().filter(|node| node.role == Role::Prefill).count(),
+            working_set: WorkingSet::of(&queue),
+            is_idle,
+        }
     }
 
     /// The usable nodes. One that reports no role counts as pinned, and as fully used while it has work.

@@ -165,6 +165,7 @@ prefill:
     minReplicas: 1
     maxReplicas: 8
     # recommended follows millrace_pool_recommended_nodes, and perPod the target below. Both need a metrics adapter.
+    # Only recommended counts the working set of agent sessions.
     # Empty: recommended, unless there is a target or the pool already scales per pod.
     signal: ""
     # Mean of millrace_node_queued_tokens per pod; empty takes 2048.
