@@ -16,6 +16,7 @@ pub(crate) mod requests;
 mod revoke;
 mod roles;
 mod route;
+mod sessions;
 mod snapshot;
 mod tenants;
 mod view;

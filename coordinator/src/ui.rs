@@ -49,6 +49,7 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("charts.js", include_str!("ui/charts.js")),
     ("cache.js", include_str!("ui/cache.js")),
     ("cluster.js", include_str!("ui/cluster.js")),
+    ("sessions.js", include_str!("ui/sessions.js")),
     ("requests.js", include_str!("ui/requests.js")),
     ("chat.js", include_str!("ui/chat.js")),
     ("markdown.js", include_str!("ui/markdown.js")),
@@ -111,6 +112,8 @@ async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiEr
         "members": pick(&status["members"], &member_fields),
         "nodes": pick(&status["nodes"], NODE_FIELDS),
         "zone_links": pick(&status["zone_links"], &["from", "to", "bytes_per_s", "rtt_us", "state"]),
+        // The working set would reveal the usage of other tenants.
+        "sessions": if tenant.is_none() { &status["sessions"] } else { &Value::Null },
         "requests": requests["requests"],
     });
     Ok(typed("application/json", Json(state)))

@@ -165,6 +165,44 @@ tests:
       - {series: 'millrace_requests_total{job="millrace", outcome="ok"}', values: 0+90x40}
       - {series: 'millrace_requests_total{job="millrace", outcome="capacity"}', values: 0+1x40}
     alert_rule_test: [{eval_time: 29m, alertname: MillraceRequestsShed}]
+  - name: MillraceWorkingSetFull fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_working_set_tokens{job="millrace", model="m", instance="a"}', values: 950x40}
+      - {series: 'millrace_working_set_tokens{job="millrace", model="m", instance="b"}', values: 950x20 0 950x19}
+      - {series: 'millrace_working_set_limit_tokens{job="millrace", model="m", instance="a"}', values: 1000x40}
+      - {series: 'millrace_working_set_limit_tokens{job="millrace", model="m", instance="b"}', values: 1000x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceWorkingSetFull
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, model: m}
+            exp_annotations: {summary: "The sessions of model m are over 90 % of their KV limit."}
+  - name: MillraceWorkingSetFull is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_working_set_tokens{job="millrace", model="m", instance="a"}', values: 800x40}
+      - {series: 'millrace_working_set_tokens{job="millrace", model="m", instance="b"}', values: 800x40}
+      - {series: 'millrace_working_set_limit_tokens{job="millrace", model="m", instance="a"}', values: 1000x40}
+      - {series: 'millrace_working_set_limit_tokens{job="millrace", model="m", instance="b"}', values: 1000x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceWorkingSetFull}]
+  - name: MillraceSessionsRefused fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_sessions_refused_total{job="millrace", model="m", instance="a"}', values: 0x40}
+      - {series: 'millrace_sessions_refused_total{job="millrace", model="m", instance="b"}', values: 0+1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceSessionsRefused
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, model: m}
+            exp_annotations: {summary: "Model m keeps refusing new sessions."}
+  - name: MillraceSessionsRefused is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_sessions_refused_total{job="millrace", model="m", instance="a"}', values: 7x40}
+      - {series: 'millrace_sessions_refused_total{job="millrace", model="m", instance="b"}', values: 0x22 3x17}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceSessionsRefused}]
   - name: MillraceSlowFirstToken fires
     interval: 1m
     input_series:

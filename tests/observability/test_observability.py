@@ -304,6 +304,7 @@ class Running(unittest.TestCase):
             return [request["id"] for request in json.loads(fetch(f"{url}/ui/state", None, headers)[1])["requests"]]
 
         self.assertEqual(listed(key), [own])
+        self.assertIsNone(json.loads(fetch(f"{url}/ui/state", None, key)[1])["sessions"])
         self.assertEqual([fetch(f"{url}/ui/requests/{one}", None, key)[0] for one in (own, other)], [200, 404])
         history = json.loads(fetch(f"{url}/ui/history", None, key)[1])["history"]
         self.assertEqual(sum(bucket["requests"] for bucket in history), 1)
@@ -326,6 +327,7 @@ class Running(unittest.TestCase):
             expect(page.locator(".node[data-state=up]")).to_have_count(4)
             expect(page.locator(".node .tier")).to_have_count(4)
             expect(page.locator(".member.leader")).to_have_count(1)
+            expect(page.locator("#sessions")).to_contain_text("% of the limit")
             self.load(9, max_tokens=24)
 
             # A sampled answer can reach the page's 1,024 tokens, which takes minutes on a busy machine.

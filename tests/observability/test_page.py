@@ -111,6 +111,13 @@ def bucket(now, age):
     }
 
 
+def sessions(is_overloaded):
+    limits = {"model": MODEL, "limit_tokens": 4_300_800, "capacity_tokens": 6_144_000}
+    if is_overloaded:
+        return {**limits, "active": 41, "working_set_tokens": 4_180_224, "waiting": 3, "refused": 12}
+    return {**limits, "active": 20, "working_set_tokens": 2_150_400, "waiting": 0, "refused": 0}
+
+
 def overloaded(now):
     """One request had its first token at once. Twelve have none after 21 s, and fifty were just refused."""
     waits = {"waiting": 13, "waiting_us": {21_000_000: 12, 5_000: 1}, "unanswered_us": {1_000: 50}}
@@ -151,6 +158,7 @@ class Page(unittest.TestCase):
                 "adapters": [{"name": "sql", "model": MODEL, "tenant": None}],
                 "members": members,
                 "nodes": nodes,
+                "sessions": [sessions(self.is_overloaded), {"model": "without nodes", "limit_tokens": None}],
             }
             route.fulfill(json={**cluster, "now_ms": now, "requests": [request(now, number) for number in range(30)]})
         elif path == "ui/history":
@@ -191,6 +199,9 @@ class Page(unittest.TestCase):
         expect(page.locator("#decode .node").first).to_have_attribute("data-state", "dead")
         expect(page.locator(".node .ranks").first).to_have_text("4 ranks: TP 4")
         expect(page.locator("#decode .node .role")).to_have_text(["prefill node, in this role for 41 s"])
+        expect(page.locator("#working-sets > div")).to_have_text(
+            [f"{MODEL}20 sessionsWorking set 2.15M tokens, 50 % of the limit of 4.3M. The caches hold 6.14M."]
+        )
         self.check_layout(page, "desktop")
         page.get_by_label("Filter").fill("coding")
         expect(page.locator("#requests tr:visible")).to_have_count(15)
@@ -205,11 +216,16 @@ class Page(unittest.TestCase):
         expect(ttft).to_have_text("≥ 21.00 s")
         expect(page.locator("#figures strong").first).to_have_text(re.compile(r"^1\d(\.\d)?/s$"))
         expect(page.locator("#notice")).to_contain_text("12 requests have waited over 10 s for a first token.")
+        expect(page.locator("#notice")).to_contain_text(
+            f"3 new sessions waiting for {MODEL}, whose working set is at 97 %"
+        )
+        expect(page.locator("#sessions .warn")).to_have_text("41 sessions, 3 waiting, 12 refused")
+        expect(page.locator("#sessions .full")).to_be_visible()
         self.check_layout(page, "overload")
         self.is_overloaded = False
         expect(page.locator("#load")).to_have_text("0 running · 0 waiting")
         expect(ttft).to_have_text(re.compile(r"^\d+ ms$"))
-        expect(page.locator("#notice")).not_to_contain_text("waited")
+        expect(page.locator("#notice")).not_to_contain_text("wait")
 
     def test_an_adapter_is_named_and_can_be_asked(self):
         page, name = self.open(1440, 900), f"sql (adapter of {MODEL})"

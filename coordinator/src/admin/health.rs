@@ -82,6 +82,7 @@ impl Admin {
             "sends_dropped": raft.sends_dropped,
             "requests": self.dispatcher.running(),
             "needed": self.needed(),
+            "sessions": self.own_sessions(),
             "traffic": self.dispatcher.traffic().figures(),
             "refusals": self.refusals.view(Instant::now()),
             "quarantined": self.quarantined(),

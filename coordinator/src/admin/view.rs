@@ -121,6 +121,7 @@ impl Admin {
             "unknown": unknown,
             "quorum": quorum,
             "stale": !quorum || behind,
+            "sessions": super::sessions::of_cluster(&members),
             "members": members,
             "nodes": nodes,
             "zone_links": super::zones::links(self.dispatcher.gateway(), now),
@@ -205,7 +206,7 @@ impl Admin {
         };
         // Counting can read the whole index, which must hold up neither the log nor placement.
         let blocks = tokio::task::spawn_blocking(move || holders.blocks()).await.map_err(|error| error.to_string())?;
-        Ok(with(json!({"blocks": blocks}), stat))
+        Ok(with(json!({"blocks": blocks, "sessions": self.working_sets(model)}), stat))
     }
 
     fn index_stat(&self, cluster: &Cluster, model: Option<&str>) -> Value {

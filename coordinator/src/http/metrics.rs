@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use millrace_api::adapters::Api;
 use millrace_control::health::Trouble;
-use millrace_control::queue::QueueStats;
+use millrace_control::queue::{QueueStats, SessionStats};
 use millrace_control::roles::Pools;
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::holders::BLOCKS_MAX;
@@ -94,7 +94,7 @@ const STORE_UP: Metric = ("millrace.responses.store_up", "0 while the response s
 const TENANTS_AT_QUOTA: Metric =
     ("millrace.responses.tenants_at_quota", "Tenants whose responses are not stored because of their quota");
 const POOL_NODES: Metric = ("millrace.pool.nodes", "Usable nodes that have a role now");
-const POOL_RECOMMENDED: Metric = ("millrace.pool.recommended_nodes", "Nodes that a role needs for the present load");
+const POOL_RECOMMENDED: Metric = ("millrace.pool.recommended_nodes", "Nodes that a role needs for the present load and sessions");
 
 const ROUTE_BELIEF: Metric = ("millrace.route.belief_blocks", "Cached blocks that routing expected");
 const ROUTE_FOUND: Metric = ("millrace.route.found_blocks", "Cached blocks that were found where routing expected them");
@@ -114,7 +114,16 @@ const QUEUE_LIGHT: Metric = ("millrace.queue.light", "Requests of light tenants 
 const SESSIONS_ACTIVE: Metric = ("millrace.sessions.active", "Sessions with a turn running, or retained for the next");
 const SESSION_TURNS: Metric = ("millrace.sessions.turns", "Requests that continued a session");
 const SESSIONS_EVICTED: Metric = ("millrace.sessions.evicted", "Turns that found their retained KV evicted");
-const SESSIONS_DELAYED: Metric = ("millrace.sessions.delayed", "Turns that waited for KV memory");
+const SESSIONS_DELAYED: Metric = ("millrace.sessions.delayed", "New sessions that had to wait for admission");
+const SESSIONS_WAITING: Metric = ("millrace.sessions.waiting", "New sessions that wait for admission at this gateway");
+const SESSIONS_WAIT: Metric = ("millrace.sessions.wait_seconds", "The time that new sessions waited, in whole seconds");
+const SESSIONS_REFUSED: Metric = ("millrace.sessions.refused", "New sessions that got 429 after their wait");
+const CLUSTER_SESSIONS: Metric = ("millrace.working_set.sessions", "Sessions in the cluster's working set; equal at all gateways");
+const WORKING_SET: Metric = ("millrace.working_set.tokens", "KV of the cluster's sessions; equal at all gateways");
+const WORKING_SET_LIMIT: Metric =
+    ("millrace.working_set.limit_tokens", "The working set at which new sessions wait; equal at all gateways");
+const WORKING_SET_CAPACITY: Metric =
+    ("millrace.working_set.capacity_tokens", "KV that the caches hold, with disks and shared storage; equal at all gateways");
 
 const MODEL_REQUESTS: Metric = ("millrace.model.requests", "Requests for a model that ended: ok, or with an error's code");
 const MODEL_TOKENS: Metric = ("millrace.model.tokens", "Tokens of a model: input, cached, output");
@@ -340,6 +349,13 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(SESSION_TURNS, |app| of_queues(app, |queue| queue.sessions.turns));
     counter(SESSIONS_EVICTED, |app| of_queues(app, |queue| queue.sessions.evicted));
     counter(SESSIONS_DELAYED, |app| of_queues(app, |queue| queue.sessions.delayed));
+    gauge(SESSIONS_WAITING, |app| of_queues(app, |queue| queue.tenants.values().map(|tenant| tenant.held).sum()));
+    counter(SESSIONS_WAIT, |app| of_queues(app, |queue| queue.sessions.delayed_us / 1_000_000));
+    counter(SESSIONS_REFUSED, |app| of_queues(app, |queue| queue.sessions.refused));
+    gauge(CLUSTER_SESSIONS, |app| of_queues(app, |queue| queue.sessions.cluster_active));
+    gauge(WORKING_SET, |app| session_tokens(app, |sessions| sessions.blocks));
+    gauge(WORKING_SET_LIMIT, |app| session_tokens(app, |sessions| sessions.blocks_max.unwrap_or(0)));
+    gauge(WORKING_SET_CAPACITY, |app| session_tokens(app, |sessions| sessions.capacity_blocks));
 }
 
 /// It has a series only for as long as the trouble lasts.
@@ -387,6 +403,18 @@ fn of_queues(app: &App, read: fn(&QueueStats) -> u64) -> Values {
     let (gateway, queues) = (app.dispatcher.gateway(), app.dispatcher.gateway().queue_stats(Instant::now()));
     let of_model = |name: &str| (queues.get(name).map_or(0, read), vec![KeyValue::new("model", name.to_owned())]);
     gateway.models.names().into_iter().map(of_model).collect()
+}
+
+/// A model has no series until its nodes have reported their caches, so that no ratio divides by a limit that is unknown.
+fn session_tokens(app: &App, read_blocks: fn(&SessionStats) -> u64) -> Values {
+    let mut values = Values::new();
+    for (model, queue) in app.dispatcher.gateway().queue_stats(Instant::now()) {
+        if queue.sessions.blocks_max.is_some_and(|blocks| blocks > 0) {
+            let tokens = read_blocks(&queue.sessions).saturating_mul(queue.sessions.block_tokens.into());
+            values.push((tokens, vec![KeyValue::new("model", model)]));
+        }
+    }
+    values
 }
 
 fn queued_by_tenant(app: &App, accounts: &Mutex<Accounts>) -> Values {

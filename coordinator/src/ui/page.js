@@ -6,6 +6,7 @@ import { showModels } from "./chat.js";
 import { drawCluster, isDown, stateOf } from "./cluster.js";
 import { $, duration, get, html, learnNames, shortName, span, sum } from "./common.js";
 import { drawRequests, drawSelected, hasFailed } from "./requests.js";
+import { drawSessions, sessionProblems } from "./sessions.js";
 
 const POLL_MS = 1000;
 const HISTORY_POLL_MS = 3000;
@@ -34,6 +35,7 @@ function problemsOf(state) {
     members.length && `${counted(members, "coordinator")} unreachable: ${listed(members)}.`,
     nodes.length && `${counted(nodes, "node")} down: ${listed(nodes)}.`,
     stores.length && `${counted(stores, "storage tier")} down: ${listed(stores)}.`,
+    ...sessionProblems(state),
     slowRequests && `${slowRequests} ${slowRequests > 1 ? "requests have" : "request has"} waited over ${SLOW_US / 1e6} s for a first token.`,
     failed.length && `${counted(failed, "request")} failed in the last minute: ${listed(causes)}.`,
   ].filter(Boolean);
@@ -52,6 +54,7 @@ async function poll() {
     $("cluster").textContent = [state.cluster, models.join(", "), state.tenant && `requests of ${state.tenant} only`].filter(Boolean).join(" · ");
     showProblems(problemsOf(state));
     showModels(models, state.adapters ?? []);
+    drawSessions(state);
     drawCluster(state);
     drawRequests(state);
     await drawSelected();

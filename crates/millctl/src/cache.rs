@@ -230,6 +230,7 @@ fn stat(index: &Value) -> Page {
         let hits = ["memory", "disk", "shared", "peer"].map(|tier| format!("{tier} {}", text(&index["hits"][tier])));
         page = page.line(format_args!("hit tokens:   {}", hits.join("   ")));
     }
+    page = super::sessions::add_lines(page, index);
     let tiers: Vec<Value> = list(&index["nodes"]).iter().flat_map(tiers).collect();
     if tiers.is_empty() { page } else { page.table(TIERS, &tiers) }
 }

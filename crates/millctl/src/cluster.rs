@@ -71,6 +71,7 @@ fn page(status: &Value) -> Page {
     let stale = (status["stale"] == true).then(|| cell("(stale: figures may be old)").tone(Tone::Warn));
     let head = ["cluster", "model", "http", "leader"].map(|field| heading(status, field));
     let page = Page::new().cells(head.into_iter().chain([quorum(status)]).chain(stale));
+    let page = super::sessions::add_lines(page, status);
     let mut page = unknown(page, status).objects("member", "name", MEMBERS, &status["members"]);
     if let models @ [_, _, ..] = list(&status["models"]) {
         page = page.table(MODELS, models);

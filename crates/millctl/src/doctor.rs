@@ -7,6 +7,7 @@ mod capabilities;
 mod checks;
 mod gpus;
 mod quarantine;
+mod sessions;
 mod troubles;
 
 use std::collections::BTreeMap;
@@ -130,14 +131,20 @@ pub async fn run(args: DoctorArgs) -> Result<()> {
     }
 }
 
-/// What the living nodes say of their ranks, GPUs and capabilities, and what the gateways have noticed of them.
+/// What the living nodes say of their ranks, GPUs and capabilities, and what the gateways have noticed of them and of sessions.
 async fn engines(reach: &Reach) -> Vec<Check> {
     let Ok(mut asker) = Asker::to(reach) else { return Vec::new() };
     let status = timeout(LOOK_WAIT_MAX, asker.ask(&json!({"q": "status"}))).await.ok().and_then(Result::ok).unwrap_or_default();
     asker.close().await;
     let living: Vec<_> = list(&status["nodes"]).iter().filter(|node| node["state"] != "dead" && node["state"] != "left").collect();
     let members = list(&status["members"]);
-    let checks = [gpus::checks(&living), capabilities::checks(&living), quarantine::checks(members), troubles::checks(members)];
+    let checks = [
+        gpus::checks(&living),
+        capabilities::checks(&living),
+        quarantine::checks(members),
+        troubles::checks(members),
+        sessions::checks(&status),
+    ];
     ranks(&living).into_iter().chain(checks.into_iter().flatten()).collect()
 }
 

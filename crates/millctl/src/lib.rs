@@ -44,6 +44,7 @@ mod route;
 mod running;
 pub mod saved;
 mod servers;
+mod sessions;
 mod snapshot;
 mod state;
 mod status;

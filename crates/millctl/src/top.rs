@@ -190,6 +190,7 @@ fn page(before: &Look, now: &Look) -> Page {
             "cache hit {hit} now, {hit_ever} ever   first token {ttft_ms} ms   ended {}   failed {}",
             ever.ended, ever.failed
         ));
+    let page = super::sessions::add_lines(page, status);
     unknown(page, status).table(GATEWAYS, &gateways).table(NODES, list(&status["nodes"]))
 }
 

@@ -61,12 +61,26 @@ groups:
           summary: "Over 5 % of requests fail in the cluster."
       - alert: MillraceRequestsShed
         expr: |-
-          sum by (job) (rate(millrace_requests_total{job="millrace", outcome=~"capacity|objective"}[5m]))
+          sum by (job) (rate(millrace_requests_total{job="millrace", outcome=~"capacity|objective|session_capacity"}[5m]))
           / sum by (job) (rate(millrace_requests_total{job="millrace"}[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Over 5 % of requests are refused for lack of capacity."
+      - alert: MillraceWorkingSetFull
+        expr: |-
+          max by (job, model) (millrace_working_set_tokens{job="millrace"})
+          / max by (job, model) (millrace_working_set_limit_tokens{job="millrace"}) > 0.9
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The sessions of model {{ $labels.model }} are over 90 % of their KV limit."
+      - alert: MillraceSessionsRefused
+        expr: sum by (job, model) (rate(millrace_sessions_refused_total{job="millrace"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Model {{ $labels.model }} keeps refusing new sessions."
       - alert: MillraceSlowFirstToken
         expr: histogram_quantile(0.95, sum by (job, model, le) (rate(millrace_model_time_to_first_token_seconds_bucket{job="millrace"}[5m]))) > 10
         for: 10m

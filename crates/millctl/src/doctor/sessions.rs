@@ -1,0 +1,108 @@
+//! Why new agent sessions wait or are refused: the working set is at its limit, or the nodes lack compute.
+
+use serde_json::Value;
+
+use super::checks::{Check, Verdict};
+use crate::sessions::Sessions;
+
+/// A refusal longer ago is history, milliseconds.
+const REFUSAL_MS_MAX: u64 = 60_000;
+
+const MEMORY_CURE: &str =
+    "add nodes, host memory (--kv-host-size, or --kv-cache-size on a CPU) or a disk (--kv-disk); `millload size` says how much";
+const COMPUTE_CURE: &str = "add nodes or use faster ones, since a larger cache would not help; `millload size` says how many";
+const PAST_CURE: &str =
+    "the 429's message names what was short, KV cache or compute; if it recurs, `millload size` says what to add";
+
+/// One check for each model in `status` that has sessions.
+pub(super) fn checks(status: &Value) -> Vec<Check> {
+    Sessions::of_answer(status).iter().filter_map(check).collect()
+}
+
+fn check(sessions: &Sessions) -> Option<Check> {
+    let usage = format!("the working set of {} is {}", counted(sessions.active, "session"), sessions.usage());
+    let Some(symptoms) = symptoms(sessions) else {
+        let detail = format!("{}: {usage}", sessions.model);
+        return (sessions.active > 0).then(|| Check { name: "sessions".into(), verdict: Verdict::Ok, detail, cure: None });
+    };
+    let (cause, cure) = if lacks_memory(sessions) {
+        ("the KV cache has no space for more sessions", MEMORY_CURE)
+    } else if sessions.waiting > 0 {
+        ("the KV cache has space, but running sessions queue for compute", COMPUTE_CURE)
+    } else {
+        ("none waits now", PAST_CURE)
+    };
+    let detail = format!("{}: {symptoms}; {cause}: {usage}", sessions.model);
+    Some(Check { name: "sessions".into(), verdict: Verdict::Warn, detail, cure: Some(cure.into()) })
+}
+
+/// What happens to new sessions; `None` while they are admitted at once.
+fn symptoms(sessions: &Sessions) -> Option<String> {
+    let mut symptoms = Vec::new();
+    if sessions.waiting > 0 {
+        symptoms.push(format!("{} waiting", counted(sessions.waiting, "new session")));
+    }
+    if let Some(ago_ms) = sessions.last_refused_ago_ms.filter(|ago_ms| *ago_ms < REFUSAL_MS_MAX) {
+        symptoms.push(format!("{} refused so far, the last {} s ago", counted(sessions.refused, "new session"), ago_ms / 1000));
+    }
+    (!symptoms.is_empty()).then(|| symptoms.join(", and "))
+}
+
+/// Whether the working set is near its limit, or a waiting session of the mean size would take it beyond.
+fn lacks_memory(sessions: &Sessions) -> bool {
+    let mean_waiting_tokens = sessions.waiting_tokens / sessions.waiting.max(1);
+    sessions.is_nearly_full() || sessions.working_set_tokens.saturating_add(mean_waiting_tokens) > sessions.limit_tokens()
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// The check of a model whose limit is 1,000 tokens.
+    fn check_of(working_set_tokens: u64, mut sessions: Value) -> Check {
+        sessions["model"] = json!("m");
+        sessions["active"] = json!(4);
+        sessions["working_set_tokens"] = json!(working_set_tokens);
+        sessions["limit_tokens"] = json!(1000);
+        sessions["capacity_tokens"] = json!(1400);
+        checks(&json!({"sessions": [sessions]})).remove(0)
+    }
+
+    #[test]
+    fn a_full_working_set_is_named_with_its_figures() {
+        let check = check_of(950, json!({"waiting": 1, "waiting_tokens": 200, "refused": 7, "last_refused_ago_ms": 3200}));
+        assert_eq!(check.verdict, Verdict::Warn);
+        assert_eq!(
+            check.detail,
+            "m: 1 new session waiting, and 7 new sessions refused so far, the last 3 s ago; the KV cache has no space for more \
+             sessions: the working set of 4 sessions is 950 tokens, 95 % of the limit of 1000 (capacity 1400)"
+        );
+    }
+
+    #[test]
+    fn the_cure_follows_the_cause() {
+        let refused = json!({"refused": 1, "last_refused_ago_ms": 0});
+        let cases = [
+            (950, refused.clone(), MEMORY_CURE),
+            (600, json!({"waiting": 2, "waiting_tokens": 900}), MEMORY_CURE),
+            (300, json!({"waiting": 20, "waiting_tokens": 2000}), COMPUTE_CURE),
+            (300, refused, PAST_CURE),
+        ];
+        for (working_set_tokens, sessions, cure) in cases {
+            assert_eq!(check_of(working_set_tokens, sessions).cure.as_deref(), Some(cure));
+        }
+    }
+
+    #[test]
+    fn a_cluster_that_admits_every_session_has_no_finding() {
+        assert_eq!(check_of(990, json!({"refused": 7, "last_refused_ago_ms": REFUSAL_MS_MAX})).verdict, Verdict::Ok);
+        assert_eq!(checks(&json!({"sessions": [{"model": "m", "limit_tokens": 1000}]})), []);
+        assert_eq!(checks(&json!({"cluster": "of an older release"})), []);
+    }
+}
