@@ -55,7 +55,11 @@ impl Response {
 }
 
 impl Response {
-    async fn whole(mut self) -> Result<Reply, String> {
+    /// Reads the rest of the body.
+    ///
+    /// # Errors
+    /// There is no whole answer.
+    pub async fn whole(mut self) -> Result<Reply, String> {
         let mut whole = Vec::new();
         while let Some(piece) = self.piece().await? {
             whole.extend_from_slice(&piece);
@@ -139,19 +143,33 @@ pub async fn open(
     body: impl Into<Bytes>,
     more: Option<Header>,
 ) -> Result<Response, String> {
+    open_with(at, method, path, body, more.as_slice()).await
+}
+
+/// [`open`] with any number of headers.
+///
+/// # Errors
+/// Nobody answers.
+pub async fn open_with(
+    at: SocketAddr,
+    method: &str,
+    path: &str,
+    body: impl Into<Bytes>,
+    more: &[Header],
+) -> Result<Response, String> {
     let wait = tokio::time::timeout(HEAD_WAIT_MAX, begin(at, method, path, body.into(), more));
     wait.await.map_err(|_| format!("{method} {path}: no answer within {} s", HEAD_WAIT_MAX.as_secs()))?
 }
 
-async fn begin(at: SocketAddr, method: &str, path: &str, body: Bytes, more: Option<Header>) -> Result<Response, String> {
+async fn begin(at: SocketAddr, method: &str, path: &str, body: Bytes, more: &[Header]) -> Result<Response, String> {
     let failed = |what: &str, error: &dyn std::fmt::Display| format!("{method} {path}: {what}: {error}");
     let stream = TcpStream::connect(at).await.map_err(|e| failed("connecting", &e))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|e| failed("connecting", &e))?;
     let connection = tokio::spawn(async move { drop(connection.await) });
     let mut request = Request::builder().method(method).uri(path).header("host", at.to_string());
-    if let Some((name, value)) = more {
-        request = request.header(name, value);
+    for (name, value) in more {
+        request = request.header(*name, value);
     }
     let request = request.header("content-type", "application/json").body(Full::new(body)).map_err(|e| failed("asking", &e))?;
     let response = sender.send_request(request).await.map_err(|e| failed("asking", &e))?;

@@ -55,6 +55,7 @@ mod e2e {
     mod revocation;
     mod route;
     mod scheduling;
+    mod sessions;
     mod slow_client;
     mod soak;
     mod speculation;
