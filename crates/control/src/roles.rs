@@ -22,7 +22,7 @@ use millrace_core::route::split::Split;
 pub use compat::Balancer;
 use demand::Queued;
 pub use demand::{Demand, Member};
-use working_set::WorkingSet;
+use working_set::{Caches, PoolSizes};
 
 use crate::gateway::Gateway;
 use crate::models::Served;
@@ -43,9 +43,7 @@ pub struct Pools {
     pub demand: Demand,
     prefill_nodes: usize,
     decode_nodes: usize,
-    /// Usable nodes with a prefill certificate. An autoscaler changes the pools of certificates, whatever roles their nodes have now.
-    prefill_pool_size: usize,
-    working_set: WorkingSet,
+    for_sessions: PoolSizes,
     /// The model may scale to zero.
     is_idle: bool,
 }
@@ -58,8 +56,7 @@ impl Pools {
 
     /// The size that the pool of a role needs for the KV of the sessions; 0 without any.
     pub fn needed_for_sessions(&self, role: Role) -> u32 {
-        let decode_pool_size = self.prefill_nodes + self.decode_nodes - self.prefill_pool_size;
-        self.working_set.pool_size(if role == Role::Prefill { self.prefill_pool_size } else { decode_pool_size })
+        if role == Role::Prefill { self.for_sessions.prefill } else { self.for_sessions.decode }
     }
 
     /// Usable nodes that have a role now.
@@ -96,14 +93,18 @@ impl Gateway {
         let (nodes, members): (Vec<&Node>, Vec<Member>) = self.members(now, &cluster).unzip();
         let prefill_nodes = nodes.iter().filter(|node| self.role_of(node) == Role::Prefill).count();
         let demand = Demand::of(&members, tpot_slo_us(cluster.config())).with_queued(&members, queued);
-        Pools {
-            demand,
-            prefill_nodes,
-            decode_nodes: nodes.len() - prefill_nodes,
-            prefill_pool_size: nodes.iter().filter(|node| node.role == Role::Prefill).count(),
-            working_set: WorkingSet::of(&queue),
-            is_idle,
+        let for_sessions = self.caches(&nodes).pools_for(&queue);
+        Pools { demand, prefill_nodes, decode_nodes: nodes.len() - prefill_nodes, for_sessions, is_idle }
+    }
+
+    fn caches(&self, nodes: &[&Node]) -> Caches {
+        let mut caches = Caches::default();
+        for node in nodes {
+            if let Some(cache) = self.nodes.cache(node) {
+                caches.add(node.role, self.may_decode(node), &cache);
+            }
         }
+        caches
     }
 
     /// The usable nodes. One that reports no role counts as pinned, and as fully used while it has work.

@@ -1,38 +1,69 @@
 //! How many nodes the sessions of a model need for their KV, for the autoscaler.
 
+use millrace_core::message::{CacheUse, Role};
+
 use crate::queue::QueueStats;
 
 /// The share of the working set's limit that recommended pool sizes aim at, in percent. At the limit that asks for a quarter more
 /// nodes, which is well above the 10 % that Kubernetes ignores.
-const TARGET_PERCENT: u64 = 80;
+const TARGET_PERCENT: u128 = 80;
+/// Admission counts a new session with the growth that it expects, which is this many times the prompt.
+const NEW_SESSION_FACTOR: u64 = 2;
 
-/// The KV that the sessions of a model need, and the limit that its present nodes give.
+/// A number of nodes for the pool of each certificate's role. An autoscaler changes those pools, whatever roles their nodes have now.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct WorkingSet {
-    needed_blocks: u64,
-    /// 0 while no node has reported its cache.
-    blocks_max: u64,
+pub(super) struct PoolSizes {
+    pub(super) prefill: u32,
+    pub(super) decode: u32,
 }
 
-impl WorkingSet {
-    /// The running sessions and the new ones that wait at this gateway. Those that wait add at most one limit.
-    pub(super) fn of(queue: &QueueStats) -> Self {
-        let sessions = &queue.sessions;
-        let blocks_max = sessions.blocks_max.unwrap_or(0);
-        let waiting_tokens: u64 = queue.tenants.values().filter(|tenant| tenant.held > 0).map(|tenant| tenant.waiting_tokens).sum();
-        let waiting_blocks = waiting_tokens.div_ceil(sessions.block_tokens.max(1).into());
-        Self { needed_blocks: sessions.blocks + waiting_blocks.min(blocks_max), blocks_max }
+/// The caches of a model's usable nodes. As in admission, the capacity is the largest of these three.
+#[derive(Debug, Default)]
+pub(super) struct Caches {
+    decoding: NodeGroup,
+    prefill_only: NodeGroup,
+    shared_blocks: u64,
+}
+
+#[derive(Debug, Default)]
+struct NodeGroup {
+    nodes: PoolSizes,
+    blocks: u64,
+}
+
+impl Caches {
+    pub(super) fn add(&mut self, role: Role, may_decode: bool, cache: &CacheUse) {
+        let group = if may_decode { &mut self.decoding } else { &mut self.prefill_only };
+        match role {
+            Role::Prefill => group.nodes.prefill += 1,
+            _ => group.nodes.decode += 1,
+        }
+        group.blocks = group.blocks.saturating_add(cache.load.capacity_blocks);
+        self.shared_blocks = self.shared_blocks.max(cache.shared_capacity_blocks);
     }
 
-    /// The size that a pool of `nodes` needs. All pools scale by one factor, so the sessions fit even if the pools' caches differ.
-    pub(super) fn pool_size(&self, nodes: usize) -> u32 {
-        if self.blocks_max == 0 {
-            return 0;
+    /// The pools that would hold the sessions of `queue`. Both scale by one factor, so the sessions fit even if their caches differ.
+    pub(super) fn pools_for(&self, queue: &QueueStats) -> PoolSizes {
+        let needed_blocks = needed_capacity_blocks(queue);
+        let group = if self.prefill_only.blocks > self.decoding.blocks { &self.prefill_only } else { &self.decoding };
+        if needed_blocks <= self.shared_blocks.into() || group.blocks == 0 {
+            return PoolSizes::default();
         }
-        let needed = u128::from(self.needed_blocks) * nodes as u128 * 100;
-        let target = u128::from(self.blocks_max) * u128::from(TARGET_PERCENT);
-        u32::try_from(needed.div_ceil(target)).unwrap_or(u32::MAX)
+        let scaled =
+            |nodes: u32| u32::try_from((needed_blocks * u128::from(nodes)).div_ceil(group.blocks.into())).unwrap_or(u32::MAX);
+        PoolSizes { prefill: scaled(group.nodes.prefill), decode: scaled(group.nodes.decode) }
     }
+}
+
+/// The capacity at which the running sessions and those that wait at this gateway would be at the target. Waiting sessions add at
+/// most one limit. 0 until the nodes have reported their caches.
+fn needed_capacity_blocks(queue: &QueueStats) -> u128 {
+    let sessions = &queue.sessions;
+    let Some(limit_blocks) = sessions.blocks_max.filter(|blocks| *blocks > 0) else { return 0 };
+    let waiting_tokens: u64 = queue.tenants.values().filter(|tenant| tenant.held > 0).map(|tenant| tenant.waiting_tokens).sum();
+    let waiting_blocks = NEW_SESSION_FACTOR * waiting_tokens.div_ceil(sessions.block_tokens.max(1).into());
+    let blocks = u128::from(sessions.blocks + waiting_blocks.min(limit_blocks));
+    (blocks * u128::from(sessions.capacity_blocks) * 100).div_ceil(u128::from(limit_blocks) * TARGET_PERCENT)
 }
 
 #[cfg(test)]
@@ -40,47 +71,106 @@ mod tests {
     use super::*;
     use crate::queue::{SessionStats, TenantStats};
 
-    fn working_set(blocks: u64, blocks_max: Option<u64>, tenant: TenantStats) -> WorkingSet {
-        let sessions = SessionStats { blocks, blocks_max, block_tokens: 16, ..SessionStats::default() };
-        WorkingSet::of(&QueueStats { sessions, tenants: [("a".to_owned(), tenant)].into(), ..QueueStats::default() })
+    /// The pools of a cluster whose limit is half its capacity.
+    #[derive(Clone, Copy)]
+    struct Fleet {
+        nodes: PoolSizes,
+        prefill_node_blocks: u64,
+        decode_node_blocks: u64,
+        is_pinned: bool,
+        shared_blocks: u64,
     }
 
-    fn held(blocks: u64) -> TenantStats {
-        TenantStats { waiting: 1, held: 1, waiting_tokens: 16 * blocks, ..TenantStats::default() }
+    /// Its limit is 1,000 blocks.
+    const FOUR: Fleet =
+        Fleet { nodes: sizes(0, 4), prefill_node_blocks: 500, decode_node_blocks: 500, is_pinned: false, shared_blocks: 0 };
+
+    const fn sizes(prefill: u32, decode: u32) -> PoolSizes {
+        PoolSizes { prefill, decode }
+    }
+
+    impl Fleet {
+        fn caches(&self) -> Caches {
+            let mut caches = Caches::default();
+            let mut cache = CacheUse::default();
+            cache.shared_capacity_blocks = self.shared_blocks;
+            cache.load.capacity_blocks = self.prefill_node_blocks;
+            for _ in 0..self.nodes.prefill {
+                caches.add(Role::Prefill, !self.is_pinned, &cache);
+            }
+            cache.load.capacity_blocks = self.decode_node_blocks;
+            for _ in 0..self.nodes.decode {
+                caches.add(Role::Decode, true, &cache);
+            }
+            caches
+        }
+
+        fn limit_blocks(&self) -> u64 {
+            let caches = self.caches();
+            caches.decoding.blocks.max(caches.prefill_only.blocks).max(caches.shared_blocks) / 2
+        }
+
+        fn pools_for(&self, blocks: u64, tenant: TenantStats) -> PoolSizes {
+            let limit_blocks = self.limit_blocks();
+            let sessions = SessionStats {
+                blocks,
+                blocks_max: Some(limit_blocks),
+                capacity_blocks: 2 * limit_blocks,
+                block_tokens: 16,
+                ..SessionStats::default()
+            };
+            self.caches().pools_for(&QueueStats { sessions, tenants: [("a".to_owned(), tenant)].into(), ..QueueStats::default() })
+        }
+    }
+
+    fn held(prompt_blocks: u64) -> TenantStats {
+        TenantStats { waiting: 1, held: 1, waiting_tokens: 16 * prompt_blocks, ..TenantStats::default() }
     }
 
     #[test]
     fn sessions_beyond_the_limit_ask_for_more_nodes() {
-        assert_eq!(working_set(800, Some(1000), held(0)).pool_size(4), 4);
-        assert_eq!(working_set(1000, Some(1000), held(0)).pool_size(4), 5);
-        assert_eq!(working_set(300, Some(1000), held(701)).pool_size(4), 6, "one large session does not fit");
-        assert_eq!(working_set(1000, Some(1000), held(1_000_000)).pool_size(4), 10, "a flood adds one limit");
+        assert_eq!(FOUR.pools_for(800, held(0)), sizes(0, 4));
+        assert_eq!(FOUR.pools_for(1000, held(0)), sizes(0, 5));
+        assert_eq!(FOUR.pools_for(300, held(351)), sizes(0, 6), "one large session does not fit");
+        assert_eq!(FOUR.pools_for(1000, held(1_000_000)), sizes(0, 10), "a flood adds one limit");
     }
 
     #[test]
     fn only_sessions_count() {
-        let one_shots = TenantStats { held: 0, ..held(5000) };
-        assert_eq!(working_set(0, Some(1000), one_shots).pool_size(4), 0);
-        assert_eq!(working_set(500, None, held(500)).pool_size(4), 0, "nodes of an older release report no cache");
+        assert_eq!(FOUR.pools_for(0, TenantStats { held: 0, ..held(5000) }), sizes(0, 0));
+        assert_eq!(FOUR.caches().pools_for(&QueueStats::default()), sizes(0, 0), "the limit is unknown");
+    }
+
+    #[test]
+    fn only_nodes_that_add_capacity_are_asked_for() {
+        assert_eq!(Fleet { nodes: sizes(2, 4), is_pinned: true, ..FOUR }.pools_for(1000, held(0)), sizes(0, 5));
+        let with_storage = Fleet { shared_blocks: 4000, ..FOUR };
+        assert_eq!(with_storage.pools_for(1600, held(0)), sizes(0, 0));
+        assert_eq!(with_storage.pools_for(2000, held(0)), sizes(0, 10), "the nodes must outgrow the storage");
     }
 
     #[test]
     fn pools_of_unlike_caches_settle_at_sizes_that_hold_the_working_set() {
-        for node_blocks in [[100, 100], [100, 3000], [3000, 100]] {
-            let limit = |pools: [u32; 2]| u64::from(pools[0]) * node_blocks[0] + u64::from(pools[1]) * node_blocks[1];
-            for blocks in (1..40_000).step_by(97) {
-                let mut pools = [3, 9];
-                for round in 0.. {
-                    let sessions = working_set(blocks, Some(limit(pools)), held(0));
-                    let next = pools.map(|nodes| sessions.pool_size(nodes as usize));
-                    assert!(limit(next) * TARGET_PERCENT >= blocks * 100, "{blocks} blocks: {pools:?} to {next:?}");
-                    if next == pools {
-                        break;
-                    }
-                    assert!(round == 0 || next[0] <= pools[0] && next[1] <= pools[1], "{pools:?} oscillates to {next:?}");
-                    pools = next;
+        for (prefill_node_blocks, decode_node_blocks) in [(200, 200), (200, 6000), (6000, 200)] {
+            for is_pinned in [false, true] {
+                let fleet = Fleet { nodes: sizes(3, 9), prefill_node_blocks, decode_node_blocks, is_pinned, shared_blocks: 0 };
+                for blocks in (1..40_000).step_by(397) {
+                    assert_settles(fleet, blocks);
                 }
             }
         }
+    }
+
+    fn assert_settles(mut fleet: Fleet, blocks: u64) {
+        for _ in 0..50 {
+            let before = fleet.nodes;
+            let needed = fleet.pools_for(blocks, held(0));
+            fleet.nodes = sizes(needed.prefill.max(1), needed.decode.max(1));
+            assert!(fleet.limit_blocks() * 80 >= blocks * 100, "{blocks} blocks: {before:?} to {needed:?}");
+            if fleet.nodes == before {
+                return;
+            }
+        }
+        panic!("{blocks} blocks: the pools oscillate around {:?}", fleet.nodes);
     }
 }

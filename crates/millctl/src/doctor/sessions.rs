@@ -7,9 +7,10 @@ use crate::sessions::Sessions;
 
 /// A refusal longer ago is history, milliseconds.
 const REFUSAL_MS_MAX: u64 = 60_000;
+/// Admission counts a new session with the growth that it expects, which is this many times the prompt.
+const NEW_SESSION_FACTOR: u64 = 2;
 
-const MEMORY_CURE: &str =
-    "add nodes, host memory (--kv-host-size, or --kv-cache-size on a CPU) or a disk (--kv-disk); `millload size` says how much";
+const MEMORY_CURE: &str = "add nodes, host memory (--kv-host-size, or --kv-cache-size on a CPU) or storage (--kv-disk, --kv-shared); `millload size` says how much";
 const COMPUTE_CURE: &str = "add nodes or use faster ones, since a larger cache would not help; `millload size` says how many";
 const PAST_CURE: &str =
     "the 429's message names what was short, KV cache or compute; if it recurs, `millload size` says what to add";
@@ -48,10 +49,12 @@ fn symptoms(sessions: &Sessions) -> Option<String> {
     (!symptoms.is_empty()).then(|| symptoms.join(", and "))
 }
 
-/// Whether the working set is near its limit, or a waiting session of the mean size would take it beyond.
+/// Whether the working set is near its limit, or has no space for a typical running or waiting session.
 fn lacks_memory(sessions: &Sessions) -> bool {
-    let mean_waiting_tokens = sessions.waiting_tokens / sessions.waiting.max(1);
-    sessions.is_nearly_full() || sessions.working_set_tokens.saturating_add(mean_waiting_tokens) > sessions.limit_tokens()
+    let running_tokens = sessions.working_set_tokens / sessions.active.max(1);
+    let waiting_tokens = NEW_SESSION_FACTOR * sessions.waiting_tokens / sessions.waiting.max(1);
+    let free_tokens = sessions.limit_tokens().saturating_sub(sessions.working_set_tokens);
+    sessions.is_nearly_full() || free_tokens < running_tokens.max(waiting_tokens)
 }
 
 fn counted(count: u64, noun: &str) -> String {
@@ -90,7 +93,8 @@ mod tests {
         let refused = json!({"refused": 1, "last_refused_ago_ms": 0});
         let cases = [
             (950, refused.clone(), MEMORY_CURE),
-            (600, json!({"waiting": 2, "waiting_tokens": 900}), MEMORY_CURE),
+            (820, refused.clone(), MEMORY_CURE),
+            (600, json!({"waiting": 2, "waiting_tokens": 500}), MEMORY_CURE),
             (300, json!({"waiting": 20, "waiting_tokens": 2000}), COMPUTE_CURE),
             (300, refused, PAST_CURE),
         ];
