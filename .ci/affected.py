@@ -60,7 +60,7 @@ GROUPS = (
     ),
     clusters(
         "routing",
-        "capabilities fairness misses models operations quarantine route scheduling standby",
+        "capabilities fairness misses models operations quarantine route scheduling sessions standby",
         "crates/core/src/route* crates/core/src/holders* crates/control coordinator/src/dispatch* "
         "coordinator/src/journal*",
     ),

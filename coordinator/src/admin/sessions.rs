@@ -35,11 +35,12 @@ pub(super) struct Sessions {
     working_set: WorkingSet,
     /// New sessions that wait now.
     waiting: u64,
-    /// The uncached prompt tokens that their tenants have queued.
-    waiting_tokens: u64,
+    /// Those of them that wait for compute, and not for the working set.
+    waiting_for_compute: u64,
     /// New sessions that got 429, since the gateways started.
     refused: u64,
     last_refused_ago_ms: Option<u64>,
+    last_refused_for_compute: bool,
 }
 
 impl WorkingSet {
@@ -68,9 +69,12 @@ impl Sessions {
             self.working_set = other.working_set;
         }
         self.waiting += other.waiting;
-        self.waiting_tokens += other.waiting_tokens;
+        self.waiting_for_compute += other.waiting_for_compute;
         self.refused += other.refused;
-        self.last_refused_ago_ms = self.last_refused_ago_ms.into_iter().chain(other.last_refused_ago_ms).min();
+        if other.last_refused_ago_ms.unwrap_or(u64::MAX) < self.last_refused_ago_ms.unwrap_or(u64::MAX) {
+            self.last_refused_ago_ms = other.last_refused_ago_ms;
+            self.last_refused_for_compute = other.last_refused_for_compute;
+        }
     }
 }
 
@@ -87,7 +91,8 @@ impl Admin {
         let of_model = |(model, queue): (&String, &QueueStats)| Sessions {
             working_set: WorkingSet::of(model, queue),
             waiting: queue.tenants.values().map(|tenant| tenant.held).sum(),
-            waiting_tokens: queue.tenants.values().filter(|tenant| tenant.held > 0).map(|tenant| tenant.waiting_tokens).sum(),
+            waiting_for_compute: queue.sessions.held_for_compute,
+            last_refused_for_compute: queue.sessions.last_refused_for_compute,
             refused: queue.sessions.refused,
             last_refused_ago_ms: if queue.sessions.refused > 0 { self.last_refused_ago_ms(model) } else { None },
         };
@@ -129,7 +134,7 @@ mod tests {
     #[test]
     fn the_working_set_counts_once_and_the_waits_of_gateways_add_up() {
         let informed = json!({"model": "m", "active": 4, "working_set_tokens": 650, "limit_tokens": 700, "capacity_tokens": 1000,
-            "waiting": 2, "waiting_tokens": 300, "refused": 5, "last_refused_ago_ms": 900});
+            "waiting": 2, "waiting_for_compute": 1, "refused": 5, "last_refused_ago_ms": 900, "last_refused_for_compute": true});
         let restarted = json!({"model": "m", "limit_tokens": null, "waiting": 1, "refused": 1, "last_refused_ago_ms": 40});
         let members = [
             json!({"sessions": [informed]}),
@@ -139,7 +144,7 @@ mod tests {
         ];
         let merged = json!(of_cluster(&members));
         let expected = json!({"model": "m", "active": 4, "working_set_tokens": 650, "limit_tokens": 700, "capacity_tokens": 1000,
-            "waiting": 5, "waiting_tokens": 600, "refused": 11, "last_refused_ago_ms": 40});
+            "waiting": 5, "waiting_for_compute": 2, "refused": 11, "last_refused_ago_ms": 40, "last_refused_for_compute": false});
         assert_eq!(merged[0], expected);
         assert_eq!(merged[1]["model"], "other");
         assert_eq!(merged[1]["limit_tokens"], Value::Null);

@@ -273,8 +273,8 @@ impl Call {
             Output::Token { index, .. } => record.token(now, choice, *index),
             Output::Finished { finish, .. } => record.finish(now, choice, if *finish == Finish::Stop { "stop" } else { "length" }),
             Output::Failed { kind: FailureKind::SlowClient, .. } => record.end_choice(now, choice, "cancelled"),
-            Output::Failed { kind, .. } => {
-                let code = ApiError::failed(*kind, "").code;
+            Output::Failed { kind, detail } => {
+                let code = ApiError::failed(*kind, detail).code;
                 record.error.get_or_insert(code);
                 record.end_choice(now, choice, code);
             }

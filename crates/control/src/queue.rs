@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Cluster, Node};
+use millrace_core::cluster::Cluster;
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{BlockHash, NodeId, RequestId};
 use millrace_core::message::{Role, SessionReport, TokenOut};
@@ -279,24 +279,6 @@ impl Gateway {
         self.routing.queues.change(self.served.name(), update);
     }
 
-    /// The blocks that the caches of usable nodes hold for sessions. A history is on the node that decoded it, and a pinned prefill
-    /// node has a copy at most. Shared storage has what the nodes have.
-    fn cache_blocks(&self, usable: &[&Node]) -> Option<u64> {
-        let mut decode_blocks = 0;
-        let mut prefill_blocks = 0;
-        let mut shared_blocks = 0;
-        for node in usable {
-            let cache = self.nodes.cache(node)?;
-            if self.may_decode(node) {
-                decode_blocks += cache.load.capacity_blocks;
-            } else {
-                prefill_blocks += cache.load.capacity_blocks;
-            }
-            shared_blocks = cache.shared_capacity_blocks.max(shared_blocks);
-        }
-        Some(decode_blocks.max(prefill_blocks).max(shared_blocks)).filter(|blocks| *blocks > 0)
-    }
-
     fn capacity(&self, now: Instant, cluster: &Cluster) -> Capacity {
         let mut capacity = Capacity { gateways: cluster.replicas().count(), ..Capacity::default() };
         capacity.split = self.candidates(now, cluster, &[]).1;
@@ -311,7 +293,9 @@ impl Gateway {
             capacity.has_shared_storage |= self.nodes.tiers(&node.name, node.epoch).is_some_and(|tiers| tiers.shared.is_some());
         }
         waiting.into_iter().for_each(|role| capacity.add_role(role));
-        capacity.cache_blocks = self.cache_blocks(&usable);
+        let caches = self.caches(&usable);
+        capacity.cache_blocks = caches.capacity_blocks();
+        capacity.memory_blocks = caches.memory_blocks();
         capacity
     }
 }

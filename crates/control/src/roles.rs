@@ -97,11 +97,12 @@ impl Gateway {
         Pools { demand, prefill_nodes, decode_nodes: nodes.len() - prefill_nodes, for_sessions, is_idle }
     }
 
-    fn caches(&self, nodes: &[&Node]) -> Caches {
+    pub(crate) fn caches(&self, nodes: &[&Node]) -> Caches {
         let mut caches = Caches::default();
         for node in nodes {
-            if let Some(cache) = self.nodes.cache(node) {
-                caches.add(node.role, self.may_decode(node), &cache);
+            match self.nodes.cache(node) {
+                Some(cache) => caches.add(node.role, self.may_decode(node), &cache),
+                None => caches.is_incomplete = true,
             }
         }
         caches

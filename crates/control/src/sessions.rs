@@ -126,8 +126,8 @@ pub struct SessionStats {
     pub held_blocks: u64,
     /// The sessions that wait here for compute, and not for the working set.
     pub held_for_compute: u64,
-    /// Those of the refused sessions that had waited for compute.
-    pub refused_for_compute: u64,
+    /// The last session that was refused had waited for compute.
+    pub last_refused_for_compute: bool,
 }
 
 #[derive(Debug, Default)]
@@ -138,6 +138,8 @@ pub(crate) struct Sessions {
     capacity: Capacity,
     /// When the working set last had no room for a session of the mean size.
     was_full: Option<Instant>,
+    /// When a turn was last known to run.
+    was_busy: Option<Instant>,
     updated: Option<Instant>,
     turns: u64,
     evicted: u64,
@@ -170,7 +172,7 @@ impl Sessions {
         record.client_id = prompt.client_id;
         record.is_continued = kind != Kind::OneShot && !(is_short && kind == Kind::New && prompt.client_id == 0);
         if record.is_continued {
-            record.keep_s = table.gaps.keep_s(self.capacity.refill());
+            record.keep_s = table.gaps.keep_s(now, self.capacity.refill());
             record.shared_blocks = record.shared_blocks.max(table.shared_blocks(record.session, prompt.hashes));
         }
         set_prompt(&mut record, prompt.hashes);
@@ -185,12 +187,21 @@ impl Sessions {
     }
 
     /// The turn runs, or is queued to.
-    pub fn begin(&mut self, turn: &Turn) {
+    pub fn begin(&mut self, now: Instant, turn: &Turn) {
+        self.was_busy = Some(now);
         self.forget_one_if_full();
         let mut session = Session::new(turn.record.clone(), Stage::Here(turn.request), turn.kind == Kind::Short);
         session.is_local = true;
         session.is_unreported = matches!(turn.kind, Kind::New | Kind::Returning);
+        session.awaits_first_token = turn.kind == Kind::New;
         self.change(turn.owner, |table| table.put(turn.arrived, session));
+    }
+
+    /// The turn's prompt is computed.
+    pub fn prefilled(&mut self, turn: &Turn) {
+        if turn.kind == Kind::New {
+            self.change(turn.owner, |table| table.prefilled(turn.record.session));
+        }
     }
 
     /// The turn has ended. One whose prompt was never computed has no KV to count.
@@ -200,6 +211,7 @@ impl Sessions {
 
     /// A node has reported a turn.
     pub fn hear(&mut self, now: Instant, report: SessionReport) {
+        self.was_busy = Some(now);
         self.forget_one_if_full();
         let stage = match report.idle_us {
             Some(idle_us) => Stage::Idle(now.checked_sub(Duration::from_micros(idle_us)).unwrap_or(now)),

@@ -14,15 +14,16 @@ const NEARLY_FULL_PERCENT: u64 = 90;
 pub(crate) struct Sessions {
     pub model: String,
     pub active: u64,
-    pub working_set_tokens: u64,
+    working_set_tokens: u64,
     limit_tokens: Option<u64>,
     capacity_tokens: u64,
-    /// New sessions that wait now, and their prompt tokens.
+    /// New sessions that wait now, and those of them that wait for compute.
     pub waiting: u64,
-    pub waiting_tokens: u64,
+    pub waiting_for_compute: u64,
     /// New sessions that got 429, since the gateways started.
     pub refused: u64,
     pub last_refused_ago_ms: Option<u64>,
+    pub last_refused_for_compute: bool,
 }
 
 impl Sessions {
@@ -33,11 +34,11 @@ impl Sessions {
         models
     }
 
-    pub(crate) fn limit_tokens(&self) -> u64 {
+    fn limit_tokens(&self) -> u64 {
         self.limit_tokens.unwrap_or(0)
     }
 
-    pub(crate) fn is_nearly_full(&self) -> bool {
+    fn is_nearly_full(&self) -> bool {
         self.percent() >= NEARLY_FULL_PERCENT
     }
 

@@ -3,6 +3,7 @@
 mod groups;
 mod placement;
 mod roles;
+mod sessions;
 mod windows;
 mod zones;
 

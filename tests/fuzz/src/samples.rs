@@ -259,6 +259,7 @@ fn session_frames(ticket: &Ticket) -> [Frame; 4] {
     details.reports_cache_use = true;
     let mut cache = CacheUse::default();
     cache.load.capacity_blocks = 100;
+    cache.load.memory_blocks = 50;
     cache.load.working_set_blocks = 60;
     cache.load.spare_blocks = 10;
     cache.load.eviction_age_us = 7;

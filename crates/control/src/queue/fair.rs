@@ -311,7 +311,7 @@ impl FairQueue {
         match pass {
             _ if is_held => {}
             Some(pass) => self.release(now, id, pass),
-            None => self.enqueue(id),
+            None => self.enqueue(now, id),
         }
         self.offer_on_arrival(now, id);
         self.dispatch(now);
@@ -334,6 +334,9 @@ impl FairQueue {
             let uncached = entry.tokens.saturating_sub(stats.cached_tokens);
             cost += i64::from(uncached) - i64::from(entry.uncached);
             (entry.uncached, entry.is_prefilled) = (uncached, true);
+            if let Some(turn) = &entry.turn {
+                self.sessions.prefilled(turn);
+            }
         }
         if let Some(account) = self.accounts.get_mut(&entry.tenant) {
             account.charge(cost);
@@ -500,8 +503,8 @@ impl FairQueue {
         is_light && !planted_queue(QueueBug::LightWaits)
     }
 
-    fn enqueue(&mut self, id: RequestId) {
-        self.begin_turn(id);
+    fn enqueue(&mut self, now: Instant, id: RequestId) {
+        self.begin_turn(now, id);
         self.unlist(id);
         let entry = self.entry(id);
         entry.stage = Stage::Waiting;
@@ -512,10 +515,10 @@ impl FairQueue {
     }
 
     /// A request's turn counts from when it leaves the held ones.
-    fn begin_turn(&mut self, id: RequestId) {
+    fn begin_turn(&mut self, now: Instant, id: RequestId) {
         let entry = &self.entries[&id];
         if let Some(turn) = entry.turn.as_ref().filter(|_| entry.stage == Stage::Held) {
-            self.sessions.begin(turn);
+            self.sessions.begin(now, turn);
         }
     }
 
@@ -560,7 +563,7 @@ impl FairQueue {
     fn release(&mut self, now: Instant, id: RequestId, pass: Pass) {
         let entry = &self.entries[&id];
         let was_oldest = self.accounts[&entry.tenant].waiting.keys().next() == Some(&entry.number);
-        self.begin_turn(id);
+        self.begin_turn(now, id);
         self.unlist(id);
         let entry = self.entries.get_mut(&id).expect("only known requests are released");
         (entry.stage, entry.names) = (Stage::Released(pass), Vec::new());

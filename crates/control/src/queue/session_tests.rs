@@ -14,9 +14,10 @@ use crate::sessions::{HOLD_MAX, Kind, SessionStats};
 const SECOND: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(250);
 const BLOCK_TOKENS: u32 = 1000;
-/// Ten sessions fill the caches. A first turn counts twice.
+/// Ten sessions fill the caches to their limit. A first turn counts twice.
 const HISTORY_BLOCKS: u32 = 100;
-const CACHE_BLOCKS: u64 = 1000;
+const LIMIT_BLOCKS: u64 = 1000;
+const CACHE_BLOCKS: u64 = 1087;
 
 /// A prompt that is `shared` blocks of a system prompt and `own` blocks of the conversation `chain`.
 #[derive(Clone, Copy, Default)]
@@ -58,6 +59,7 @@ impl Cluster {
             gateways: 3,
             nodes: 1,
             cache_blocks: Some(CACHE_BLOCKS),
+            memory_blocks: CACHE_BLOCKS,
             block_tokens: BLOCK_TOKENS,
             largest_pool_tokens: 400_000,
             measured: (1, 1000),
@@ -76,7 +78,7 @@ impl Cluster {
             cluster.grow(later(chain));
         }
         cluster.pass(TICK);
-        assert_eq!(cluster.stats(1).blocks, CACHE_BLOCKS);
+        assert_eq!((cluster.stats(1).blocks, cluster.stats(1).blocks_max), (LIMIT_BLOCKS, Some(LIMIT_BLOCKS)));
         cluster
     }
 
@@ -100,11 +102,11 @@ impl Cluster {
 
     /// Lets time pass while these sessions of the full cluster go on.
     fn pass_with(&mut self, time: Duration, chains: std::ops::RangeInclusive<u64>) {
-        for _ in 0..time.as_secs() {
+        for _ in 0..2 * time.as_secs() {
             for chain in chains.clone() {
                 self.turn(later(chain));
             }
-            self.pass(SECOND);
+            self.pass(SECOND / 2);
         }
     }
 
@@ -213,11 +215,14 @@ fn a_cached_system_prompt_is_no_history() {
 fn first_turns_without_an_id_are_sessions_while_most_have_a_second_turn() {
     let mut cluster = Cluster::new();
     let without_id = |ask| Ask { id: 0, ..ask };
-    assert_eq!(cluster.turn(without_id(first(1))), 0);
-    assert!(cluster.turn(Ask { gateway: 1, cached: HISTORY_BLOCKS / 2, ..without_id(later(1)) }) > 0);
-    assert_eq!(cluster.probe(Ask { gateway: 2, ..without_id(first(2)) }).0, Kind::New);
-    cluster.turn(without_id(first(3)));
-    assert_eq!(cluster.probe(Ask { gateway: 2, ..without_id(first(4)) }).0, Kind::OneShot);
+    for chain in 1..=3 {
+        assert_eq!(cluster.turn(without_id(first(chain))), 0);
+        assert!(cluster.turn(Ask { gateway: 1, cached: HISTORY_BLOCKS / 2, ..without_id(later(chain)) }) > 0);
+    }
+    cluster.pass(20 * SECOND);
+    assert_eq!(cluster.probe(Ask { gateway: 2, ..without_id(first(4)) }).0, Kind::New);
+    cluster.turn(without_id(first(5)));
+    assert_eq!(cluster.probe(Ask { gateway: 2, ..without_id(first(6)) }).0, Kind::OneShot);
 }
 
 #[test]
@@ -235,7 +240,7 @@ fn room_goes_to_the_session_that_has_waited_longest_at_any_gateway() {
     for gateways in [[0, 1, 2], [2, 1, 0], [1, 1, 1]] {
         let mut cluster = Cluster::full();
         let waiting = gateways.map(|gateway| {
-            let sent = cluster.send(Ask { gateway, ..first(20 + cluster.requests as u64) });
+            let sent = cluster.send(Ask { gateway, own: HISTORY_BLOCKS, ..first(20 + cluster.requests as u64) });
             cluster.pass_with(25 * SECOND, 1..=10);
             sent
         });
@@ -286,7 +291,7 @@ fn a_session_that_lost_its_history_waits_for_room_and_is_never_refused() {
         cluster.capacity.has_shared_storage = has_shared_storage;
         cluster.grow(later(11));
         cluster.grow(later(12));
-        cluster.pass(SECOND);
+        cluster.pass_with(SECOND, 1..=11);
         let slo = Limit { ttft: Some(SECOND), serves_late: false, is_clients: false };
         let sent = cluster.send(Ask { gateway: 1, cached: 0, limit: Some(slo), ..later(12) });
         assert_eq!(cluster.is_admitted(sent), has_shared_storage, "shared storage may have what the KV index lacks");
@@ -322,6 +327,21 @@ fn idle_sessions_and_cancelled_turns_reserve_nothing() {
 }
 
 #[test]
+fn a_cluster_whose_sessions_all_pause_takes_one_more() {
+    let mut cluster = Cluster::new();
+    let parent = Ask { own: 390, cached: 389, ..later(1) };
+    for chain in [1, 2] {
+        cluster.turn(Ask { id: chain, chain, ..parent });
+    }
+    let sub_agents = [20, 21].map(|chain| cluster.send(first(chain)));
+    cluster.pass(3 * SECOND);
+    assert_eq!(sub_agents.map(|sent| cluster.is_admitted(sent)), [false, false]);
+    cluster.pass(2 * SECOND);
+    assert!(cluster.stats(0).blocks > LIMIT_BLOCKS);
+    assert_eq!(sub_agents.map(|sent| cluster.is_admitted(sent)), [true, false]);
+}
+
+#[test]
 fn a_turn_whose_node_falls_silent_leaves_the_working_set() {
     let mut cluster = Cluster::new();
     let sent = cluster.send(first(1));
@@ -338,14 +358,14 @@ fn a_turn_whose_node_falls_silent_leaves_the_working_set() {
 fn new_sessions_wait_while_running_ones_queue_for_compute() {
     let mut cluster = Cluster::full();
     cluster.capacity.cache_blocks = Some(100 * CACHE_BLOCKS);
-    cluster.pass(TICK);
+    cluster.pass_with(3 * SECOND, 1..=10);
     assert_eq!(cluster.probe(first(20)), (Kind::New, true));
     let queueing: Vec<_> = (1..=10).map(|chain| cluster.send(later(chain))).collect();
     cluster.pass(10 * SECOND);
     let sent = cluster.send(first(21));
     assert_eq!(cluster.probe(Ask { tenant: "b", ..first(22) }), (Kind::New, true));
     cluster.pass(HOLD_MAX);
-    assert!(cluster.refusal(sent).unwrap().contains("wait for compute"));
+    assert!(cluster.refusal(sent).unwrap().contains("all the compute"));
     for (gateway, id) in queueing {
         cluster.gateways[gateway].close(cluster.now, id);
     }

@@ -35,6 +35,8 @@ pub(crate) struct Capacity {
     pub waiting_each: u32,
     /// The blocks that the caches hold for sessions; `None` while a node does not report its cache.
     pub cache_blocks: Option<u64>,
+    /// The blocks that their pools hold without storage.
+    pub memory_blocks: u64,
     pub block_tokens: u32,
     pub largest_pool_tokens: u64,
     pub has_shared_storage: bool,

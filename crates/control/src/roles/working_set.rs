@@ -1,4 +1,4 @@
-//! How many nodes the sessions of a model need for their KV, for the autoscaler.
+//! What a model's caches hold for sessions, and how many nodes the sessions need, for the autoscaler.
 
 use millrace_core::message::{CacheUse, Role};
 
@@ -7,8 +7,6 @@ use crate::queue::QueueStats;
 /// The share of the working set's limit that recommended pool sizes aim at, in percent. At the limit that asks for a quarter more
 /// nodes, which is well above the 10 % that Kubernetes ignores.
 const TARGET_PERCENT: u128 = 80;
-/// Admission counts a new session with the growth that it expects, which is this many times the prompt.
-const NEW_SESSION_FACTOR: u64 = 2;
 
 /// A number of nodes for the pool of each certificate's role. An autoscaler changes those pools, whatever roles their nodes have now.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -17,18 +15,22 @@ pub(super) struct PoolSizes {
     pub(super) decode: u32,
 }
 
-/// The caches of a model's usable nodes. As in admission, the capacity is the largest of these three.
+/// The caches of a model's usable nodes. A history is on the node that decoded it, a pinned prefill node has a copy at most, and shared
+/// storage has what the nodes have. So the capacity is the largest of the three.
 #[derive(Debug, Default)]
-pub(super) struct Caches {
+pub(crate) struct Caches {
     decoding: NodeGroup,
     prefill_only: NodeGroup,
     shared_blocks: u64,
+    /// A node has not reported its cache.
+    pub(super) is_incomplete: bool,
 }
 
 #[derive(Debug, Default)]
 struct NodeGroup {
     nodes: PoolSizes,
     blocks: u64,
+    memory_blocks: u64,
 }
 
 impl Caches {
@@ -39,7 +41,19 @@ impl Caches {
             _ => group.nodes.decode += 1,
         }
         group.blocks = group.blocks.saturating_add(cache.load.capacity_blocks);
+        group.memory_blocks = group.memory_blocks.saturating_add(cache.load.memory_blocks);
         self.shared_blocks = self.shared_blocks.max(cache.shared_capacity_blocks);
+    }
+
+    /// `None` without nodes, and while one has not reported its cache.
+    pub(crate) fn capacity_blocks(&self) -> Option<u64> {
+        let blocks = self.decoding.blocks.max(self.prefill_only.blocks).max(self.shared_blocks);
+        (blocks > 0 && !self.is_incomplete).then_some(blocks)
+    }
+
+    /// The capacity without disks and shared storage.
+    pub(crate) fn memory_blocks(&self) -> u64 {
+        self.decoding.memory_blocks.max(self.prefill_only.memory_blocks)
     }
 
     /// The pools that would hold the sessions of `queue`. Both scale by one factor, so the sessions fit even if their caches differ.
@@ -60,16 +74,14 @@ impl Caches {
 fn needed_capacity_blocks(queue: &QueueStats) -> u128 {
     let sessions = &queue.sessions;
     let Some(limit_blocks) = sessions.blocks_max.filter(|blocks| *blocks > 0) else { return 0 };
-    let waiting_tokens: u64 = queue.tenants.values().filter(|tenant| tenant.held > 0).map(|tenant| tenant.waiting_tokens).sum();
-    let waiting_blocks = NEW_SESSION_FACTOR * waiting_tokens.div_ceil(sessions.block_tokens.max(1).into());
-    let blocks = u128::from(sessions.blocks + waiting_blocks.min(limit_blocks));
+    let blocks = u128::from(sessions.blocks + sessions.held_blocks.min(limit_blocks));
     (blocks * u128::from(sessions.capacity_blocks) * 100).div_ceil(u128::from(limit_blocks) * TARGET_PERCENT)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::queue::{SessionStats, TenantStats};
+    use crate::queue::SessionStats;
 
     /// The pools of a cluster whose limit is half its capacity.
     #[derive(Clone, Copy)]
@@ -106,47 +118,42 @@ mod tests {
         }
 
         fn limit_blocks(&self) -> u64 {
-            let caches = self.caches();
-            caches.decoding.blocks.max(caches.prefill_only.blocks).max(caches.shared_blocks) / 2
+            self.caches().capacity_blocks().unwrap() / 2
         }
 
-        fn pools_for(&self, blocks: u64, tenant: TenantStats) -> PoolSizes {
+        fn pools_for(&self, blocks: u64, held_blocks: u64) -> PoolSizes {
             let limit_blocks = self.limit_blocks();
             let sessions = SessionStats {
                 blocks,
                 blocks_max: Some(limit_blocks),
                 capacity_blocks: 2 * limit_blocks,
-                block_tokens: 16,
+                held_blocks,
                 ..SessionStats::default()
             };
-            self.caches().pools_for(&QueueStats { sessions, tenants: [("a".to_owned(), tenant)].into(), ..QueueStats::default() })
+            self.caches().pools_for(&QueueStats { sessions, ..QueueStats::default() })
         }
-    }
-
-    fn held(prompt_blocks: u64) -> TenantStats {
-        TenantStats { waiting: 1, held: 1, waiting_tokens: 16 * prompt_blocks, ..TenantStats::default() }
     }
 
     #[test]
     fn sessions_beyond_the_limit_ask_for_more_nodes() {
-        assert_eq!(FOUR.pools_for(800, held(0)), sizes(0, 4));
-        assert_eq!(FOUR.pools_for(1000, held(0)), sizes(0, 5));
-        assert_eq!(FOUR.pools_for(300, held(351)), sizes(0, 6), "one large session does not fit");
-        assert_eq!(FOUR.pools_for(1000, held(1_000_000)), sizes(0, 10), "a flood adds one limit");
+        assert_eq!(FOUR.pools_for(800, 0), sizes(0, 4));
+        assert_eq!(FOUR.pools_for(1000, 0), sizes(0, 5));
+        assert_eq!(FOUR.pools_for(300, 702), sizes(0, 6), "one large session does not fit");
+        assert_eq!(FOUR.pools_for(1000, 1_000_000), sizes(0, 10), "a flood adds one limit");
     }
 
     #[test]
     fn only_sessions_count() {
-        assert_eq!(FOUR.pools_for(0, TenantStats { held: 0, ..held(5000) }), sizes(0, 0));
+        assert_eq!(FOUR.pools_for(0, 0), sizes(0, 0));
         assert_eq!(FOUR.caches().pools_for(&QueueStats::default()), sizes(0, 0), "the limit is unknown");
     }
 
     #[test]
     fn only_nodes_that_add_capacity_are_asked_for() {
-        assert_eq!(Fleet { nodes: sizes(2, 4), is_pinned: true, ..FOUR }.pools_for(1000, held(0)), sizes(0, 5));
+        assert_eq!(Fleet { nodes: sizes(2, 4), is_pinned: true, ..FOUR }.pools_for(1000, 0), sizes(0, 5));
         let with_storage = Fleet { shared_blocks: 4000, ..FOUR };
-        assert_eq!(with_storage.pools_for(1600, held(0)), sizes(0, 0));
-        assert_eq!(with_storage.pools_for(2000, held(0)), sizes(0, 10), "the nodes must outgrow the storage");
+        assert_eq!(with_storage.pools_for(1600, 0), sizes(0, 0));
+        assert_eq!(with_storage.pools_for(2000, 0), sizes(0, 10), "the nodes must outgrow the storage");
     }
 
     #[test]
@@ -164,7 +171,7 @@ mod tests {
     fn assert_settles(mut fleet: Fleet, blocks: u64) {
         for _ in 0..50 {
             let before = fleet.nodes;
-            let needed = fleet.pools_for(blocks, held(0));
+            let needed = fleet.pools_for(blocks, 0);
             fleet.nodes = sizes(needed.prefill.max(1), needed.decode.max(1));
             assert!(fleet.limit_blocks() * 80 >= blocks * 100, "{blocks} blocks: {before:?} to {needed:?}");
             if fleet.nodes == before {

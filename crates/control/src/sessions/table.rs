@@ -17,6 +17,8 @@ const MEMORY: Duration = Duration::from_secs(4 * 3600);
 const SILENCE_MAX: Duration = Duration::from_micros(2 * CacheUse::REPEAT_US);
 /// The time over which the share of queueing sessions is averaged.
 const QUEUEING_WINDOW: Duration = Duration::from_secs(10);
+/// So many first turns without an id are taken to have had no second, so that one conversation does not decide.
+const ONE_SHOTS_ASSUMED: u32 = 2;
 /// The counts of first turns halve at this many, so that they follow a change of workload.
 const FIRST_TURNS_MAX: u32 = 256;
 
@@ -41,6 +43,8 @@ pub(super) struct Session {
     pub is_local: bool,
     /// This gateway has admitted it, and no node has told the other gateways yet.
     pub is_unreported: bool,
+    /// Its first turn runs here, and has no token yet.
+    pub awaits_first_token: bool,
     /// Its last turn ended here before its prompt was computed.
     pub was_refused: bool,
     /// Its pause has been counted as one that never ended.
@@ -50,7 +54,17 @@ pub(super) struct Session {
 impl Session {
     pub const fn new(record: SessionTurn, stage: Stage, is_short: bool) -> Self {
         let is_active = record.is_continued;
-        Self { record, stage, is_short, is_active, is_local: false, is_unreported: false, was_refused: false, is_abandoned: false }
+        Self {
+            record,
+            stage,
+            is_short,
+            is_active,
+            is_local: false,
+            is_unreported: false,
+            awaits_first_token: false,
+            was_refused: false,
+            is_abandoned: false,
+        }
     }
 
     /// When time next changes it.
@@ -70,7 +84,10 @@ impl Session {
         }
         let mut usage = Usage::of_active(&self.record, self.is_unreported);
         usage.local = self.is_local.into();
-        usage.first_turns = u64::from(self.record.turn == 0 && !self.is_short && !matches!(self.stage, Stage::Idle(_)));
+        if self.awaits_first_token {
+            usage.first_turns = 1;
+            usage.first_turn_blocks = self.record.own_blocks.into();
+        }
         usage
     }
 }
@@ -144,7 +161,7 @@ impl Table {
     /// Whether a first turn is taken for a session's. One with an id is, unless ids have proved to mean nothing.
     pub fn expects_second_turn(&self, has_id: bool) -> bool {
         let FirstTurns { ended, continued } = self.first_turns[usize::from(has_id)];
-        if has_id { ended < FIRST_TURNS_MAX / 2 || 8 * continued >= ended } else { 2 * continued > ended }
+        if has_id { ended < FIRST_TURNS_MAX / 2 || 8 * continued >= ended } else { 2 * continued > ended + ONE_SHOTS_ASSUMED }
     }
 
     pub fn idle_sessions(&self) -> usize {
@@ -160,7 +177,7 @@ impl Table {
             if session.is_local {
                 self.count_pause(now, before);
             }
-            self.growth.note_turn(&before.record, &session.record);
+            self.growth.note_turn(&before.record, &session.record, before.is_active || !self.gaps.is_settled(now));
         }
         let has_ended = matches!(session.stage, Stage::Idle(_));
         let had_ended = before.is_some_and(|before| matches!(before.stage, Stage::Idle(_)));
@@ -192,10 +209,15 @@ impl Table {
         session.is_active &= is_computed;
         session.was_refused = !is_computed;
         session.is_unreported = false;
+        session.awaits_first_token = false;
         // A first turn that was refused is a first turn again when it is retried.
         if is_computed || session.record.turn > 0 {
             self.put(now, session);
         }
+    }
+
+    pub fn prefilled(&mut self, number: u64) {
+        self.edit(number, |session| session.awaits_first_token = false);
     }
 
     pub fn deactivate(&mut self, number: u64) {
@@ -223,6 +245,9 @@ impl Table {
                 session.stage = Stage::Idle(deadline);
             } else if session.is_active {
                 session.is_active = false;
+                if self.gaps.is_settled(now) {
+                    self.growth.note_end(&session.record);
+                }
             } else if session.record.is_continued && !session.is_abandoned {
                 session.is_abandoned = true;
                 if session.is_local {
@@ -238,8 +263,8 @@ impl Table {
     fn count_pause(&mut self, now: Instant, before: &Session) {
         match before.stage {
             Stage::Idle(_) if before.is_abandoned => {}
-            Stage::Idle(ended) => self.gaps.returned(now.saturating_duration_since(ended)),
-            Stage::Here(_) | Stage::Elsewhere(_) => self.gaps.returned(Duration::ZERO),
+            Stage::Idle(ended) => self.gaps.returned(now, now.saturating_duration_since(ended)),
+            Stage::Here(_) | Stage::Elsewhere(_) => self.gaps.returned(now, Duration::ZERO),
         }
     }
 

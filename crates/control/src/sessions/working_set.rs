@@ -35,8 +35,9 @@ pub(super) struct Usage {
     pub active: u64,
     /// Sessions whose last turn came through this gateway.
     pub local: u64,
-    /// Long first turns that have not ended.
+    /// First turns of this gateway that have no token yet, and their own blocks.
     pub first_turns: u64,
+    pub first_turn_blocks: u64,
     /// The working set, and its part that the other gateways have not heard of.
     pub blocks: u64,
     pub unreported_blocks: u64,
@@ -73,6 +74,11 @@ impl Usage {
         self
     }
 
+    /// Whether young sessions will add more than the older ones that end will make up for.
+    pub const fn is_growing(&self) -> bool {
+        self.growth_blocks > self.grown_histories / ENDING_DIVISOR
+    }
+
     pub fn add(&mut self, other: &Self) {
         self.combine(other, |own, other| own + other);
         self.squared_histories += other.squared_histories;
@@ -93,6 +99,7 @@ impl Usage {
         self.active = combine(self.active, other.active);
         self.local = combine(self.local, other.local);
         self.first_turns = combine(self.first_turns, other.first_turns);
+        self.first_turn_blocks = combine(self.first_turn_blocks, other.first_turn_blocks);
         self.blocks = combine(self.blocks, other.blocks);
         self.unreported_blocks = combine(self.unreported_blocks, other.unreported_blocks);
         self.histories = combine(self.histories, other.histories);
@@ -101,7 +108,7 @@ impl Usage {
     }
 }
 
-/// The mean blocks that a turn adds to one of a tenant's young sessions.
+/// The mean blocks that a turn adds to one of a tenant's young sessions. A session that ends takes all its blocks away.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Growth {
     turn_blocks: f64,
@@ -109,11 +116,18 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    pub fn note_turn(&mut self, before: &SessionTurn, record: &SessionTurn) {
+    /// A session has a further turn. If it had left the working set, it brings its blocks back.
+    pub fn note_turn(&mut self, before: &SessionTurn, record: &SessionTurn, was_active: bool) {
         if young_turns(before) > 0 {
-            let added_blocks = prompt_blocks(record) as f64 - prompt_blocks(before) as f64;
-            self.samples = SAMPLES_MAX.min(self.samples + 1);
-            self.turn_blocks += (added_blocks - self.turn_blocks) / f64::from(self.samples);
+            let returned_blocks = if was_active || !before.is_continued { 0 } else { before.own_blocks };
+            self.add(prompt_blocks(record) as f64 - prompt_blocks(before) as f64 + f64::from(returned_blocks));
+        }
+    }
+
+    /// A session has left the working set.
+    pub fn note_end(&mut self, record: &SessionTurn) {
+        if young_turns(record) > 0 {
+            self.add(-f64::from(record.own_blocks));
         }
     }
 
@@ -123,5 +137,10 @@ impl Growth {
         let measured_share = (f64::from(self.samples) / GUESS_SAMPLES).min(1.0);
         let turn_blocks = measured_share * self.turn_blocks + (1.0 - measured_share) * guess;
         (young_turns(record) as f64 * turn_blocks) as u32
+    }
+
+    fn add(&mut self, blocks: f64) {
+        self.samples = SAMPLES_MAX.min(self.samples + 1);
+        self.turn_blocks += (blocks - self.turn_blocks) / f64::from(self.samples);
     }
 }

@@ -82,7 +82,8 @@ impl Node {
         let (clock, oldest_use) = pool.clock_and_oldest_use();
         let mut load = CacheLoad::default();
         load.working_set_blocks = self.sessions.working_set_blocks(self.now);
-        load.capacity_blocks = u64::from(stats.total - stats.pinned);
+        load.memory_blocks = u64::from(stats.total - stats.pinned);
+        load.capacity_blocks = load.memory_blocks;
         load.spare_blocks = u64::from(pool.spare_blocks());
         load.eviction_age_us = self.cache_use.pool_ages.age_us(self.now, clock, oldest_use);
         if let Some(disk) = self.tiers.store(Medium::Disk).filter(|disk| disk.capacity_blocks() > load.capacity_blocks) {

@@ -7,6 +7,8 @@ use crate::message::CacheLoad;
 
 /// Recomputing also delays the node's other requests, so it counts this many times.
 const RECOMPUTE_WEIGHT: f64 = 2.0;
+/// The same for a history that leaves the pool and is read again from the disk.
+const RELOAD_WEIGHT: f64 = 1.0;
 /// Half of the histories that have been idle for this long are taken to return.
 const HALF_RETURN_US: f64 = 30e6;
 /// Even a very old history may return. This share exceeds [`super::TIE_PERCENT`], so a cache with room wins against a full one.
@@ -24,12 +26,19 @@ pub(super) struct Eviction {
 impl Eviction {
     /// For a prompt of `prompt_blocks` blocks, of which the cache lacks `added_blocks`.
     pub(super) fn of(cache: &CacheLoad, added_blocks: u64, prompt_blocks: u64, is_session: bool) -> Self {
-        let evicted = added_blocks.saturating_sub(cache.spare_blocks) as f64 / prompt_blocks.max(1) as f64;
+        let share = |blocks: u64| blocks as f64 / prompt_blocks.max(1) as f64;
+        let pressure = |capacity_blocks: u64| {
+            let filled = cache.working_set_blocks.saturating_add(added_blocks) as f64 / capacity_blocks.max(1) as f64;
+            filled * filled
+        };
         let returning = HALF_RETURN_US / (HALF_RETURN_US + cache.eviction_age_us as f64);
-        let passing = evicted * (EVICTION_MIN + RECOMPUTE_WEIGHT * returning);
+        let mut passing = share(added_blocks.saturating_sub(cache.spare_blocks)) * (EVICTION_MIN + RECOMPUTE_WEIGHT * returning);
         // The node that has the history is charged too, so that sessions move away from a node that is far fuller than the others.
-        let filled = cache.working_set_blocks.saturating_add(added_blocks) as f64 / cache.capacity_blocks.max(1) as f64;
-        let crowding = if is_session { RECOMPUTE_WEIGHT * filled * filled } else { 0.0 };
-        Self { passing, staying: passing + crowding }
+        let mut crowding = RECOMPUTE_WEIGHT * pressure(cache.capacity_blocks);
+        if cache.memory_blocks < cache.capacity_blocks {
+            passing += RELOAD_WEIGHT * share(added_blocks) * pressure(cache.memory_blocks).min(1.0);
+            crowding += RELOAD_WEIGHT * pressure(cache.memory_blocks).sqrt();
+        }
+        Self { passing, staying: if is_session { passing + crowding } else { passing } }
     }
 }

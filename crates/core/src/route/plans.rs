@@ -1,5 +1,7 @@
 //! The plans that are possible for a request: a node for its prompt and one for its sequence, which may be the same.
 //! Roles, pins, pool sizes and zones are applied here, and each plan is predicted once.
+//!
+//! Roles follow compute. Once sessions crowd the caches of all decode nodes, a prefill node that is not pinned may keep one too.
 
 use alloc::vec::Vec;
 
@@ -75,6 +77,9 @@ impl<'a> Plans<'a> {
         let (decoders, needed) = self.decoders();
         let mut keepers = decoders.clone();
         keepers.extend(self.matching(|node| policy == Policy::Auto && node.holds(needed) && self.may_keep(node)));
+        if policy == Policy::Auto && self.context.goal.is_session && decoders.iter().all(|at| nodes[*at].is_crowded()) {
+            keepers.extend(self.matching(|node| node.candidate.lends && node.holds(needed)));
+        }
         keepers.sort_unstable();
         keepers.dedup();
         keepers.retain(|at| self.may_prefill(&nodes[*at]));

@@ -42,6 +42,8 @@ const STALLED_PERIODS: f64 = 2.0;
 const PAUSE_US: f64 = 750_000.0;
 /// The factor on the predicted time of a fetch, which also waits for whatever else its holder sends.
 const FETCH_HEADROOM: u64 = 2;
+/// The share of a cache above which its sessions crowd it.
+const CROWDED_PERCENT: u32 = 70;
 /// The weight of a wait for blocks. The sequences that hold them tend to have the longer answers.
 const BLOCK_WAIT_PERCENT: u32 = 150;
 
@@ -410,6 +412,11 @@ impl<'a> Terms<'a> {
     /// Whether it could take the sequence now.
     pub(super) const fn takes(&self) -> bool {
         self.has_blocks && self.has_row_and_time
+    }
+
+    /// Whether sessions take most of its cache.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.candidate.cache.is_some_and(|cache| cache.working_set_blocks > percent(cache.capacity_blocks, CROWDED_PERCENT))
     }
 
     /// Whether a request already waits there for blocks.

@@ -7,13 +7,9 @@ use crate::sessions::Sessions;
 
 /// A refusal longer ago is history, milliseconds.
 const REFUSAL_MS_MAX: u64 = 60_000;
-/// Admission counts a new session with the growth that it expects, which is this many times the prompt.
-const NEW_SESSION_FACTOR: u64 = 2;
 
 const MEMORY_CURE: &str = "add nodes, host memory (--kv-host-size, or --kv-cache-size on a CPU) or storage (--kv-disk, --kv-shared); `millload size` says how much";
-const COMPUTE_CURE: &str = "add nodes or use faster ones, since a larger cache would not help; `millload size` says how many";
-const PAST_CURE: &str =
-    "the 429's message names what was short, KV cache or compute; if it recurs, `millload size` says what to add";
+const COMPUTE_CURE: &str = "add nodes or use faster ones; `millload size` says how many";
 
 /// One check for each model in `status` that has sessions.
 pub(super) fn checks(status: &Value) -> Vec<Check> {
@@ -26,12 +22,12 @@ fn check(sessions: &Sessions) -> Option<Check> {
         let detail = format!("{}: {usage}", sessions.model);
         return (sessions.active > 0).then(|| Check { name: "sessions".into(), verdict: Verdict::Ok, detail, cure: None });
     };
-    let (cause, cure) = if lacks_memory(sessions) {
-        ("the KV cache has no space for more sessions", MEMORY_CURE)
+    let (cause, cure) = if lacks_compute(sessions) {
+        ("other sessions need all the compute", COMPUTE_CURE)
     } else if sessions.waiting > 0 {
-        ("the KV cache has space, but running sessions queue for compute", COMPUTE_CURE)
+        ("the KV cache has no space for more sessions", MEMORY_CURE)
     } else {
-        ("none waits now", PAST_CURE)
+        ("the KV cache had no space for it", MEMORY_CURE)
     };
     let detail = format!("{}: {symptoms}; {cause}: {usage}", sessions.model);
     Some(Check { name: "sessions".into(), verdict: Verdict::Warn, detail, cure: Some(cure.into()) })
@@ -49,12 +45,9 @@ fn symptoms(sessions: &Sessions) -> Option<String> {
     (!symptoms.is_empty()).then(|| symptoms.join(", and "))
 }
 
-/// Whether the working set is near its limit, or has no space for a typical running or waiting session.
-fn lacks_memory(sessions: &Sessions) -> bool {
-    let running_tokens = sessions.working_set_tokens / sessions.active.max(1);
-    let waiting_tokens = NEW_SESSION_FACTOR * sessions.waiting_tokens / sessions.waiting.max(1);
-    let free_tokens = sessions.limit_tokens().saturating_sub(sessions.working_set_tokens);
-    sessions.is_nearly_full() || free_tokens < running_tokens.max(waiting_tokens)
+/// What the gateways say that most sessions wait for, or else what the last refused one had waited for.
+fn lacks_compute(sessions: &Sessions) -> bool {
+    if sessions.waiting > 0 { 2 * sessions.waiting_for_compute > sessions.waiting } else { sessions.last_refused_for_compute }
 }
 
 fn counted(count: u64, noun: &str) -> String {
@@ -79,7 +72,7 @@ mod tests {
 
     #[test]
     fn a_full_working_set_is_named_with_its_figures() {
-        let check = check_of(950, json!({"waiting": 1, "waiting_tokens": 200, "refused": 7, "last_refused_ago_ms": 3200}));
+        let check = check_of(950, json!({"waiting": 1, "refused": 7, "last_refused_ago_ms": 3200}));
         assert_eq!(check.verdict, Verdict::Warn);
         assert_eq!(
             check.detail,
@@ -90,13 +83,12 @@ mod tests {
 
     #[test]
     fn the_cure_follows_the_cause() {
-        let refused = json!({"refused": 1, "last_refused_ago_ms": 0});
+        let refused = |for_compute| json!({"refused": 1, "last_refused_ago_ms": 0, "last_refused_for_compute": for_compute});
         let cases = [
-            (950, refused.clone(), MEMORY_CURE),
-            (820, refused.clone(), MEMORY_CURE),
-            (600, json!({"waiting": 2, "waiting_tokens": 500}), MEMORY_CURE),
-            (300, json!({"waiting": 20, "waiting_tokens": 2000}), COMPUTE_CURE),
-            (300, refused, PAST_CURE),
+            (300, refused(false), MEMORY_CURE),
+            (950, refused(true), COMPUTE_CURE),
+            (600, json!({"waiting": 3, "waiting_for_compute": 1}), MEMORY_CURE),
+            (950, json!({"waiting": 3, "waiting_for_compute": 2}), COMPUTE_CURE),
         ];
         for (working_set_tokens, sessions, cure) in cases {
             assert_eq!(check_of(working_set_tokens, sessions).cure.as_deref(), Some(cure));

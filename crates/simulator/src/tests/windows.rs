@@ -129,7 +129,8 @@ fn as_many_sequences_decode_together_as_fit_with_their_windows() {
 
 #[test]
 fn each_tier_keeps_as_many_histories_as_its_bytes_allow() {
-    let tiers: [(&str, fn(&mut Setup, u64)); 2] =
+    type Resize = fn(&mut Setup, u64);
+    let tiers: [(&str, Resize); 2] =
         [("host", |setup, bytes| setup.host_bytes = Some(bytes)), ("disk", |setup, bytes| setup.disk_bytes = bytes)];
     for case in cases() {
         for (tier, resize) in tiers {

@@ -62,6 +62,8 @@ impl SessionReport {
 pub struct CacheLoad {
     /// The blocks that the cache holds, without pinned ones.
     pub capacity_blocks: u64,
+    /// The blocks that the pool alone holds.
+    pub memory_blocks: u64,
     /// The blocks of the node's running sessions and of those that are expected back.
     pub working_set_blocks: u64,
     /// The blocks that the cache can take without evicting a history.

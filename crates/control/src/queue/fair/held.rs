@@ -23,12 +23,12 @@ pub(super) struct Hold {
 }
 
 impl Entry {
-    /// The share of its longest wait that has passed.
-    fn held_share(&self, now: Instant, hold: Hold) -> f64 {
+    /// How much longer it may be held.
+    fn patience(&self, now: Instant, hold: Hold) -> Duration {
         if planted_queue(QueueBug::HeldForGood) {
-            return 0.0;
+            return HOLD_MAX;
         }
-        if hold.longest.is_zero() { 1.0 } else { now.saturating_duration_since(self.arrived).div_duration_f64(hold.longest) }
+        hold.longest.saturating_sub(now.saturating_duration_since(self.arrived))
     }
 }
 
@@ -53,7 +53,7 @@ impl FairQueue {
     pub fn admit_session(&mut self, now: Instant, id: RequestId) {
         if self.is_held(id) {
             self.end_hold(now, id);
-            self.enqueue(id);
+            self.enqueue(now, id);
             self.dispatch(now);
         }
     }
@@ -61,15 +61,16 @@ impl FairQueue {
     /// The reason for the client, once a new session has waited for as long as it may. The caller ends the request.
     pub fn refuse_session(&mut self, now: Instant, id: RequestId) -> Option<String> {
         let entry = self.entries.get(&id)?;
-        let hold = entry.hold.filter(|hold| entry.held_share(now, *hold) >= 1.0)?;
-        if entry.turn.as_ref()?.kind != Kind::New || hold.obstacle == Obstacle::FirstTurns {
+        entry.hold.filter(|hold| entry.patience(now, *hold).is_zero())?;
+        let turn = entry.turn.as_ref().filter(|turn| turn.kind == Kind::New);
+        let Some(obstacle) = turn.and_then(|turn| self.sessions.obstacle(now, turn, Duration::ZERO)) else {
             self.admit_session(now, id);
             return None;
-        }
+        };
         self.totals.sessions.refused += 1;
-        self.totals.sessions.refused_for_compute += u64::from(hold.obstacle != Obstacle::WorkingSet);
+        self.totals.sessions.last_refused_for_compute = obstacle != Obstacle::WorkingSet;
         let waited_s = now.saturating_duration_since(entry.arrived).as_secs_f64();
-        Some(format!("{}; the request waited for {waited_s:.1} s", hold.obstacle.reason()))
+        Some(format!("{}; the request waited for {waited_s:.1} s", obstacle.reason()))
     }
 
     /// `Some` if a request that has just arrived must wait for its session.
@@ -78,9 +79,6 @@ impl FairQueue {
         if arrival.is_granted || entry.is_resumed || self.fits_nowhere(arrival) {
             return None;
         }
-        let obstacle = self.sessions.obstacle(now, turn, 0.0).or_else(|| self.obstacle_ahead(turn))?;
-        self.sessions.hold(turn);
-        self.totals.sessions.delayed += 1;
         let slo = arrival.limit.filter(|limit| !limit.serves_late).and_then(|limit| limit.ttft);
         let longest = match (slo, entry.due) {
             _ if turn.kind == Kind::New && self.accounts[&entry.tenant].held >= HELD_MAX => Duration::ZERO,
@@ -89,7 +87,11 @@ impl FairQueue {
             (Some(slo), None) => slo / 2,
             (None, _) => HOLD_MAX,
         };
-        Some(Hold { longest: longest.min(HOLD_MAX), obstacle })
+        let longest = longest.min(HOLD_MAX);
+        let obstacle = self.sessions.obstacle(now, turn, longest).or_else(|| self.obstacle_ahead(turn))?;
+        self.sessions.hold(turn);
+        self.totals.sessions.delayed += 1;
+        Some(Hold { longest, obstacle })
     }
 
     /// Lets held sessions into the queue. Returning sessions go first, then those of the tenant with the smallest working set, each
@@ -103,16 +105,16 @@ impl FairQueue {
         for id in held {
             let entry = &self.entries[&id];
             let (Some(turn), Some(hold)) = (&entry.turn, entry.hold) else { continue };
-            let waited = entry.held_share(now, hold);
-            let obstacle = blocked.get(&turn.owner).copied().or_else(|| self.sessions.obstacle(now, turn, waited));
+            let patience = entry.patience(now, hold);
+            let obstacle = blocked.get(&turn.owner).copied().or_else(|| self.sessions.obstacle(now, turn, patience));
             let Some(obstacle) = obstacle else {
                 self.end_hold(now, id);
-                self.enqueue(id);
+                self.enqueue(now, id);
                 continue;
             };
             blocked.insert(turn.owner, obstacle);
             self.entry(id).hold = Some(Hold { obstacle, ..hold });
-            if waited >= 1.0 {
+            if patience.is_zero() {
                 self.released.push(id);
             }
         }

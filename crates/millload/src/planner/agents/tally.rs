@@ -100,7 +100,9 @@ impl<'a> Tally<'a> {
         self.now_ns = record.end_ns;
         self.counts.turns += 1;
         self.counts.turns_missed += usize::from(!good(record, &self.about.slo(record.class)));
-        if self.plan.requests[at].turn == 0 {
+        // Sessions may wait during the warm-up, until the gateways have seen how sessions grow and end.
+        let is_measured = self.begin_ns.is_some_and(|begin_ns| record.due_ns >= begin_ns);
+        if self.plan.requests[at].turn == 0 && is_measured {
             let compute_ns = record.server.as_ref().map_or(0, |server| server.compute_us * 1000);
             self.add_wait(record, if record.ok() { record.first_ns.saturating_sub(compute_ns) } else { record.end_ns });
         }
