@@ -35,6 +35,9 @@ NOT_TOLD = "--set slo.ttft_ms=0 --set slo.tpot_ms=0"
 OPEN = [29, 40, 52, 64, 87, 116]
 # A run has at least so many sessions for each open one, so that all users are busy for about a session's life.
 SESSIONS_PER_USER = 1.5
+# Under an SLO, each user beyond those that fit gives a session up every few minutes, and takes the next.
+FITTING_USERS = 48
+REFUSED_PER_USER = 6
 # A longer pause ends after the steady state, and simulating its idle hours would double the time of a run.
 RECORDED_PAUSE_MAX_S = 3600
 # A line of the simulator's table of nodes; the groups are its prefill tokens and the GB of KV that it sent.
@@ -104,7 +107,9 @@ class Benchmark:
         self.sessions = session_traces.read(args.traces, args.half)
 
     def session_count(self, cell: Cell) -> int:
-        return int(self.args.sessions or max(len(self.sessions), math.ceil(SESSIONS_PER_USER * cell.users)))
+        refused = REFUSED_PER_USER * max(0, cell.users - FITTING_USERS) if cell.arm == "slo" else 0
+        served = max(len(self.sessions), math.ceil(SESSIONS_PER_USER * cell.users))
+        return int(self.args.sessions or served + refused)
 
     def run(self, cell: Cell) -> Run | None:
         """`None` if the cell is not cached and may not be run."""
