@@ -81,14 +81,22 @@ pub async fn sweep(parent: &Path) {
         if is_temporary(&dir)
             && !running::runs(&dir)
             && wait(&dir, || find(&dir)).await.is_ok()
-            && let Ok(_lock) = DirLock::take(&dir)
+            && let Ok(lock) = DirLock::take(&dir)
             // A start with `--dir` may have taken it meanwhile.
             && is_temporary(&dir)
-            && let Err(error) = fs::remove_dir_all(&dir)
+            && let Err(error) = remove(&dir, lock)
         {
             tell(&format!("note: cannot remove {}, which a killed start left: {error}", dir.display()));
         }
     }
+}
+
+/// The directory is renamed first, because another start's sweep would create the lock file again while it is being emptied.
+fn remove(dir: &Path, lock: DirLock) -> std::io::Result<()> {
+    let removed = dir.with_file_name(format!("removed-{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()));
+    fs::rename(dir, &removed)?;
+    drop(lock);
+    fs::remove_dir_all(removed)
 }
 
 #[cfg(test)]
@@ -116,6 +124,7 @@ mod tests {
         mark(&adopted, false).unwrap();
         sweep(scratch.path()).await;
         assert_eq!([killed, running, adopted, linked].map(|dir| dir.exists()), [false, true, true, true]);
+        assert_eq!(fs::read_dir(scratch.path()).unwrap().count(), 3, "nothing is left under another name");
     }
 
     #[tokio::test]
