@@ -34,7 +34,7 @@ use self::index::Listed;
 use self::run::{FoundRun, Location, RunRead, RunWrite};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Generation, Slot};
-use crate::message::Evict;
+use crate::message::{Evict, StorageFault};
 
 /// The size of a full run.
 const RUN_BYTES: u64 = 64 << 20;
@@ -194,6 +194,8 @@ pub struct Opened {
     pub mark: u64,
     /// A disk's records.
     pub found: Vec<Found>,
+    /// The drives that could not be opened, and the files that were cut or unreadable.
+    pub faults: Vec<StorageFault>,
     listed: Option<Box<Listed>>,
 }
 
@@ -272,6 +274,9 @@ pub enum Job {
     ReadShared(alloc::boxed::Box<RunRead>, shared::Group),
     /// As [`Job::Touch`], for the record at this position of a group, and for the windows of these blocks.
     TouchShared(shared::Group, usize, Vec<Key>, u64),
+    /// Find out whether a lost drive works again: [`Done::DrivesChecked`]. The driver uses it only from the next [`Job::Open`] on.
+    /// A driver that has reported no lost drive does not get this job.
+    CheckDrives,
 }
 
 impl Job {
@@ -308,6 +313,12 @@ pub enum Done {
     WrittenRun(Result<usize, String>),
     /// Of the oldest [`Job::WriteShared`].
     WrittenShared(Result<shared::Added, String>),
+    /// Of [`Job::CheckDrives`]: whether a lost drive works again.
+    DrivesChecked(bool),
+    /// Not the result of a job: a write that is still in flight has finished a write call.
+    Progress,
+    /// Not the result of a job: one drive has failed, and the driver goes on with the others. Its files read as [`Read::Missing`].
+    DriveLost(StorageFault),
 }
 
 /// How a read ended.
@@ -328,6 +339,8 @@ pub enum Read {
     WindowLost,
     /// The pages of this slice were intact. The others were not read.
     Part(run::Slice),
+    /// The record is corrupt, or its file is cut, missing or unreadable, on a drive that works.
+    Lost(Box<StorageFault>),
 }
 
 impl Read {

@@ -183,6 +183,7 @@ impl Simulator {
             NodeOutput::StopSpans(_) | NodeOutput::LimitLayers(_) => {}
             // There is no KV memory whose pages could be mapped.
             NodeOutput::Pages(_) => {}
+            NodeOutput::StorageFault(_) => {}
             NodeOutput::Note(_) | NodeOutput::StorageHealth(..) | NodeOutput::Replicas(..) | NodeOutput::Greet(..) => {}
             other => unreachable!("no simulated node asks for {other:?}"),
         }

@@ -187,10 +187,26 @@ bugs! {
     FailedLoadComputed,
     /// A sweep deletes every record whose parent its one listing lacks.
     ListingTakenForSnapshot,
-/// A run takes a block from a slot that the pool has given to another.
-EvictedBlockWritten,
-/// A block that leaves a node's share stays in the KV index.
-WithdrawalUnsaid,
+    /// A run takes a block from a slot that the pool has given to another.
+    EvictedBlockWritten,
+    /// A block that leaves a node's share stays in the KV index.
+    WithdrawalUnsaid,
+    /// A holder sends from its disk only what fits its free blocks at once.
+    HolderSendsWhatFits,
+    /// A fetch of most of a history keeps all of it from being written.
+    FetchExcusesTooMuch,
+    /// Admissions evict blocks that wait for their write.
+    UnwrittenEvicted,
+    /// One tenant's deletion ends the loads of all tenants.
+    DeletionEndsLoads,
+    /// A load does not go on after a damaged file.
+    LoadEndsAtGap,
+    /// A deletion does not wait for the write of its file.
+    RemovalOvertakesWrite,
+    /// Files are renamed as their writes end, not in the order of their jobs.
+    RenamedOutOfOrder,
+    /// A read does not wait for the write of its file.
+    ReadOvertakesWrite,
 }
 
 bugs! {

@@ -220,6 +220,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(head_frames(ticket))
         .chain(migration_frames(ticket))
         .chain(session_frames(ticket))
+        .chain(loss_frames(ticket, token))
         .collect()
 }
 
@@ -266,6 +267,31 @@ fn session_frames(ticket: &Ticket) -> [Frame; 4] {
     cache.shared_capacity_blocks = 1000;
     cache.sessions = vec![SessionReport::new(ticket.tenant_key.owner(), turn, Some(9))];
     [Frame::Assignment(assignment), Frame::NodeDetails(details), Frame::ReportCacheUse, Frame::CacheUse(cache)]
+}
+
+fn loss_frames(ticket: &Ticket, token: &Frame) -> [Frame; 6] {
+    use millrace_core::message::{CacheUse, FaultKind, LoadEnd, LoadSource, ShortLoad, StorageFault};
+    let mut short = ShortLoad::new(LoadEnd::SlowStorage, LoadSource::Disk, 3..8);
+    short.is_gap = true;
+    short.read_bytes_per_s = 1_000;
+    let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("the order of the samples") };
+    scored.short_loads = vec![short];
+    let mut request = FetchRequest::new(Fetch::default());
+    request.wants_reports = true;
+    let mut fault = StorageFault::new(FaultKind::Unreadable, "/kv/a".into(), "I/O error".into());
+    fault.is_shared = true;
+    fault.blocks = 128;
+    fault.age_s = 7;
+    let mut cache = CacheUse::default();
+    cache.storage_faults = vec![fault];
+    [
+        Frame::ScoredToken(scored),
+        Frame::FetchRequest(request),
+        Frame::CacheUse(cache),
+        Frame::ShortFetch(ticket.attempt, short),
+        Frame::Unwritten(ticket.attempt),
+        Frame::WillWrite(block(4), 2),
+    ]
 }
 
 fn migration_frames(ticket: &Ticket) -> [Frame; 6] {

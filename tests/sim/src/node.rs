@@ -314,6 +314,7 @@ impl Node {
                 };
                 self.acts.push(Act::Tier(TierAct::Storage(medium, job, pages)));
             }
+            NodeOutput::StorageFault(_) => {}
             NodeOutput::StorageHealth(_, health) => self.acts.extend(health.err().map(|_| Act::Tier(TierAct::Down))),
             NodeOutput::LimitLayers(layers) => self.layer_limit = Some(layers),
             NodeOutput::StopStep => self.layer_limit = None,

@@ -253,7 +253,7 @@ impl Node {
 
     /// The next action; to be drained after each input.
     pub fn poll_action(&mut self) -> Option<Action> {
-        self.poll_output().map(action)
+        core::iter::from_fn(|| self.poll_output()).find(|output| !matches!(output, NodeOutput::StorageFault(_))).map(action)
     }
 
     /// [`Self::poll_action`] for a driver that only calls [`Self::handle`]. Drops every action that is no [`Effect`].
@@ -294,6 +294,7 @@ fn action(output: NodeOutput) -> Action {
         NodeOutput::Digest(blocks) => Effect::Digest(blocks),
         NodeOutput::Note(note) => Effect::Note(note),
         NodeOutput::Refused(reason) => Effect::Refused(reason),
+        NodeOutput::StorageFault(_) => unreachable!("the released interface reports damage only in its counters"),
         NodeOutput::Adapter(_) => unreachable!("the released interface has no adapters"),
         NodeOutput::ClearHead(_) => unreachable!("the released interface has no draft heads"),
         NodeOutput::Encode(_) => unreachable!("the released interface has no images"),

@@ -158,6 +158,8 @@ pub enum NodeOutput {
     Storage(Medium, Job),
     /// For the log: a tier came up, or went down for this reason.
     StorageHealth(Medium, Result<(), String>),
+    /// For the log: a file or a drive has lost KV records. Each is reported once.
+    StorageFault(crate::message::StorageFault),
     /// Send these cells: [`NodeInput::SpanSent`], unless it fails, and always [`NodeInput::SpanDrained`] follow.
     Span(SpanJob),
     /// Give up the streams of an attempt that are not sent yet.

@@ -414,6 +414,8 @@ impl Store {
             Done::Read(key, _, _, read) => self.was_read(now, &key, read),
             Done::Probed(..) => self.rate.add(0, self.reads.end(now)),
             Done::Swept(result) => self.swept(now, result),
+            Done::Progress => self.updates.progress = now,
+            Done::DrivesChecked(_) | Done::DriveLost(_) => {}
         }
     }
 
@@ -594,7 +596,7 @@ impl Store {
         let bytes = if matches!(read, Read::Part(_)) { self.bytes_read(&read) } else { self.record_bytes };
         self.rate.add(if read.is_intact() { bytes } else { 0 }, self.reads.end(now));
         match read {
-            Read::Damaged | Read::Failed(_) => self.on_unreadable(now, &key.name),
+            Read::Damaged | Read::Failed(_) | Read::Lost(_) => self.on_unreadable(now, &key.name),
             Read::Missing => self.lose(now, &key.name),
             _ => {}
         }
@@ -608,7 +610,7 @@ impl Store {
                 self.load.read_bytes += self.bytes_read(&read);
             }
             Read::Missing => {}
-            Read::Damaged => self.load.damaged_blocks += 1,
+            Read::Damaged | Read::Lost(_) => self.load.damaged_blocks += 1,
             Read::Failed(error) => self.failed(now, error, |store| &mut store.reads),
         }
     }

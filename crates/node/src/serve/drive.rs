@@ -325,6 +325,7 @@ impl Drive {
             }
             NodeOutput::ClearHead(slots) => slots.into_iter().for_each(|slot| self.streams.pages.clear_head(slot)),
             NodeOutput::Storage(medium, job) => self.storage.submit(medium, job),
+            NodeOutput::StorageFault(fault) => super::storage::metrics::log_fault(&fault),
             NodeOutput::StorageHealth(medium, Ok(())) => tracing::info!(tier = medium.as_str(), "KV storage is up"),
             NodeOutput::StorageHealth(medium, Err(error)) => tracing::warn!(tier = medium.as_str(), error, "KV storage is down"),
             NodeOutput::Span(job) => {

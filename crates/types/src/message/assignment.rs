@@ -2,6 +2,8 @@
 //!
 //! These types can grow. A field reaches the wire through its row in [`super::tagged`].
 
+use alloc::vec::Vec;
+
 use super::tagged::Table;
 use super::{Fetch, Options, Role, Scores, Source, Suspicion, Ticket, TokenOut};
 use crate::speculate::DraftOutcome;
@@ -124,6 +126,8 @@ pub struct FetchRequest {
     pub by_layer: bool,
     /// The asker's draft head. A holder that has the same answers [`Frame::SameHead`](super::Frame::SameHead), and sends its pages too.
     pub head: Option<crate::layout::HeadPages>,
+    /// The asker knows [`Frame::ShortFetch`](super::Frame::ShortFetch) and [`Frame::Unwritten`](super::Frame::Unwritten).
+    pub wants_reports: bool,
     pub(super) unsupported: Option<u16>,
 }
 
@@ -131,7 +135,7 @@ impl FetchRequest {
     /// A fetch of every page, block after block.
     #[must_use]
     pub const fn new(fetch: Fetch) -> Self {
-        Self { fetch, window_from: 0, by_layer: false, head: None, unsupported: None }
+        Self { fetch, window_from: 0, by_layer: false, head: None, wants_reports: false, unsupported: None }
     }
 }
 
@@ -145,6 +149,8 @@ pub struct ScoredToken {
     pub scores: Scores,
     /// Set if a draft token was verified at its position.
     pub draft: Option<DraftOutcome>,
+    /// With the first token after a prefill: the blocks that loads were expected to deliver and did not, with the reasons.
+    pub short_loads: Vec<super::ShortLoad>,
     pub(super) unsupported: Option<u16>,
 }
 
@@ -152,6 +158,6 @@ impl ScoredToken {
     /// A token without log probabilities.
     #[must_use]
     pub fn new(token: TokenOut) -> Self {
-        Self { token, scores: Scores::default(), draft: None, unsupported: None }
+        Self { token, scores: Scores::default(), draft: None, short_loads: Vec::new(), unsupported: None }
     }
 }

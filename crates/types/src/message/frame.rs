@@ -104,6 +104,12 @@ pub enum Frame {
     ReportCacheUse,
     /// From a node: its sessions, and how full its cache is.
     CacheUse(CacheUse),
+    /// Before the last [`Self::Fetching`] of a fetch that falls short: why it does.
+    ShortFetch(AttemptId, super::ShortLoad),
+    /// The holder has not written some blocks of this fetch to its disk yet, and knows [`Self::WillWrite`].
+    Unwritten(AttemptId),
+    /// The asker has cached so many fetched blocks, which end with this one, and will write them to its own disk.
+    WillWrite(crate::ids::BlockHash, u32),
 }
 
 crate::kinds! {
@@ -149,6 +155,10 @@ crate::kinds! {
     113 rev 1 since 4: (attempt) => { Self::PrecopyEnd(attempt) }
     // Sent only to a node that has reported the tag 161.
     160 rev 1 since 4: () => { Self::ReportCacheUse }
+    // Sent only in answer to the tag 171, or to `Unwritten`.
+    170 rev 1 since 4: (id, short) => { Self::ShortFetch(id, short) }
+    171 rev 1 since 4: (id) => { Self::Unwritten(id) }
+    172 rev 1 since 4: (last, blocks) => { Self::WillWrite(last, blocks) }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
@@ -219,6 +229,7 @@ impl Frame {
             Tiers(_) | Hits(..) | Tenants(_) | Successor(..) | Fetch(_) | Fetching(..) | FetchEnd(_) | Offer(_) | OfferDone
         ) || matches!(self, Self::StoragePolicy(_) | Self::FetchRequest(_) | Self::FetchByLayer(_) | Self::FetchWindow(..))
             || matches!(self, Self::Indexing | Self::Indexed(..) | Self::RoleReport(_) | Self::NodeDetails(_))
+            || matches!(self, Self::ShortFetch(..) | Self::Unwritten(_) | Self::WillWrite(..))
     }
 
     /// As [`Message::may_send`].
@@ -259,6 +270,9 @@ impl Frame {
             | Self::FetchByLayer(_)
             | Self::Fetching(..)
             | Self::FetchEnd(_)
+            | Self::ShortFetch(..)
+            | Self::Unwritten(_)
+            | Self::WillWrite(..)
             | Self::Offer(_)
             | Self::OfferDone => matches!(role, Role::Prefill | Role::Decode),
         }

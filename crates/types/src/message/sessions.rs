@@ -82,6 +82,8 @@ pub struct CacheUse {
     pub shared_capacity_blocks: u64,
     /// The turns that have begun or ended since the last frame on this link. Running turns are repeated.
     pub sessions: Vec<SessionReport>,
+    /// The drives that are lost now, and the last few files that were found damaged.
+    pub storage_faults: Vec<super::StorageFault>,
 }
 
 impl CacheUse {

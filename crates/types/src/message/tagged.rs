@@ -96,12 +96,14 @@ tables! {
         18 required since V3: window_from,
         19 optional: by_layer,
         91 optional: head,
+        171 optional: wants_reports,
     }
     ScoredToken, unsupported {
         20 required since V3: scores.token,
         21 required since V3: scores.prompt,
         67 required since V4: scores.embedding,
         95 optional: draft,
+        170 optional: short_loads,
     }
     NodeDetails {
         40 optional: ranks,
@@ -126,6 +128,7 @@ tables! {
         162 optional: load,
         163 optional: shared_capacity_blocks,
         164 optional: sessions,
+        172 optional: storage_faults,
     }
 }
 

@@ -82,7 +82,7 @@ pub struct StoreLoad {
     pub written_bytes: u64,
     /// Counter: blocks that were not stored for lack of time or space.
     pub dropped_blocks: u64,
-    /// Counter: records that failed verification.
+    /// Counter: records that failed verification, or were lost with their file.
     pub damaged_blocks: u64,
     /// Counter: I/O errors.
     pub errors: u64,
@@ -95,6 +95,15 @@ pub struct StoreLoad {
     /// Blocks that wait for their write. Not sent.
     #[rkyv(with = Skip)]
     pub unwritten_blocks: u64,
+    /// The measured write rate; 0 if unknown. Not sent.
+    #[rkyv(with = Skip)]
+    pub write_bytes_per_s: u64,
+    /// Counter: files that were found corrupt, cut, missing or unreadable. Not sent.
+    #[rkyv(with = Skip)]
+    pub damaged_files: u64,
+    /// Drives that cannot be used now. Not sent.
+    #[rkyv(with = Skip)]
+    pub lost_drives: u32,
 }
 
 /// A node's tiers. A node that reports them can also fetch and serve blocks.

@@ -11,7 +11,7 @@ use crate::tier::index::{Kept, Listed};
 use crate::tier::{Cause, Medium, Opened};
 
 impl Store {
-    pub(super) fn opened(&mut self, now: Time, Opened { id, mark, found, listed }: Opened) {
+    pub(super) fn opened(&mut self, now: Time, Opened { id, mark, found, listed, .. }: Opened) {
         (self.mark.stored, self.load.id) = (Some(mark), id);
         self.evictions.extend(self.mark.take_missed());
         let mut listed = listed.map_or_else(|| Listed::of_records(found), |listed| *listed);

@@ -47,3 +47,10 @@ pub(in crate::serve) fn register(registry: &Registry, tiers: &TierLoad) -> prome
     served.inc_by(tiers.served_blocks);
     registry.register(Box::new(served))
 }
+
+/// Logs a file or a drive that has lost KV records.
+pub(in crate::serve) fn log_fault(fault: &millrace_core::message::StorageFault) {
+    let tier = if fault.is_shared { "shared" } else { "disk" };
+    let kind = fault.kind().as_str();
+    tracing::warn!(tier, kind, path = fault.path, blocks = fault.blocks, error = fault.error, "KV records are lost");
+}

@@ -1,0 +1,180 @@
+//! What nodes report about stored KV that they could not use: loads that ended early, and damaged files.
+//!
+//! The enums travel as numbers, so that a later release can add a variant. A number that this build does not know reads as `Other`.
+
+use alloc::string::String;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// Declares an enum with each variant's number on the wire and its name in logs, metrics and JSON.
+macro_rules! numbered {
+    ($(#[doc = $doc:literal])+ $name:ident { $($(#[doc = $what:literal])+ $variant:ident = $number:literal, $text:literal;)+ }) => {
+        $(#[doc = $doc])+
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        #[non_exhaustive]
+        pub enum $name {
+            /// A variant of a later release.
+            Other = 0,
+            $($(#[doc = $what])+ $variant = $number,)+
+        }
+
+        impl $name {
+            /// The variants that this build reports.
+            pub const ALL: &[Self] = &[$(Self::$variant,)+];
+
+            /// The name in logs, metrics and JSON.
+            #[must_use]
+            pub const fn as_str(self) -> &'static str {
+                match self {
+                    Self::Other => "other",
+                    $(Self::$variant => $text,)+
+                }
+            }
+
+            const fn from_number(number: u8) -> Self {
+                match number {
+                    $($number => Self::$variant,)+
+                    _ => Self::Other,
+                }
+            }
+        }
+    };
+}
+
+numbered! {
+    /// Why a load ended before the blocks that a source was expected to have.
+    LoadEnd {
+        /// At the measured read rate, computing the blocks is faster than reading them.
+        SlowStorage = 1, "slow_storage";
+        /// The tier went down, or its reads failed.
+        StorageDown = 2, "storage_down";
+        /// A record or its file is corrupt, cut, missing or unreadable.
+        Damaged = 3, "damaged";
+        /// An operator evicted the blocks, or deleted their tenant.
+        Deleted = 4, "deleted";
+        /// The source had evicted the blocks to make room.
+        Evicted = 5, "evicted";
+        /// The other node had no capacity to send the blocks.
+        HolderBusy = 6, "holder_busy";
+        /// The other node could not be reached.
+        HolderLost = 7, "holder_lost";
+        /// The source made no progress for as long as computing the blocks takes.
+        Stalled = 8, "stalled";
+        /// The KV streams failed, or their pages failed verification.
+        TransferFailed = 9, "transfer_failed";
+        /// The pool had no free capacity for the sliding windows or the state at the end of the prefix.
+        NoCapacity = 10, "no_capacity";
+        /// The other node sent fewer blocks, and its release does not say why.
+        Unexplained = 11, "unexplained";
+    }
+}
+
+numbered! {
+    /// Where a load gets blocks.
+    LoadSource {
+        /// The node's own disk.
+        Disk = 1, "disk";
+        /// Shared storage.
+        Shared = 2, "shared";
+        /// Another node.
+        Peer = 3, "peer";
+    }
+}
+
+/// Blocks that a source was expected to deliver, and that had to be computed.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShortLoad {
+    end: u8,
+    source: u8,
+    /// The position of the first such block in its sequence.
+    pub first_block: u32,
+    /// How many blocks there are.
+    pub blocks: u32,
+    /// Whether the source has blocks after these, so that the load can go on when they have been computed.
+    pub is_gap: bool,
+    /// For [`LoadEnd::SlowStorage`], the measured read rate.
+    pub read_bytes_per_s: u64,
+}
+
+impl ShortLoad {
+    /// `source` did not deliver the blocks at these positions.
+    #[must_use]
+    pub const fn new(end: LoadEnd, source: LoadSource, blocks: core::ops::Range<u32>) -> Self {
+        let count = blocks.end.saturating_sub(blocks.start);
+        Self { end: end as u8, source: source as u8, first_block: blocks.start, blocks: count, is_gap: false, read_bytes_per_s: 0 }
+    }
+
+    /// Why the blocks were not delivered.
+    #[must_use]
+    pub const fn end(&self) -> LoadEnd {
+        LoadEnd::from_number(self.end)
+    }
+
+    /// The source that did not deliver them.
+    #[must_use]
+    pub const fn source(&self) -> LoadSource {
+        LoadSource::from_number(self.source)
+    }
+}
+
+numbered! {
+    /// What is wrong with a file or a drive.
+    FaultKind {
+        /// A record failed verification.
+        Corrupt = 1, "corrupt";
+        /// The file is shorter than it was written.
+        Cut = 2, "cut";
+        /// The file is gone.
+        Missing = 3, "missing";
+        /// Reading the file fails, although its drive works.
+        Unreadable = 4, "unreadable";
+        /// A whole drive of the disk tier cannot be used.
+        LostDrive = 5, "lost_drive";
+    }
+}
+
+/// A file or a drive of a storage tier that has lost KV records.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StorageFault {
+    kind: u8,
+    /// Whether it is on shared storage. Otherwise it is on the node's disk.
+    pub is_shared: bool,
+    /// The file, or the drive's directory, on the node.
+    pub path: String,
+    /// The system's error, if there was one.
+    pub error: String,
+    /// The blocks that are known to be lost.
+    pub blocks: u64,
+    /// The time since the node noticed it.
+    pub age_s: u32,
+}
+
+impl StorageFault {
+    /// A fault of the file or drive at `path`.
+    #[must_use]
+    pub const fn new(kind: FaultKind, path: String, error: String) -> Self {
+        Self { kind: kind as u8, is_shared: false, path, error, blocks: 0, age_s: 0 }
+    }
+
+    /// What is wrong.
+    #[must_use]
+    pub const fn kind(&self) -> FaultKind {
+        FaultKind::from_number(self.kind)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_of_a_later_release_reads_as_other() {
+        for end in LoadEnd::ALL {
+            assert_eq!(ShortLoad::new(*end, LoadSource::Peer, 3..5).end(), *end);
+        }
+        let later = ShortLoad { end: 200, ..ShortLoad::new(LoadEnd::Damaged, LoadSource::Disk, 3..5) };
+        assert_eq!(later.end(), LoadEnd::Other);
+    }
+}
