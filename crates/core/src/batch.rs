@@ -11,6 +11,7 @@ mod ahead;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 mod device;
+mod gaps;
 mod images;
 mod io;
 mod loading;
@@ -30,6 +31,7 @@ mod speculate;
 mod trials;
 mod upkeep;
 mod windows;
+mod writes;
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
@@ -47,6 +49,7 @@ use crate::pool::{Pool, PoolStats};
 use crate::route::pairs;
 #[allow(deprecated)]
 pub use compat::{Input, Output};
+pub(crate) use gaps::AfterLoad;
 pub use images::IMAGE_JOBS_MAX;
 pub use io::{SchedulerInput, SchedulerOutput};
 pub(crate) use loading::{Chain, Wanted};
@@ -159,6 +162,8 @@ pub struct Batch {
     blocked: Option<Rank>,
     /// It lacked a row. A row also falls free when a sequence begins to wait for something.
     lacks_row: bool,
+    /// Something lacks blocks that storage has to write first.
+    awaits_writes: bool,
     /// Whether sequences load the blocks that the pool lacks, those that are about to, and the slots held for no sequence.
     loads: bool,
     /// Whether a sequence loads into host memory before it takes blocks of the device.
@@ -167,6 +172,8 @@ pub struct Batch {
     holds: BTreeMap<AttemptId, windows::Claim>,
     /// The holds for sequences that migrate here. Each takes a row for as long as it is among `holds`.
     precopies: Vec<AttemptId>,
+    /// The holds through which blocks go from storage to another node. Each ends soon.
+    staging: Vec<AttemptId>,
     outputs: VecDeque<SchedulerOutput>,
     /// Steps that have not been polled. They come after all other outputs.
     planned: VecDeque<StepInput>,
@@ -205,11 +212,13 @@ impl Batch {
             arrivals: 0,
             blocked: None,
             lacks_row: false,
+            awaits_writes: false,
             loads: false,
             loads_off_device: false,
             misses: VecDeque::new(),
             holds: BTreeMap::new(),
             precopies: Vec::new(),
+            staging: Vec::new(),
             outputs: VecDeque::new(),
             planned: VecDeque::new(),
             released: Released::default(),
@@ -506,6 +515,9 @@ impl Batch {
                 self.retire(rank);
             } else if deadline <= now {
                 self.fail(rank, FailKind::Deadline, format!("{} us past the deadline, {phase:?}", now.since(deadline)));
+            } else if self.awaits_writes {
+                // The writes will free blocks here, and another node would have to load the history.
+                self.sequence(rank).room_asked = now;
             } else {
                 let BatchStats { waiting, running, receiving, .. } = self.stats();
                 let crowd = format!("{waiting} waiting, {running} running, {receiving} receiving");
@@ -567,7 +579,7 @@ impl Batch {
         }
         let stats = self.stats();
         assert_eq!(self.ranks.len(), self.sequences.len());
-        let alone = self.sequences.len() == stats.waiting as usize && self.holds.is_empty();
+        let alone = self.sequences.len() == stats.waiting as usize && self.holds.is_empty() && !self.awaits_writes;
         assert!(!alone || self.sequences.values().all(Sequence::awaits_adapter), "sequences wait while nothing holds room");
     }
 }

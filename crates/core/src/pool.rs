@@ -8,6 +8,7 @@
 mod ends;
 mod left;
 mod tiers;
+mod unwritten;
 mod upkeep;
 mod windows;
 
@@ -78,6 +79,10 @@ struct Cached {
     previous_sibling: Option<u32>,
     /// Its session has moved to another node.
     is_left: bool,
+    /// Storage has yet to write it.
+    is_unwritten: bool,
+    /// Its children that are unwritten, or that lead to an unwritten block.
+    guarded_children: u32,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -125,6 +130,10 @@ pub struct Pool {
     retained: HashSet<BlockHash>,
     /// Blocks that their sessions have left.
     left: u32,
+    /// Whether a block is unwritten when it is cached.
+    guards_new_blocks: bool,
+    /// The evictable blocks that are unwritten, or that lead to an unwritten block.
+    guarded_idle: u32,
     clock: u64,
     stale_refs: u64,
     ops: VecDeque<BlockOp>,
@@ -148,6 +157,8 @@ impl Pool {
             pinned_idle: 0,
             retained: HashSet::new(),
             left: 0,
+            guards_new_blocks: false,
+            guarded_idle: 0,
             clock: 0,
             stale_refs: 0,
             ops: VecDeque::new(),
@@ -175,7 +186,7 @@ impl Pool {
 
     /// Takes the least recently used leaf out of the cache and returns its slot.
     fn evict(&mut self) -> u32 {
-        let &(_, slot) = self.leaves.first().expect("an evictable block has an evictable leaf below it");
+        let (_, slot) = self.first_written_leaf().expect("an evictable block has an evictable leaf below it");
         self.take_out(slot);
         slot
     }
@@ -183,6 +194,7 @@ impl Pool {
     /// Takes an evictable leaf out of the cache; its slot is the caller's.
     fn take_out(&mut self, slot: u32) {
         self.unmark_left(slot);
+        self.mark_unwritten(slot, false);
         let entry = &mut self.entries[slot as usize];
         let block = entry.block.take().expect("leaves are cached");
         self.leaves.remove(&(entry.used, slot));
@@ -259,6 +271,8 @@ impl Pool {
             next_sibling: None,
             previous_sibling: None,
             is_left: false,
+            is_unwritten: false,
+            guarded_children: 0,
         });
         self.by_name.insert(name, slot);
         self.ops.push_back(BlockOp::Stored(name));
@@ -271,6 +285,7 @@ impl Pool {
                 self.enter_use(parent);
             }
         }
+        self.mark_unwritten(slot, self.guards_new_blocks);
         Published::Stored
     }
 
@@ -310,6 +325,7 @@ impl Pool {
         let mut next = Some(slot);
         while let Some(slot) = next {
             self.evictable -= 1;
+            self.guarded_idle -= u32::from(self.block(slot).is_guarded());
             self.unmark_left(slot);
             let entry = &self.entries[slot as usize];
             if !planted(Bug::EvictInUse) {
@@ -325,6 +341,7 @@ impl Pool {
         let mut next = Some(slot);
         while let Some(slot) = next {
             self.evictable += 1;
+            self.guarded_idle += u32::from(self.block(slot).is_guarded());
             let entry = &self.entries[slot as usize];
             if entry.leaf() {
                 self.leaves.insert((entry.used, slot));
@@ -406,5 +423,6 @@ impl Pool {
         assert_eq!(stats.in_use + stats.pinned, in_use, "conservation: {stats:?}");
         self.check_pins();
         self.check_left();
+        self.check_unwritten();
     }
 }

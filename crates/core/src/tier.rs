@@ -23,11 +23,12 @@ use alloc::vec::Vec;
 
 #[allow(deprecated)]
 pub use compat::trim;
+pub(crate) use index::Extent;
 pub use index::Index;
 pub use millrace_types::tier::{Cause, Deleted};
 pub use quotas::Quotas;
 pub(crate) use retention::Retention;
-pub(crate) use store::{Event, Store};
+pub(crate) use store::{BlockRead, ChainUse, Conditions, Demand, Event, Hidden, Store};
 pub use sweep::{Step, Sweep, Want};
 
 use self::index::Listed;

@@ -1,18 +1,28 @@
 //! Slots that are filled from storage or from another node: those of a sequence before it computes, and those held for no sequence.
 
 use alloc::vec::Vec;
+use core::ops::Range;
 
 use super::pipeline::StepInFlight;
 use super::schedule::{ROW_TOKENS_MAX, chunk};
 use super::sequence::Phase;
 use super::windows::{Claim, Hit};
-use super::{Batch, Flight, Rank, SchedulerOutput};
+use super::{AfterLoad, Batch, Flight, Rank};
 use crate::device::KvOffload;
 use crate::engine::{StepInput, StepRow};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time};
 use crate::message::Suspicion;
 use crate::pool::{Pool, largest};
+
+/// The most blocks of one staging hold. That is a run, and four times the reads that a tier has in flight.
+const STAGING_BLOCKS_MAX: usize = 128;
+/// A staging hold takes at most one part in this many of the pool.
+const STAGING_PARTS: usize = 64;
+/// A staging hold may take this many blocks that are kept for the growth of sequences. Fewer would make a fetch slow.
+const STAGING_BLOCKS_MIN: usize = 16;
+/// Staging holds at a time.
+const STAGING_HOLDS_MAX: usize = 8;
 
 /// The slots of a chain whose first `cached` blocks are in place.
 #[derive(Clone, Debug)]
@@ -34,11 +44,13 @@ pub(crate) struct Wanted<'a> {
     pub window_from: usize,
     /// Whether the first `least` blocks get slots if they are not cached.
     pub needs_prefix: bool,
+    /// Whether the blocks that are not cached get slots only if all of them fit.
+    pub is_all_or_cached: bool,
 }
 
 impl<'a> Wanted<'a> {
     pub(crate) const fn whole(owner: Owner, names: &'a [BlockHash], window_from: usize) -> Self {
-        Self { owner, names, least: 0, window_from, needs_prefix: true }
+        Self { owner, names, least: 0, window_from, needs_prefix: true, is_all_or_cached: false }
     }
 }
 
@@ -77,14 +89,21 @@ impl Batch {
     }
 
     /// The first `blocks` blocks of a loading sequence are in place and verified, and nothing writes its slots any more.
-    pub(crate) fn loaded(&mut self, attempt: AttemptId, blocks: usize) {
+    pub(crate) fn loaded(&mut self, attempt: AttemptId, blocks: usize, after: AfterLoad) {
         let Some(rank) = self.loading(attempt) else { return };
+        let has_loaded = blocks * usize::from(self.config.block_tokens) > self.sequences[&rank].computed;
         if !self.enter_device(rank) {
             self.wait_again(rank, blocks);
+        } else if after == AfterLoad::Retry {
+            self.wait_again(rank, blocks);
+            self.seat_to_load(rank);
         } else if !self.seat_again(rank, blocks) {
             self.sequence(rank).found(blocks);
             self.publish(rank);
             self.set_phase(rank, Phase::Running);
+        }
+        if let AfterLoad::ComputeGap { end } = after {
+            self.begin_gap(rank, blocks..end, has_loaded);
         }
         self.admit();
     }
@@ -141,15 +160,9 @@ impl Batch {
 
     /// The load has delivered what the step beside it assumed. That step is an ordinary one from now on.
     pub(crate) fn adopt_step(&mut self, now: Time, attempt: AttemptId) {
-        let (rank, block_tokens) = (self.ranks[&attempt], usize::from(self.config.block_tokens));
-        let sequence = self.sequence(rank);
-        let begins = sequence.first_step.is_none();
-        sequence.first_step.get_or_insert(now);
-        if begins && sequence.split {
-            let (table, names, deadline) = (sequence.table.clone(), sequence.all_names(), sequence.deadline);
-            let cached_blocks = (sequence.computed / block_tokens) as u32;
-            self.outputs.push_back(SchedulerOutput::Begun { attempt, table, names, cached_blocks, deadline });
-        }
+        let rank = self.ranks[&attempt];
+        self.sequence(rank).first_step.get_or_insert(now);
+        self.begin_sending(rank);
     }
 
     /// A step that was not adopted has ended. Nothing that it computed counts.
@@ -164,7 +177,7 @@ impl Batch {
 
     /// Holds as much of a chain as is cached or fits beside the sequences.
     pub(crate) fn hold(&mut self, id: AttemptId, wanted: Wanted) -> Option<Chain> {
-        let Wanted { owner, names, least, window_from, needs_prefix } = wanted;
+        let Wanted { owner, names, least, window_from, needs_prefix, is_all_or_cached } = wanted;
         let own = |(at, name): &(usize, &BlockHash)| {
             self.pool.record(name).is_none_or(|(key, _)| key == crate::tier::Key::of(owner, names, *at))
         };
@@ -179,6 +192,7 @@ impl Batch {
         let windows = |more: usize| (cached + more).saturating_sub(cached.max(from));
         let most = if self.blocked.is_some() { 0 } else { names.len() - first - cached };
         let more = largest(most, |more| self.pool.has_room(more + kept, windows(more) + kept_windows));
+        let more = if is_all_or_cached && first + cached + more < names.len() { 0 } else { more };
         let blocks = first + cached + more;
         if blocks <= least {
             claim.release(&mut self.pool);
@@ -189,6 +203,38 @@ impl Batch {
         let table = core::iter::repeat_n(&claim.table[0], first).chain(&claim.table).copied().collect();
         self.holds.insert(id, claim);
         Some(Chain { owner, names: names[..blocks].to_vec(), table, cached })
+    }
+
+    /// Holds slots for the first few of these `blocks` of a chain, on their way from storage to another node.
+    ///
+    /// The hold does not queue behind waiting sequences, so a busy node can still send what its disk has. `None` if no slot is
+    /// free now.
+    pub(crate) fn hold_staging(&mut self, id: AttemptId, wanted: Wanted, blocks: Range<usize>) -> Option<Chain> {
+        // With one hold at a time, a sequence that needs the whole pool finds it free between two holds.
+        let is_overdue = self.blocked.is_some_and(|rank| self.sequences.get(&rank).is_some_and(|s| s.is_overdue(self.now)));
+        let holds_max = if is_overdue { 1 } else { STAGING_HOLDS_MAX };
+        let has_to_grow = self.sequences.values().any(|sequence| sequence.lacks_a_block());
+        if self.staging.len() >= holds_max || has_to_grow && !self.pool.has_room(self.kept() + 1, 0) {
+            return None;
+        }
+        let window_from = if self.pool.windows().is_some() { wanted.window_from.max(blocks.start) } else { blocks.end };
+        let windows = |count: usize| (blocks.start + count).saturating_sub(window_from);
+        if !self.has_room_or_waits(1, windows(1)) {
+            return None;
+        }
+        let most = blocks.len().min((self.config.slots as usize / STAGING_PARTS).clamp(1, STAGING_BLOCKS_MAX));
+        let kept = self.kept();
+        let kept_windows = self.kept_windows();
+        let spare = largest(most, |count| self.pool.has_room(count + kept, windows(count) + kept_windows));
+        let least = largest(most.min(STAGING_BLOCKS_MIN), |count| self.pool.has_room(count, windows(count)));
+        let count = spare.max(least);
+        let without_window = count - windows(count);
+        let mut claim = Claim { first: blocks.start, table: Vec::new(), windows: without_window..without_window };
+        claim.extend(&mut self.pool, count, windows(count));
+        let table = core::iter::repeat_n(&claim.table[0], blocks.start).chain(&claim.table).copied().collect();
+        self.holds.insert(id, claim);
+        self.staging.push(id);
+        Some(Chain { owner: wanted.owner, names: wanted.names[..blocks.start + count].to_vec(), table, cached: 0 })
     }
 
     /// The full blocks of a request's tokens.
@@ -210,6 +256,7 @@ impl Batch {
     /// Ends a hold that nothing reads or writes any more.
     pub(crate) fn release(&mut self, id: AttemptId) {
         self.holds.remove(&id).into_iter().for_each(|hold| hold.release(&mut self.pool));
+        self.staging.retain(|held| *held != id);
         self.make_room();
     }
 

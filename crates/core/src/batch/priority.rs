@@ -28,7 +28,7 @@ pub(super) struct Priority {
 
 impl Sequence {
     /// One that waits to be received gives up after a second, and comes back as a new sequence.
-    fn is_overdue(&self, now: Time) -> bool {
+    pub(super) fn is_overdue(&self, now: Time) -> bool {
         now.since(self.waits_since) >= if self.receives { ROOM_WAIT_MAX_US / 2 } else { OVERDUE_US }
     }
 
@@ -95,7 +95,9 @@ impl Batch {
 
     /// Preempts less urgent sequences for a head of the queue that does not fit. One that is in a step goes when that has ended.
     pub(super) fn preempt_for_head(&mut self) {
-        while let Some((head, victim)) = self.blocked.and_then(|head| Some((head, self.victim_for(head)?))) {
+        while !self.awaits_writes
+            && let Some((head, victim)) = self.blocked.and_then(|head| Some((head, self.victim_for(head)?)))
+        {
             self.give_way(victim, head);
             self.admit();
         }

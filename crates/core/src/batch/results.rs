@@ -76,6 +76,8 @@ impl Batch {
                     self.end(row.rank); // whoever tries again finds what it computed
                 } else if sampled {
                     self.accept(now, row, outputs);
+                } else {
+                    self.load_after_gap(row.rank);
                 }
             }
         }

@@ -40,6 +40,7 @@ impl Batch {
         let mut runnable = self.runnable();
         self.hold_back_streamed(&mut runnable);
         let mut plan = self.plan(runnable);
+        self.fit_gaps(&mut plan);
         plan.iter_mut().for_each(|(rank, tokens)| *tokens = self.fit_windows(*rank, *tokens));
         self.fit_images(&mut plan);
         if plan.is_empty() {
@@ -138,7 +139,7 @@ impl Batch {
 
     /// Gives a waiting sequence slots for all its known tokens, all in one step: half-seated sequences would wait for one another. Leading blocks
     /// that are cached are taken as they are. `false` when it must wait for a row, or for more room than is kept for others.
-    /// One that comes `again` after its load had its room a moment ago, and loads nothing more.
+    /// One that comes `again` after its load had its room a moment ago, and loads nothing more unless it has computed a gap.
     pub(super) fn seat(&mut self, rank: Rank, again: bool) -> bool {
         if !again && !self.has_free_row() {
             self.lacks_row = true;
@@ -148,7 +149,7 @@ impl Batch {
         let sequence = &self.sequences[&rank];
         let (blocks, hit) = (sequence.blocks() + self.growth(sequence), self.hit(sequence));
         let (cached, names) = (hit.blocks, &sequence.names[..self.hits_max(sequence)]);
-        let loads = self.loads && !again && cached < names.len();
+        let loads = self.loads && (!again || sequence.gap.loads_again) && cached < names.len();
         let (windows, kept) = match again {
             true => (self.windows_min(sequence, &hit, blocks), (0, 0)),
             false => (self.windows_wanted(sequence, &hit, blocks), (self.kept(), self.kept_windows())),
@@ -156,7 +157,8 @@ impl Batch {
         let mut claim = Claim::of_hit(&mut self.pool, names, &hit);
         let need = blocks - cached + kept.0;
         let is_off_device = loads && self.loads_off_device && !sequence.receives && !sequence.was_off_device;
-        if !self.pool.has_room(need, windows + kept.1) || !is_off_device && !self.fits_device(&claim.table, need) {
+        let fits_device = is_off_device || self.fits_device(&claim.table, need);
+        if !fits_device || !self.has_room_or_waits(need, windows + kept.1) {
             claim.release(&mut self.pool);
             return false;
         }
@@ -193,12 +195,12 @@ impl Batch {
         while self.sequences[&rank].lacks_a_block() {
             if let Some(slots) = self.pool.alloc(1) {
                 self.sequence(rank).table.extend(slots);
-            } else if !self.preempt_for_growth() {
+            } else if self.gets_room_soon(1, 0) || !self.preempt_for_growth() {
                 return;
             }
         }
         while self.lacks_a_window(&self.sequences[&rank]) && !self.grow_window(rank) && !self.sequences[&rank].split {
-            if !self.preempt_for_growth() {
+            if self.gets_room_soon(0, 1) || !self.preempt_for_growth() {
                 return;
             }
         }
@@ -281,7 +283,6 @@ impl Batch {
     fn row(&mut self, now: Time, rank: Rank, tokens: usize) -> (Flight, StepRow) {
         let block_tokens = usize::from(self.config.block_tokens);
         let sequence = self.sequence(rank);
-        let begins = sequence.first_step.is_none();
         sequence.first_step.get_or_insert(now);
         let (start, end) = (sequence.computed, sequence.computed + tokens);
         let sample = end == sequence.tokens.len();
@@ -291,12 +292,28 @@ impl Batch {
         row.sample = sample.then(|| sequence.sampling.clone());
         row.defers_state = !sequence.split;
         let flight = Flight { rank, attempt: sequence.attempt, tokens, sample, draft: Vec::new(), wanted_draft: 0 };
-        if begins && sequence.split {
-            let (attempt, table, names) = (sequence.attempt, sequence.table.clone(), sequence.all_names());
-            let (cached_blocks, deadline) = ((start / block_tokens) as u32, sequence.deadline);
-            self.outputs.push_back(SchedulerOutput::Begun { attempt, table, names, cached_blocks, deadline });
+        if sample {
+            sequence.gap.end = None;
         }
+        self.begin_sending(rank);
         (flight, row)
+    }
+
+    /// Begins the KV transfer of a sequence that is about to compute, unless it will load again first and get other slots for that.
+    pub(super) fn begin_sending(&mut self, rank: Rank) {
+        let sequence = self.sequence(rank);
+        if !sequence.split || sequence.is_sending || sequence.gap.end.is_some() {
+            return;
+        }
+        sequence.is_sending = true;
+        let begun = SchedulerOutput::Begun {
+            attempt: sequence.attempt,
+            table: sequence.table.clone(),
+            names: sequence.all_names(),
+            cached_blocks: (sequence.computed / sequence.block_tokens) as u32,
+            deadline: sequence.deadline,
+        };
+        self.outputs.push_back(begun);
     }
 }
 

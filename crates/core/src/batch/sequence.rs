@@ -3,6 +3,7 @@
 
 use alloc::vec::Vec;
 
+use crate::batch::gaps::Gap;
 use crate::batch::options::Extras;
 use crate::batch::pace::Clock;
 use crate::batch::priority::Priority;
@@ -96,7 +97,12 @@ pub(super) struct Sequence {
     published: usize,
     pub block_tokens: usize,
     arrived: Time,
+    /// When one that is to be received began to wait for blocks.
+    pub room_asked: Time,
     pub first_step: Option<Time>,
+    /// Its KV transfer has begun.
+    pub is_sending: bool,
+    pub gap: Gap,
     pub cached_tokens: u32,
     /// Leading tokens that were computed, or found, before a preemption.
     reached: usize,
@@ -164,7 +170,10 @@ impl Sequence {
             published: 0,
             block_tokens,
             arrived: now,
+            room_asked: now,
             first_step: None,
+            is_sending: false,
+            gap: Gap::default(),
             cached_tokens: 0,
             reached: 0,
             stats_due: !receives,
@@ -175,7 +184,7 @@ impl Sequence {
     pub fn until(&self) -> Option<Time> {
         match self.phase {
             Phase::Retired | Phase::Doomed => None,
-            Phase::Waiting if self.receives => Some(self.deadline.min(self.arrived.after(ROOM_WAIT_MAX_US))),
+            Phase::Waiting if self.receives => Some(self.deadline.min(self.room_asked.after(ROOM_WAIT_MAX_US))),
             _ => Some(self.deadline).filter(|_| !planted(Bug::DeadlineForgotten)),
         }
     }
@@ -248,6 +257,7 @@ impl Sequence {
     pub fn seat(&mut self, table: Vec<SlotRef>, cached: usize) {
         (self.table, self.computed, self.published) = (table, cached * self.block_tokens, cached);
         self.is_load_asked = false;
+        self.gap.end = None;
         if self.first_step.is_none() {
             (self.cached_tokens, self.reached) = (0, 0);
         }

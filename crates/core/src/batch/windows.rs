@@ -239,7 +239,7 @@ impl Batch {
     pub(super) fn end_deadlock(&mut self) {
         let may_free = |s: &Sequence| s.is_paused || !matches!(s.phase, Phase::Waiting | Phase::Running);
         let Some((last, _)) = self.in_phase(Phase::Running).rfind(|(_, s)| self.lacks_a_window(s)) else { return };
-        if self.holds.is_empty() && !self.is_computing() && !self.sequences.values().any(may_free) {
+        if self.holds.is_empty() && !self.is_computing() && !self.sequences.values().any(may_free) && !self.gets_room_soon(0, 1) {
             self.fail(last, FailKind::NoRoom, "no free blocks for the KV of sliding-window layers".into());
         }
     }

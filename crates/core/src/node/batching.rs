@@ -12,6 +12,9 @@ impl Node {
             while let Some(output) = self.batch.poll_output() {
                 self.on_batch(output);
             }
+            if self.sync_unwritten() {
+                continue;
+            }
             // Only now, so that the gates of sequences that have ended close before another opens on their slots.
             let Some((attempt, chain)) = self.batch.poll_miss() else { return };
             self.on_miss(attempt, chain);
@@ -56,7 +59,7 @@ impl Node {
             stats.node.clone_from(&self.name);
         }
         self.note_token(token.prefill.is_some());
-        self.count_hits(token);
+        scored.short_loads = self.count_hits(token);
         let (attempt, first_token, finished) = (token.attempt, token.token, token.finish.is_some());
         self.tell_gateway(attempt, Frame::ScoredToken(scored));
         if self.leaving.contains_key(&attempt) {

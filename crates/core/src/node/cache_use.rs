@@ -1,6 +1,7 @@
 //! Reports how full the cache is, and the turns of its sessions, to the gateways that ask for it.
 
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
 use core::iter::from_fn;
 
 use super::ages::Ages;
@@ -65,11 +66,13 @@ impl Node {
         }
         let load = self.cache_load();
         let shared_capacity_blocks = self.tiers.store(Medium::Shared).map_or(0, Store::capacity_blocks);
+        let storage_faults = Vec::from_iter(self.tiers.stores.iter().flat_map(|store| store.faults(self.now)));
         for (link, unreported) in self.cache_use.links.values_mut() {
             let keys = from_fn(|| unreported.pop_first()).take(SESSIONS_MAX);
             let mut report = CacheUse::default();
             report.load = load;
             report.shared_capacity_blocks = shared_capacity_blocks;
+            report.storage_faults.clone_from(&storage_faults);
             report.sessions = keys.filter_map(|key| self.sessions.report(self.now, key)).collect();
             self.effects.push_back(NodeOutput::Send(*link, Frame::CacheUse(report)));
         }
@@ -86,8 +89,10 @@ impl Node {
         load.capacity_blocks = load.memory_blocks;
         load.spare_blocks = u64::from(pool.spare_blocks());
         load.eviction_age_us = self.cache_use.pool_ages.age_us(self.now, clock, oldest_use);
-        if let Some(disk) = self.tiers.store(Medium::Disk).filter(|disk| disk.capacity_blocks() > load.capacity_blocks) {
-            let (clock, oldest_use) = disk.index().clock_and_oldest_use();
+        if let Some(disk) = self.tiers.store(Medium::Disk).filter(|disk| disk.capacity_blocks() > load.capacity_blocks)
+            && let Some(index) = disk.index()
+        {
+            let (clock, oldest_use) = index.clock_and_oldest_use();
             load.capacity_blocks = disk.capacity_blocks();
             load.spare_blocks = disk.spare_blocks();
             load.eviction_age_us = self.cache_use.disk_ages.age_us(self.now, clock, oldest_use);

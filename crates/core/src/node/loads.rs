@@ -1,32 +1,38 @@
 //! Fills slots with blocks that exist elsewhere: on the disk, on shared storage, or on another node.
 //!
-//! A load runs in rounds. A round divides the missing blocks into parts, one for each source, which are read at the same time. Each part
-//! has a gate of its own, and only what that gate verified counts. A source that falls short is left out of the next round, and
-//! whatever no source delivers is computed.
+//! A load runs in rounds. A round divides the missing blocks into [parts], one for each source, which are read at the same time. Each
+//! part has a gate of its own, and only what that gate verified counts. A source that falls short is tried again if its trouble may
+//! pass ([`ends`]). Whatever no source delivers is computed, and the request is told why.
 
+mod ends;
 mod parts;
+mod plan;
 mod sources;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ops::Range;
 
+pub(super) use self::ends::Report;
 use self::parts::Part;
-pub(super) use self::sources::{Holder, Shared, Sources};
+use self::plan::Plan;
+use self::sources::{Holder, Shared};
+pub(super) use self::sources::{Shortfall, Sources};
 use super::{LinkNo, Node};
 use crate::batch::Chain;
 use crate::ids::{AttemptId, BlockHash, RequestId, Time};
-use crate::message::Hits;
+use crate::message::{Frame, Hits, LoadEnd};
 use crate::planted::{TierBug, planted_tier};
-use crate::route::reads;
-use crate::tier::{Job, Key, Medium, TierConfig};
+use crate::tier::{ChainUse, Job, Key, Medium, TierConfig};
 
 /// The attempt number in the id of a gate that belongs to no request.
 pub(super) const FETCH: u16 = u16::MAX;
-/// A node that says nothing about a fetch for this long is given up, and so is storage that ends no read.
+/// A source that is silent for this long is passed over if there is another.
 pub(super) const SILENCE_US: u64 = 2_000_000;
-/// A load may take this long, plus three times what computing would.
-const LOAD_US: u64 = 5_000_000;
+/// A fetch may take this long, plus three times what computing would.
+const FETCH_US: u64 = 5_000_000;
+/// The time in which the holder reads its storage does not count, until a fetch has taken this many times as long.
+const FETCH_EXTENSION: u64 = 4;
 /// A step beside a load from storage ends about one slice of its layers after the load.
 const SLICES_MAX: u16 = 16;
 
@@ -35,8 +41,8 @@ const SLICES_MAX: u16 = 16;
 pub(super) enum Purpose {
     /// The sequence with the load's id.
     Sequence,
-    /// The node that fetches under the load's id. Blocks before `from` are not loaded.
-    Serve { from: usize },
+    /// Another node, which fetches the blocks.
+    Serve(Piece),
     /// The draining node on this link, which offered the chain.
     Offer(LinkNo),
     /// The node from which a sequence is migrating here.
@@ -45,24 +51,64 @@ pub(super) enum Purpose {
     Transfer,
 }
 
+/// Some of the blocks of a fetch that this node serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Piece {
+    pub fetch: AttemptId,
+    /// When the fetch arrived.
+    pub asked: Time,
+    /// The blocks before this one are not loaded.
+    pub from: usize,
+    /// The blocks of the fetch after this piece.
+    pub later_blocks: usize,
+    /// Whether its layers are sent as they are verified.
+    pub by_layer: bool,
+    /// Whether the other node could compute the blocks instead.
+    pub is_awaited: bool,
+}
+
 impl Purpose {
     /// Whether a request waits that can get the blocks in another way.
     const fn is_awaited(self) -> bool {
-        matches!(self, Self::Sequence | Self::Transfer)
+        matches!(self, Self::Sequence | Self::Transfer | Self::Serve(Piece { is_awaited: true, .. }))
+    }
+
+    /// Whether the load only prepares this node for later, so that no source is waited for or tried twice.
+    const fn is_background(self) -> bool {
+        matches!(self, Self::Offer(_) | Self::Precopy)
     }
 
     const fn first_block(self) -> usize {
-        if let Self::Serve { from } = self { from } else { 0 }
+        if let Self::Serve(piece) = self { piece.from } else { 0 }
+    }
+
+    const fn later_blocks(self) -> usize {
+        if let Self::Serve(piece) = self { piece.later_blocks } else { 0 }
     }
 }
 
 /// How a part's blocks arrive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Path {
     Storage(Medium),
     Peer,
     /// From shared storage, through the decode node.
     Forwarded,
+}
+
+/// A part that has ended.
+#[derive(Debug)]
+struct Finished {
+    path: Path,
+    asked: Range<usize>,
+    /// The end of the blocks that arrived.
+    reached: usize,
+    /// Why that is not the end of what was asked.
+    shortfall: Option<Shortfall>,
+    /// Whether the source may do better at once, or a moment later.
+    may_pass: bool,
+    /// The link of a holder that has not written these blocks.
+    unwritten_at: Option<LinkNo>,
 }
 
 #[derive(Debug)]
@@ -72,11 +118,19 @@ struct Load {
     /// Leading blocks that are in place, or that nobody waits for.
     have: usize,
     sources: Sources,
-    /// Finished parts that are not counted in `have` yet: what was asked, and up to where it arrived.
-    finished: Vec<(Path, Range<usize>, usize)>,
+    /// The parts that are not counted in `have` yet.
+    finished: Vec<Finished>,
+    /// The fetched blocks that their holders have not written.
+    unwritten: Vec<(LinkNo, Range<usize>)>,
     hits: Hits,
     began: Time,
+    /// When a source last showed that it works.
+    heard: Time,
+    /// When its fetches are given up, and how far that can be put off.
     until: Time,
+    latest: Time,
+    /// It has no part, and tries a source again at this time.
+    retry: Option<Time>,
     /// A step has run beside it. One that was stopped is not tried again.
     overlapped: bool,
     /// Its next round waits for that step to end.
@@ -89,6 +143,8 @@ pub(super) struct Loads {
     /// By gate, oldest first.
     parts: BTreeMap<AttemptId, Part>,
     ids: u64,
+    /// Counts the reads that were started.
+    reads: u64,
     /// Blocks that were just read from shared storage and need not be written there.
     pub(super) from_shared: BTreeSet<BlockHash>,
 }
@@ -116,7 +172,7 @@ impl Loads {
     /// The blocks that a load has once its round succeeds, and how many of their layers are verified. `None` if a part falls short.
     pub(super) fn verified(&self, id: AttemptId, all_layers: u16) -> Option<(usize, u16)> {
         let load = self.loads.get(&id)?;
-        let ended = load.finished.iter().map(|(_, asked, reached)| (asked.start, *reached, all_layers));
+        let ended = load.finished.iter().map(|part| (part.asked.start, part.reached, all_layers));
         let running = self.parts.values().filter(|part| part.load == id);
         let mut parts: Vec<_> = ended.chain(running.map(|part| (part.asked.start, part.end, part.layers.unwrap_or(0)))).collect();
         parts.sort_unstable();
@@ -141,6 +197,15 @@ impl Loads {
         now.since(self.loads[&id].began)
     }
 
+    /// When the next load tries a source again.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.loads.values().filter_map(|load| load.retry).min()
+    }
+
+    fn load(&mut self, id: AttemptId) -> &mut Load {
+        self.loads.get_mut(&id).expect("the load has not ended")
+    }
+
     fn gates(&self, of: impl Fn(&Part) -> bool) -> Vec<AttemptId> {
         self.parts.iter().filter(|(_, part)| of(part)).map(|(gate, _)| *gate).collect()
     }
@@ -156,14 +221,15 @@ impl Node {
     /// A sequence lacks blocks.
     pub(super) fn on_miss(&mut self, attempt: AttemptId, chain: Chain) {
         self.note_stored_branch(attempt, &chain);
+        if let Some(report) = self.tiers.loaded.get_mut(&attempt) {
+            report.forget_from(chain.cached);
+        }
         let reads = self.batch.options(attempt).map(|options| options.reads.clone()).unwrap_or_default();
         let holder = reads.holder.filter(|(source, _)| source.peer.name != self.name);
         let decode = self.splitting.get(&attempt).and_then(|assignment| assignment.decode_node());
-        let sources = Sources {
-            holder: holder.map(|(source, blocks)| (Holder::Unlinked(source), blocks as usize)),
-            decode: decode.map(|source| (Holder::Unlinked(source), reads.decode_percent.min(100).into())),
-            ..Sources::default()
-        };
+        let mut sources = Sources::default();
+        sources.holder = holder.map(|(source, blocks)| (Holder::Unlinked(source), blocks as usize));
+        sources.decode = decode.map(|source| (Holder::Unlinked(source), reads.decode_percent.min(100).into()));
         self.begin_load(attempt, Purpose::Sequence, chain, sources);
     }
 
@@ -174,9 +240,23 @@ impl Node {
 
     pub(super) fn begin_load(&mut self, id: AttemptId, purpose: Purpose, chain: Chain, sources: Sources) {
         let have = purpose.first_block().max(chain.cached);
-        let until = self.now.after(LOAD_US + 3 * self.compute_us(chain.names.len() - have));
-        let (finished, hits, overlapped, paused) = Default::default();
-        let load = Load { purpose, have, chain, sources, finished, hits, began: self.now, until, overlapped, paused };
+        let fetch_us = FETCH_US + 3 * self.compute_us(have..chain.names.len());
+        let load = Load {
+            purpose,
+            chain,
+            have,
+            sources,
+            finished: Vec::new(),
+            unwritten: Vec::new(),
+            hits: Hits::default(),
+            began: self.now,
+            heard: self.now,
+            until: self.now.after(fetch_us),
+            latest: self.now.after(FETCH_EXTENSION * fetch_us),
+            retry: None,
+            overlapped: false,
+            paused: false,
+        };
         self.tiers.loads.loads.insert(id, load);
         self.next_round(id);
     }
@@ -202,20 +282,27 @@ impl Node {
         }
     }
 
-    /// Ends what has run out of time, has lost its storage, or would be computed sooner.
+    /// Ends the parts and the probes that are not worth waiting for, and tries sources again.
     pub(super) fn turn_loads(&mut self) {
-        let (now, tiers) = (self.now, &self.tiers);
-        let over = tiers.loads.gates(|part| {
-            let lost = match part.path {
-                Path::Storage(medium) => tiers.readable(medium).is_none() || self.is_too_slow(medium, part),
-                _ => now.since(part.heard) > SILENCE_US,
-            };
-            lost || now >= tiers.loads.loads[&part.load].until
-        });
-        let is_late = |load: &Load| now >= load.until || tiers.readable(Medium::Shared).is_none();
-        let probing = tiers.loads.loads.iter().filter(|(_, load)| load.sources.shared == Shared::Probing && is_late(load));
-        probing.map(|(id, _)| *id).collect::<Vec<_>>().into_iter().for_each(|id| self.on_probed(id, 0));
-        over.into_iter().for_each(|gate| self.finish_part(gate));
+        let loads = &self.tiers.loads;
+        let over = Vec::from_iter(loads.parts.iter().filter_map(|(gate, part)| Some((*gate, self.reason_to_end(part)?))));
+        let is_late = |load: &Load| self.now >= load.until || self.tiers.readable(Medium::Shared, &load.chain).is_none();
+        let unanswered = loads.loads.iter().filter(|(_, load)| load.sources.shared == Shared::Probing && is_late(load));
+        let unanswered = Vec::from_iter(unanswered.map(|(id, _)| *id));
+        let due = loads.loads.iter().filter(|(_, load)| load.retry.is_some_and(|retry| retry <= self.now));
+        let due = Vec::from_iter(due.map(|(id, _)| *id));
+        for id in unanswered {
+            self.on_probed(id, 0);
+        }
+        for id in due {
+            // The end of one load may have ended another.
+            if self.tiers.loads.loads.get_mut(&id).is_some_and(|load| load.retry.take().is_some()) {
+                self.next_round(id);
+            }
+        }
+        for (gate, end) in over {
+            self.end_part(gate, end);
+        }
         self.tiers.loads.from_shared.clear();
         self.read_more();
     }
@@ -223,75 +310,76 @@ impl Node {
     pub(super) fn check_loads(&self) {
         let loads = &self.tiers.loads;
         for (id, load) in &loads.loads {
-            let busy = load.sources.shared == Shared::Probing || loads.parts.values().any(|part| part.load == *id);
-            assert!(busy || load.paused && self.overlaps(*id), "the load of {id} waits for nothing");
+            let has_part = loads.parts.values().any(|part| part.load == *id);
+            let is_busy = load.sources.shared == Shared::Probing || load.retry.is_some() || has_part;
+            assert!(is_busy || load.paused && self.overlaps(*id), "the load of {id} waits for nothing");
             assert!(load.purpose != Purpose::Sequence || self.batch.knows(*id), "the load of {id} outlived its sequence");
         }
     }
 
-    /// Time to compute so many blocks here.
-    fn compute_us(&self, blocks: usize) -> u64 {
-        (blocks as u64 * u64::from(self.layout.block_tokens)).saturating_mul(self.rates.prompt_ns_per_token()) / 1_000
-    }
-
-    /// Whether reading so many blocks, behind the reads that wait, is better than computing them.
-    fn is_worth_reading(&self, medium: Medium, blocks: usize) -> bool {
-        self.reads_in_time(medium, self.tiers.loads.queued_blocks(medium) + blocks as u64, blocks)
-    }
-
-    /// Whether reading `read_blocks` is better than computing `saved_blocks`. Storage of an unknown rate is tried.
-    fn reads_in_time(&self, medium: Medium, read_blocks: u64, saved_blocks: usize) -> bool {
-        let Some(store) = self.tiers.readable(medium) else { return false };
-        let bytes = read_blocks * self.tiers.config.record_bytes;
-        let read_us = bytes.saturating_mul(1_000_000).checked_div(store.read_rate(self.now)).unwrap_or(0);
-        reads::is_worth_reading(read_us, self.compute_us(saved_blocks))
-    }
-
-    /// Whether a sequence should compute the rest of a part, now that more is known of its storage.
-    fn is_too_slow(&self, medium: Medium, part: &Part) -> bool {
-        let left = part.unread_blocks();
-        // No block that is read in slices is whole before the last one.
-        let saved = if part.slice.is_last() { left } else { part.end - part.asked.start };
-        let silent_us = self.tiers.store(medium).map_or(0, |store| store.silent_us(self.now));
-        self.tiers.loads.loads[&part.load].purpose.is_awaited()
-            && (!self.reads_in_time(medium, left as u64, saved) || silent_us > SILENCE_US + 2 * self.compute_us(saved))
+    /// The time to compute the blocks at these positions here.
+    fn compute_us(&self, blocks: Range<usize>) -> u64 {
+        let block_tokens = u64::from(self.layout.block_tokens);
+        self.rates.compute_us(blocks.start as u64 * block_tokens..blocks.end as u64 * block_tokens)
     }
 
     fn next_round(&mut self, id: AttemptId) {
         let load = &self.tiers.loads.loads[&id];
+        // Another round would write what the streams of a fetch by layer read.
         let has_sent = load.overlapped && load.purpose != Purpose::Sequence;
-        let (chain, in_time) = (&load.chain, self.now < load.until && !has_sent);
-        let parts = if in_time { self.plan(load) } else { Vec::new() };
-        let end = parts.last().map_or(load.have, |(_, range, _)| range.end);
-        let probes = load.sources.shared == Shared::Unknown && end < chain.names.len() && in_time;
-        // Shared storage is asked for the rest only after the other sources have delivered.
-        if parts.is_empty() && probes && self.tiers.readable(Medium::Shared).is_some() {
-            let keys = (0..chain.names.len()).map(|at| Key::of(chain.owner, &chain.names, at)).collect();
-            let needs_windows = load.purpose == Purpose::Sequence && self.tiers.config.bare_record_bytes.is_some();
-            let job = if needs_windows { Job::ProbeHit(id, keys) } else { Job::Probe(id, keys) };
-            self.tiers.loads.loads.entry(id).and_modify(|load| load.sources.shared = Shared::Probing);
-            self.tiers.store_mut(Medium::Shared).expect("it is readable").read(self.now, job);
-            return self.drain_stores();
+        if has_sent || load.purpose.is_background() && self.now >= load.until {
+            return self.finish_load(id, Plan::default());
         }
-        if parts.is_empty() || !self.batch.aim_windows(id, end) {
-            return self.finish_load(id);
+        let mut plan = self.plan(load);
+        let Some(end) = plan.parts.last().map(|part| part.blocks.end) else { return self.go_on_without_parts(id, plan) };
+        if !self.batch.aim_windows(id, end) {
+            let skipped = plan.parts.iter().map(|part| (part.path, Shortfall::new(LoadEnd::NoCapacity, part.blocks.end)));
+            plan.skipped.extend(skipped);
+            return self.finish_load(id, plan);
         }
         if self.overlaps(id) {
             // These parts would write where the step reads or writes.
-            self.tiers.loads.loads.entry(id).and_modify(|load| load.paused = true);
+            self.tiers.loads.load(id).paused = true;
             return self.stop_overlap(id);
         }
+        let load = &self.tiers.loads.loads[&id];
         let overlaps = self.tiers.overlaps && load.purpose == Purpose::Sequence && !load.overlapped;
+        let sends_layers = matches!(load.purpose, Purpose::Serve(Piece { by_layer: true, .. }));
         // Slices take more reads, which pays only if something waits for them.
-        let slices = if overlaps && !self.batch.has_runnable() || self.tiers.serving.is_by_layer(id) { self.slices() } else { 1 };
+        let slices = if overlaps && !self.batch.has_runnable() || sends_layers { self.slices() } else { 1 };
         self.map_pages();
         self.batch.expect(id, end);
-        for (path, range, holder) in parts {
+        for part in plan.parts {
             // Nothing is gained while a part follows that delivers whole blocks.
-            let by_layer = slices > 1 || overlaps && holder.is_some() && range.end == end;
-            self.begin_part(id, (path, by_layer.then_some(slices)), range, holder);
+            let by_layer = slices > 1 || overlaps && part.holder.is_some() && part.blocks.end == end;
+            self.begin_part(id, part, by_layer.then_some(slices));
         }
         self.read_more();
+    }
+
+    /// No source that is known delivers more now. Shared storage is asked only then, and after it a source is waited for.
+    fn go_on_without_parts(&mut self, id: AttemptId, plan: Plan) {
+        let load = &self.tiers.loads.loads[&id];
+        let chain = &load.chain;
+        let may_probe = load.sources.shared == Shared::Unknown && load.have < chain.names.len();
+        if may_probe && self.tiers.readable(Medium::Shared, chain).is_some() {
+            let keys = (0..chain.names.len()).map(|at| Key::of(chain.owner, &chain.names, at)).collect();
+            let needs_windows = load.purpose == Purpose::Sequence && self.tiers.config.bare_record_bytes.is_some();
+            let job = if needs_windows { Job::ProbeHit(id, keys) } else { Job::Probe(id, keys) };
+            let until = self.now.after(FETCH_US);
+            let load = self.tiers.loads.load(id);
+            load.sources.shared = Shared::Probing;
+            load.until = load.until.max(until);
+            self.tiers.store_mut(Medium::Shared).expect("it is readable").probe(self.now, job);
+            return self.drain_stores();
+        }
+        match self.next_try(load, &plan) {
+            Some(retry) => {
+                self.tiers.loads.load(id).retry = Some(retry);
+                self.stop_overlap(id);
+            }
+            None => self.finish_load(id, plan),
+        }
     }
 
     /// How many slices a record is read in, if its first layers are awaited.
@@ -300,54 +388,13 @@ impl Node {
         record_bytes.checked_div(slice_bytes_min).unwrap_or(1).clamp(1, SLICES_MAX.min(self.layout.layers).into()) as u8
     }
 
-    /// Divides the missing blocks among the sources. The decode node takes the front of what is on shared storage, because its pool
-    /// caches only whole prefixes; those blocks then need no KV transfer later.
-    fn plan(&self, load: &Load) -> Vec<(Path, Range<usize>, Option<Holder>)> {
-        let gap_end = load.finished.first().map_or(load.chain.names.len(), |(_, ahead, _)| ahead.start);
-        let (names, sources) = (&load.chain.names[..gap_end], &load.sources);
-        let (mut parts, mut at) = (Vec::new(), load.have);
-        let mut add = |path, end: usize, holder: Option<&Holder>| {
-            let blocks = end.min(names.len()).saturating_sub(at);
-            let worth = |medium| !load.purpose.is_awaited() || self.is_worth_reading(medium, blocks);
-            let usable =
-                if let Path::Storage(medium) = path { self.tiers.readable(medium).is_some() && worth(medium) } else { true };
-            if blocks > 0 && usable {
-                parts.push((path, at..at + blocks, holder.cloned()));
-                at += blocks;
-            }
-            at
-        };
-        let on_disk = match load.purpose {
-            _ if sources.no_disk => 0,
-            Purpose::Sequence => self.usable_on_disk(names, load.have, load.reach_without_disk()),
-            _ => self.tiers.disk().map_or(0, |disk| disk.prefix(names)),
-        };
-        let mut start = add(Path::Storage(Medium::Disk), on_disk, None);
-        if let Some((holder, blocks)) = &sources.holder {
-            start = add(Path::Peer, *blocks, Some(holder));
-        }
-        if let Shared::Holds(end) = sources.shared {
-            if let Some((decode, percent)) = &sources.decode {
-                let blocks = end.min(names.len()).saturating_sub(start);
-                let forwarded = (blocks * percent + 50) / 100;
-                // The router's share makes both paths end together, so this node's rate speaks for both.
-                if forwarded == blocks || self.reads_in_time(Medium::Shared, (blocks - forwarded) as u64, blocks) {
-                    add(Path::Forwarded, start + forwarded, Some(decode));
-                }
-            }
-            add(Path::Storage(Medium::Shared), end, None);
-        }
-        parts
-    }
-
     fn on_probed(&mut self, id: AttemptId, blocks: usize) {
         let Some(load) = self.tiers.loads.loads.get_mut(&id).filter(|load| load.sources.shared == Shared::Probing) else { return };
-        let (owner, names) = (load.chain.owner, load.chain.names.clone());
-        let (blocks, cached) = (blocks.min(names.len()), load.chain.cached);
-        load.sources.shared = Shared::Holds(blocks);
-        if let Some(store) = self.tiers.store_mut(Medium::Shared) {
-            store.touch(self.now, owner, &names[..blocks]);
-            names[..cached].iter().skip(blocks).for_each(|name| store.offer(*name));
+        let stored = blocks.min(load.chain.names.len());
+        load.sources.shared = Shared::Holds(stored);
+        let usage = ChainUse { owner: load.chain.owner, chain: &load.chain.names, cached: load.chain.cached, retain: &[] };
+        for store in &mut self.tiers.stores {
+            store.on_probed(self.now, usage, stored);
         }
         self.drain_stores();
         self.next_round(id);
@@ -356,31 +403,36 @@ impl Node {
     fn end_round(&mut self, id: AttemptId) {
         let Loads { loads, from_shared, .. } = &mut self.tiers.loads;
         let load = loads.get_mut(&id).expect("parts belong to loads");
-        load.finished.sort_by_key(|(_, asked, _)| asked.start);
-        for (path, asked, reached) in core::mem::take(&mut load.finished) {
-            if asked.start == load.have || planted_tier(TierBug::GapSkipped) {
-                load.have = reached;
-                load.count(path, (reached - asked.start) as u64 * u64::from(self.layout.block_tokens));
-                if matches!(path, Path::Forwarded | Path::Storage(Medium::Shared)) {
-                    from_shared.extend(&load.chain.names[asked.start..reached]);
-                }
-            } else if reached > asked.start {
-                // It counts once another source has filled the gap before it.
-                load.finished.push((path, asked.start..reached, reached));
+        load.finished.sort_by_key(|part| part.asked.start);
+        for mut part in core::mem::take(&mut load.finished) {
+            if let Some(shortfall) = part.shortfall.take() {
+                load.set_back(self.now, &part, shortfall);
             }
-            if reached < asked.end {
-                load.sources.give_up(path);
+            let arrived = part.asked.start..part.reached;
+            if arrived.start == load.have || planted_tier(TierBug::GapSkipped) {
+                load.have = arrived.end;
+                load.count(part.path, arrived.len() as u64 * u64::from(self.layout.block_tokens));
+                if matches!(part.path, Path::Forwarded | Path::Storage(Medium::Shared)) {
+                    from_shared.extend(&load.chain.names[arrived.clone()]);
+                }
+                load.unwritten.extend(part.unwritten_at.map(|link| (link, arrived)));
+            } else if !arrived.is_empty() {
+                // It counts once another source has filled the gap before it.
+                load.finished.push(part);
             }
         }
         self.next_round(id);
     }
 
-    fn finish_load(&mut self, id: AttemptId) {
+    /// `plan` is the last one, of which no part is begun.
+    fn finish_load(&mut self, id: AttemptId, plan: Plan) {
         let load = self.tiers.loads.loads.remove(&id).expect("it is finished once");
+        let shortfalls = self.shortfalls(&load, plan);
         self.tiers.step_due = true;
         if load.purpose == Purpose::Sequence {
-            self.tiers.loaded.entry(id).or_default().add(&load.hits);
-            return self.end_overlap(id, load.have);
+            let after = self.report_load(id, &load, &shortfalls);
+            self.end_overlap(id, load.have, after);
+            return self.promise_writes(&load);
         }
         // The pool caches only whole prefixes.
         if load.purpose.first_block() <= load.chain.cached {
@@ -389,26 +441,36 @@ impl Node {
         match load.purpose {
             Purpose::Offer(link) => self.on_offer_loaded(id, link),
             Purpose::Precopy => self.on_round_loaded(id, load.have),
-            Purpose::Transfer => self.on_preloaded(id),
-            _ => self.send_blocks(id, load.have),
+            Purpose::Serve(piece) => self.on_piece_loaded(piece.fetch, id, load.have, shortfalls.first().map(|(_, first)| *first)),
+            Purpose::Transfer | Purpose::Sequence => self.on_preloaded(id),
+        }
+    }
+
+    /// Tells holders which of their unwritten blocks this node has cached and will write, so that they need not.
+    fn promise_writes(&mut self, load: &Load) {
+        let chain = &load.chain;
+        if !self.tiers.store(Medium::Disk).is_some_and(|disk| disk.will_write(chain.owner, chain.names.len())) {
+            return;
+        }
+        // A holder gives up blocks only from the end of its chain.
+        for (link, blocks) in load.unwritten.iter().rev() {
+            if let Some(last) = chain.names[blocks.clone()].last().filter(|last| self.batch.resident(last).is_some()) {
+                self.send(*link, Frame::WillWrite(*last, blocks.len() as u32));
+            }
         }
     }
 }
 
 impl Load {
-    /// The block up to which its other sources go.
-    fn reach_without_disk(&self) -> usize {
-        let shared = if let Shared::Holds(end) = self.sources.shared { end } else { 0 };
-        let others = self.finished.iter().map(|(.., reached)| *reached).chain(self.sources.holder.iter().map(|(_, end)| *end));
-        others.fold(shared, usize::max).min(self.chain.names.len())
-    }
-
     const fn count(&mut self, path: Path, tokens: u64) {
         match path {
             Path::Storage(Medium::Disk) => self.hits.disk += tokens,
             Path::Storage(Medium::Shared) => self.hits.shared += tokens,
             Path::Peer => self.hits.peer += tokens,
-            Path::Forwarded => (self.hits.shared, self.hits.forwarded) = (self.hits.shared + tokens, self.hits.forwarded + tokens),
+            Path::Forwarded => {
+                self.hits.shared += tokens;
+                self.hits.forwarded += tokens;
+            }
         }
     }
 }

@@ -4,6 +4,7 @@
 //! Its last layer waits for the end of the load. Until then it has sampled, cached and sent nothing, and can be discarded.
 
 use super::{Node, NodeOutput};
+use crate::batch::AfterLoad;
 use crate::engine::StepInput;
 use crate::ids::AttemptId;
 use crate::planted::{TierBug, planted_tier};
@@ -67,15 +68,16 @@ impl Node {
     }
 
     /// A sequence's load has ended with `blocks` blocks in place.
-    pub(super) fn end_overlap(&mut self, load: AttemptId, blocks: usize) {
+    pub(super) fn end_overlap(&mut self, load: AttemptId, blocks: usize, after: AfterLoad) {
         let holds = |overlap: &mut Overlap| {
-            overlap.load == load && !overlap.stopped && (overlap.blocks == blocks || planted_tier(TierBug::FailedLoadComputed))
+            let is_wanted = overlap.load == load && !overlap.stopped && after == AfterLoad::Compute;
+            is_wanted && (overlap.blocks == blocks || planted_tier(TierBug::FailedLoadComputed))
         };
         let Some(overlap) = self.tiers.overlap.take_if(holds) else {
             self.stop_overlap(load);
-            return self.batch.loaded(load, blocks);
+            return self.batch.loaded(load, blocks, after);
         };
-        self.batch.loaded(load, overlap.blocks);
+        self.batch.loaded(load, overlap.blocks, after);
         self.batch.adopt_step(self.now, load);
         self.effects.push_back(NodeOutput::LimitLayers(u16::MAX));
         self.follow_layers(&overlap.step);

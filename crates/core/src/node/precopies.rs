@@ -5,7 +5,7 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use super::loads::{Holder, Purpose, Shared, Sources};
+use super::loads::{Purpose, Sources};
 use super::{LinkNo, Node};
 use crate::ids::{AttemptId, RequestId, Time};
 use crate::message::{Frame, Precopy};
@@ -54,8 +54,7 @@ impl Node {
         if end == 0 {
             return self.on_round_loaded(id, 0);
         }
-        let sources = Sources { holder: Some((Holder::Linked(link), end)), shared: Shared::Holds(0), ..Sources::default() };
-        self.begin_load(id, Purpose::Precopy, chain, sources);
+        self.begin_load(id, Purpose::Precopy, chain, Sources::linked(link, end));
     }
 
     /// The load of a round has ended with so many leading blocks.

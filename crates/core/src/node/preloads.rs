@@ -2,7 +2,7 @@
 
 use alloc::collections::BTreeMap;
 
-use super::loads::{Purpose, Shared, Sources};
+use super::loads::{Purpose, Sources};
 use super::{LinkNo, Node};
 use crate::batch::Wanted;
 use crate::ids::{AttemptId, Time};
@@ -51,7 +51,7 @@ impl Node {
         let wanted = Wanted { least: cached, ..Wanted::whole(owner, &names[..stored], stored) };
         let Some(chain) = self.batch.hold(id, wanted) else { return self.reserve(link, open) };
         self.preloads.0.insert(attempt, Preload { link, open, since: self.now, id });
-        self.begin_load(id, Purpose::Transfer, chain, Sources { shared: Shared::Holds(0), ..Sources::default() });
+        self.begin_load(id, Purpose::Transfer, chain, Sources::storage(0));
     }
 
     /// The load has ended, and the pool caches what it brought.

@@ -86,6 +86,15 @@ impl Rates {
         self.prompt_context.map_or(CostModel::default().prefill_ns_per_token, fitted)
     }
 
+    /// The time to compute the tokens at these positions of a prompt. Later tokens attend to more, so they take longer.
+    pub(super) fn compute_us(&self, tokens: core::ops::Range<u64>) -> u64 {
+        let count = tokens.end.saturating_sub(tokens.start);
+        let lately_us = count.saturating_mul(self.prompt_ns_per_token()) / 1_000;
+        let pairs = crate::route::pairs(tokens.start.min(tokens.end), tokens.end);
+        let fitted_us = self.prompt_context.map_or(0.0, |_| self.meter.fit.curve().prompt_us(count as f64, pairs as f64));
+        lately_us.max(fitted_us as u64)
+    }
+
     pub(super) fn failed(&mut self) {
         self.steps.pop_front();
     }

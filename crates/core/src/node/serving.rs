@@ -1,44 +1,82 @@
 //! Answers another node's fetch: holds the chain in the pool, loads what only storage has, and sends it as KV streams.
+//!
+//! A fetch that fits the free blocks is one piece, which can be sent layer by layer. Otherwise the cached blocks are the first piece,
+//! and the rest passes from the disk through a few staging blocks, piece after piece. So a full pool does not shorten a fetch.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::loads::{FETCH, Purpose, SILENCE_US, Shared, Sources};
+use super::loads::{self, FETCH, Purpose, SILENCE_US, Shortfall, Sources};
 use super::{LinkNo, Node, NodeOutput, SpanJob};
 use crate::batch::{Chain, Wanted};
-use crate::ids::{AttemptId, Generation, Time};
+use crate::identity::Owner;
+use crate::ids::{AttemptId, BlockHash, Generation, Time};
 use crate::layout::KvLayout;
-use crate::message::{Fetch, FetchRequest, Frame, STREAM_CELLS_MAX};
+use crate::message::{Fetch, FetchRequest, Frame, LoadEnd, LoadSource, STREAM_CELLS_MAX};
 use crate::planted::{TierBug, planted_tier};
-use crate::tier::Medium;
+use crate::tier::{Hidden, Medium, Store};
 use crate::transfer::{SPAN_BYTES_MAX, Span};
 
 /// Fetches served at a time. A further one gets no block.
 const SERVED_MAX: usize = 256;
+/// The pieces of one fetch at a time: one is read while the one before it is sent.
+const PIECES_MAX: usize = 2;
 /// Streams of one fetch in flight, on a short path. While a request's own KV transfer is sending, there is one.
 const STREAMS_MAX: u32 = 4;
 /// A fetch by layer sends small layers together, in streams of about this size.
 const LAYERS_BYTES: usize = 256 << 10;
 
+/// The blocks of a fetch from `from` to the end of `chain`, under one hold.
 #[derive(Debug)]
-struct Served {
-    link: LinkNo,
-    generation: Generation,
+struct Piece {
+    /// The id of its hold and of its load.
+    id: AttemptId,
     chain: Chain,
     from: usize,
-    by_layer: bool,
-    /// Pages of a block that it sends.
-    layers: u16,
     /// What is still to send of the pages that are in place.
     spans: VecDeque<Span>,
     is_loading: bool,
     /// The leading layers that were given streams during the load.
     early_layers: u16,
-    failed: bool,
-    /// Streams that still read the slots.
+    /// The streams that still read its slots.
     undrained: u32,
+}
+
+impl Piece {
+    const fn new(id: AttemptId, chain: Chain, from: usize) -> Self {
+        Self { id, chain, from, spans: VecDeque::new(), is_loading: true, early_layers: 0, undrained: 0 }
+    }
+}
+
+#[derive(Debug)]
+struct Served {
+    link: LinkNo,
+    generation: Generation,
+    owner: Owner,
+    /// The chain that was asked for.
+    hashes: Vec<BlockHash>,
+    window_from: usize,
+    by_layer: bool,
+    wants_reports: bool,
+    /// The blocks come from shared storage.
+    forwards: bool,
+    /// The pages of a block that it sends.
+    layers: u16,
+    /// The blocks that no piece has yet. The fetch ends where they end.
+    unheld: Range<usize>,
+    /// Why that is before the end of the chain.
+    shortfall: Option<Shortfall>,
+    /// In chain order.
+    pieces: VecDeque<Piece>,
+    asked: Time,
+    /// When a piece last began or ended.
+    progress: Time,
+    /// When the asker last heard from it.
     told: Time,
+    /// The asker has been told where the fetch ends.
+    is_answered: bool,
+    has_failed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -52,155 +90,323 @@ impl Serving {
         self.fetches.len()
     }
 
-    pub(super) fn is_by_layer(&self, id: AttemptId) -> bool {
-        self.fetches.get(&id).is_some_and(|served| served.by_layer)
-    }
-
     pub(super) fn has(&self, id: AttemptId) -> bool {
         self.fetches.contains_key(&id)
+    }
+
+    fn served(&mut self, id: AttemptId) -> &mut Served {
+        self.fetches.get_mut(&id).expect("the fetch is being served")
     }
 }
 
 impl Served {
-    /// Sends nothing more. True the first time.
-    fn give_up(&mut self) -> bool {
-        self.spans.clear();
-        !core::mem::replace(&mut self.failed, true)
+    /// Ends the fetch before block `end`.
+    fn cut(&mut self, end: usize, shortfall: Shortfall) {
+        self.unheld = end..end;
+        self.shortfall = Some(shortfall);
+    }
+
+    fn wants_a_piece(&self) -> bool {
+        !self.unheld.is_empty() && self.pieces.len() < PIECES_MAX
     }
 }
 
 impl Node {
     pub(super) fn on_fetch(&mut self, link: LinkNo, request: FetchRequest) {
-        let FetchRequest { fetch, window_from, by_layer, head, .. } = request;
+        let FetchRequest { fetch, window_from, by_layer, head, wants_reports, .. } = request;
         let Fetch { id, generation, owner, names, from, shared, .. } = fetch;
         if id.attempt != FETCH || self.tiers.serving.has(id) {
             self.counts.stale_frames += 1;
             return;
         }
-        let shared = shared && self.tiers.config.forwards && self.tiers.readable(Medium::Shared).is_some();
-        let on_disk = self.tiers.disk().map_or(0, |disk| disk.prefix(&names));
-        let held = if shared { names.len() } else { on_disk.max(self.batch.pool().prefix(&names)) };
-        let takes = self.tiers.enabled && self.tiers.serving.len() < SERVED_MAX;
-        // A decode node that forwards from shared storage needs the whole prefix itself.
-        let wanted =
-            Wanted { least: from as usize, needs_prefix: shared, ..Wanted::whole(owner, &names[..held], window_from as usize) };
-        let Some(chain) = takes.then(|| self.batch.hold(id, wanted)).flatten() else {
-            return self.effects.push_back(NodeOutput::Send(link, Frame::Fetching(id, Some(0))));
-        };
-        self.retain(owner, &chain.names, &[]);
-        self.tiers
-            .store_mut(Medium::Disk)
-            .into_iter()
-            .zip(chain.names.last())
-            .for_each(|(disk, last)| disk.on_fetched(self.now, last));
+        let from = names.len().min(from as usize);
+        let is_readable = |store: &Store| store.is_up() && store.hides(owner, &names).is_none();
+        let forwards = shared && self.tiers.config.forwards && self.tiers.store(Medium::Shared).is_some_and(is_readable);
+        let (end, shortfall) = if forwards { (names.len(), None) } else { self.held_end(owner, &names, from) };
         let has_head = self.shares_head(head);
-        self.effects.extend(has_head.then_some(NodeOutput::Send(link, Frame::SameHead(id))));
-        let (from, told, layers) = (from as usize, self.now, self.grid(0, has_head).layers);
-        let served = Served {
+        let mut served = Served {
             link,
             generation,
-            chain: chain.clone(),
-            from,
+            owner,
+            hashes: names,
+            window_from: window_from as usize,
             by_layer,
-            layers,
-            spans: VecDeque::new(),
-            is_loading: true,
-            early_layers: 0,
-            failed: false,
-            undrained: 0,
-            told,
+            wants_reports,
+            forwards,
+            layers: self.grid(0, has_head).layers,
+            unheld: from..end,
+            shortfall,
+            pieces: VecDeque::new(),
+            asked: self.now,
+            progress: self.now,
+            told: self.now,
+            is_answered: false,
+            has_failed: false,
         };
-        self.tiers.serving.fetches.insert(id, served);
-        let sources = Sources { shared: Shared::Holds(if shared { held } else { 0 }), ..Sources::default() };
-        self.begin_load(id, Purpose::Serve { from: if shared { 0 } else { from } }, chain, sources);
-    }
-
-    /// The first `blocks` blocks of a fetched chain are in the pool.
-    pub(super) fn send_blocks(&mut self, id: AttemptId, blocks: usize) {
-        let skip = self.load_skip(id);
-        let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
-        served.is_loading = false;
-        if !served.failed {
-            let rest = spans(&self.layout, served.early_layers..served.layers, served.from..blocks, served.by_layer);
-            served.spans.extend(rest.into_iter().flat_map(|span| span.without(&skip)));
+        if !self.tiers.enabled || self.tiers.serving.len() >= SERVED_MAX {
+            served.cut(from, Shortfall::new(LoadEnd::HolderBusy, served.hashes.len()));
         }
-        let blocks = if served.failed { 0 } else { blocks };
-        self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(id, Some(blocks as u32))));
-        self.send_more(id);
+        if served.unheld.is_empty() {
+            return answer(id, &served, &mut self.effects);
+        }
+        if has_head {
+            self.send(link, Frame::SameHead(id));
+        }
+        self.begin_serving(id, served);
     }
 
-    /// So many leading `layers` of a load's blocks are verified. Sends them if it is for a fetch by layer, and says whether it is.
-    pub(super) fn send_layers(&mut self, id: AttemptId, blocks: usize, layers: u16) -> bool {
-        let fetch = self.tiers.serving.fetches.get_mut(&id);
-        let Some(served) = fetch.filter(|served| served.by_layer && !served.failed && blocks == served.chain.names.len()) else {
-            return false;
+    /// The end of what this node has of a chain from block `from` on, and why it has no more.
+    fn held_end(&self, owner: Owner, chain: &[BlockHash], from: usize) -> (usize, Option<Shortfall>) {
+        let cached = self.batch.pool().prefix(chain).max(from);
+        let disk = self.tiers.store(Medium::Disk);
+        let shown = disk.filter(|disk| disk.hides(owner, chain) != Some(Hidden::ForGood));
+        let extent = shown.and_then(|disk| disk.index()).map(|index| index.extent(chain, cached));
+        let end = extent.map_or(cached, |extent| extent.end);
+        let shortfall = match extent.and_then(Shortfall::of_gap) {
+            _ if end == chain.len() => return (end, None),
+            Some(gap) => gap,
+            None if disk.is_some_and(|disk| !disk.is_up()) => Shortfall::new(LoadEnd::StorageDown, chain.len()),
+            None => Shortfall::new(self.why_gone(owner, chain), chain.len()),
         };
-        served.spans.extend(spans(&self.layout, served.early_layers..layers, served.from..blocks, true));
-        served.early_layers = served.early_layers.max(layers);
-        self.send_more(id);
+        (end, Some(shortfall))
+    }
+
+    /// Holds all blocks of a fetch if they fit, and else those that are cached.
+    fn begin_serving(&mut self, id: AttemptId, mut served: Served) {
+        let forwards = served.forwards;
+        let Range { start: from, end } = served.unheld;
+        let held = &served.hashes[..end];
+        let stages = !forwards && !planted_tier(TierBug::HolderSendsWhatFits);
+        // A decode node that forwards from shared storage needs the whole prefix itself.
+        let whole = Wanted::whole(served.owner, held, served.window_from);
+        let wanted = Wanted { least: from, needs_prefix: forwards, is_all_or_cached: stages, ..whole };
+        let hold = self.fresh_id();
+        let chain = self.batch.hold(hold, wanted);
+        self.retain(served.owner, held, &[]);
+        if let Some(disk) = self.tiers.store_mut(Medium::Disk) {
+            if planted_tier(TierBug::FetchExcusesTooMuch) {
+                disk.excuse(&held[end - 1], end);
+            }
+            if served.wants_reports && disk.delays(&held[end - 1]) {
+                self.send(served.link, Frame::Unwritten(id));
+            }
+        }
+        let held_end = chain.as_ref().map_or(from, |chain| chain.names.len());
+        if held_end < end && !stages {
+            let reason = if forwards { LoadEnd::HolderBusy } else { LoadEnd::Evicted };
+            served.cut(held_end, Shortfall::new(reason, end));
+        }
+        served.by_layer &= held_end == served.unheld.end;
+        self.tiers.serving.fetches.insert(id, served);
+        match chain {
+            Some(chain) => self.begin_piece(id, Piece::new(hold, chain, from)),
+            None => self.send_more(id),
+        }
+    }
+
+    /// Loads the blocks of a piece that are not cached.
+    fn begin_piece(&mut self, fetch: AttemptId, piece: Piece) {
+        let served = self.tiers.serving.served(fetch);
+        served.unheld.start = piece.chain.names.len();
+        served.progress = self.now;
+        let purpose = Purpose::Serve(loads::Piece {
+            fetch,
+            asked: served.asked,
+            from: if served.forwards { 0 } else { piece.from },
+            later_blocks: served.unheld.len(),
+            by_layer: served.by_layer,
+            is_awaited: served.wants_reports,
+        });
+        let sources = Sources::storage(if served.forwards { served.hashes.len() } else { 0 });
+        let id = piece.id;
+        let chain = piece.chain.clone();
+        served.pieces.push_back(piece);
+        self.begin_load(id, purpose, chain, sources);
+    }
+
+    /// The load `id` of a fetch has ended with the blocks before `end` in place.
+    pub(super) fn on_piece_loaded(&mut self, fetch: AttemptId, id: AttemptId, end: usize, shortfall: Option<Shortfall>) {
+        let skip = self.load_skip(id);
+        let Some(served) = self.tiers.serving.fetches.get_mut(&fetch) else { return };
+        let Some(at) = served.pieces.iter().position(|piece| piece.id == id) else { return };
+        let piece = &mut served.pieces[at];
+        piece.is_loading = false;
+        let end = end.max(piece.from);
+        let rest = spans(&self.layout, piece.early_layers..served.layers, piece.from..end, served.by_layer);
+        piece.spans.extend(rest.into_iter().flat_map(|span| span.without(&skip)));
+        if end < piece.chain.names.len() {
+            // The load knew only its piece of the chain.
+            let (owner, hashes) = (served.owner, served.hashes.clone());
+            let gap = self.tiers.disk().map(|disk| disk.extent(&hashes, end)).filter(|extent| extent.end == end);
+            let rest = shortfall.unwrap_or(Shortfall::new(self.why_gone(owner, &hashes), 0));
+            let rest = Shortfall { to: hashes.len(), is_gap: false, ..rest };
+            self.tiers.serving.served(fetch).cut(end, gap.and_then(Shortfall::of_gap).unwrap_or(rest));
+            self.drop_pieces(fetch, at + 1);
+        }
+        self.send_more(fetch);
+    }
+
+    /// So many leading `layers` of a fetch's first `blocks` blocks are verified. Sends them if it is by layer, and says whether it is.
+    pub(super) fn send_layers(&mut self, fetch: AttemptId, blocks: usize, layers: u16) -> bool {
+        let Some(served) = self.tiers.serving.fetches.get_mut(&fetch).filter(|served| served.by_layer) else { return false };
+        let Some(piece) = served.pieces.front_mut().filter(|piece| blocks == piece.chain.names.len()) else { return false };
+        piece.spans.extend(spans(&self.layout, piece.early_layers..layers, piece.from..blocks, true));
+        piece.early_layers = piece.early_layers.max(layers);
+        self.send_more(fetch);
         true
     }
 
     /// A stream of a fetch no longer reads its slots. It took `elapsed_us`, or failed.
     pub(super) fn on_served(&mut self, id: AttemptId, span: Span, elapsed_us: Option<u64>) {
         let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
-        served.undrained -= 1;
+        let has_span = |piece: &&mut Piece| (piece.from..piece.chain.names.len()).contains(&(span.block as usize));
+        if let Some(piece) = served.pieces.iter_mut().find(has_span) {
+            piece.undrained -= 1;
+        }
         if let Some(elapsed_us) = elapsed_us {
             let bytes = span.cells() * self.layout.cell_bytes() as u64;
             self.rates.sent(self.now, bytes, elapsed_us);
             self.paths.sent(self.now, served.link, bytes, elapsed_us);
             let completes = span.layer + span.layers == served.layers;
             self.tiers.serving.served_blocks += if completes { u64::from(span.blocks) } else { 0 };
-        } else if served.give_up() {
-            let whole = if served.by_layer { 0 } else { span.block };
-            self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(id, Some(whole))));
+        } else if !served.has_failed {
+            let whole = if served.by_layer { 0 } else { span.block as usize };
+            served.cut(whole, Shortfall::new(LoadEnd::TransferFailed, served.hashes.len()));
+            answer(id, served, &mut self.effects);
+            self.give_up_fetch(id);
         }
         self.send_more(id);
     }
 
     /// The node on `link` wants no more of one fetch, or of any.
     pub(super) fn end_fetches(&mut self, link: LinkNo, only: Option<AttemptId>) {
-        let fetches = self.tiers.serving.fetches.iter_mut();
+        let fetches = self.tiers.serving.fetches.iter();
         let over = fetches.filter(|(id, served)| served.link == link && only.is_none_or(|only| only == **id));
-        for id in over.map(|(id, served)| (served.give_up(), *id).1).collect::<Vec<_>>() {
-            self.drop_load(id);
-            self.tiers.serving.fetches.entry(id).and_modify(|served| served.is_loading = false);
+        for id in Vec::from_iter(over.map(|(id, _)| *id)) {
+            self.give_up_fetch(id);
             self.effects.push_back(NodeOutput::StopSpans(id));
             self.send_more(id);
         }
     }
 
-    /// Tells those who wait for a load that this node is alive.
+    /// Gives staging blocks to the fetches in turns, and tells those who wait that this node is alive.
     pub(super) fn turn_serving(&mut self) {
+        while self.stage_piece() {}
+        let is_starved =
+            |served: &Served| served.pieces.is_empty() && self.now.since(served.progress) > self.patience_us(served.unheld.clone());
+        let starved = self.tiers.serving.fetches.iter().filter(|(_, served)| is_starved(served));
+        for id in Vec::from_iter(starved.map(|(id, _)| *id)) {
+            let served = self.tiers.serving.served(id);
+            served.cut(served.unheld.start, Shortfall::new(LoadEnd::HolderBusy, served.unheld.end));
+            self.send_more(id);
+        }
         for (id, served) in &mut self.tiers.serving.fetches {
-            if served.is_loading && self.now.since(served.told) >= SILENCE_US / 4 {
+            let is_working =
+                !served.unheld.is_empty() && served.pieces.is_empty() || served.pieces.iter().any(|piece| piece.is_loading);
+            if is_working && self.now.since(served.told) >= SILENCE_US / 4 {
                 served.told = self.now;
                 self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(*id, None)));
             }
         }
     }
 
-    fn send_more(&mut self, id: AttemptId) {
-        let streams_max = if self.leaving.values().any(|leaving| leaving.undrained > 0) { 1 } else { STREAMS_MAX };
-        let served = self.tiers.serving.fetches.get_mut(&id).expect("it is being served");
-        let spans = &mut served.spans;
-        while served.undrained < streams_max * self.paths.scale(served.link)
-            && let Some(span) = spans.pop_front()
-        {
-            let Chain { table, names, .. } = &served.chain;
-            let cells = span.iter().map(|(layer, block)| (layer, block, table[block as usize], names[block as usize])).collect();
-            let (link, generation) = (served.link, served.generation);
-            self.effects.push_back(NodeOutput::Span(SpanJob { attempt: id, link, span, generation, priority: i32::MIN, cells }));
-            served.undrained += 1;
+    /// Begins a piece for the fetch that has waited longest for one. False if none wants one, or no block is free.
+    fn stage_piece(&mut self) -> bool {
+        let waiting = self.tiers.serving.fetches.iter().filter(|(_, served)| served.wants_a_piece());
+        let Some(fetch) = waiting.min_by_key(|(_, served)| (served.pieces.len(), served.progress)).map(|(id, _)| *id) else {
+            return false;
+        };
+        let id = self.fresh_id();
+        let served = self.tiers.serving.served(fetch);
+        let from = served.unheld.start;
+        let wanted = Wanted::whole(served.owner, &served.hashes, served.window_from);
+        let Some(chain) = self.batch.hold_staging(id, wanted, served.unheld.clone()) else { return false };
+        self.begin_piece(fetch, Piece::new(id, chain, from));
+        true
+    }
+
+    /// Sends nothing more of a fetch.
+    fn give_up_fetch(&mut self, id: AttemptId) {
+        let served = self.tiers.serving.served(id);
+        served.unheld.start = served.unheld.end;
+        served.has_failed = true;
+        served.is_answered = true;
+        self.drop_pieces(id, 0);
+    }
+
+    /// Sends nothing more of a fetch's pieces from position `first` on. Each is released when its streams have drained.
+    fn drop_pieces(&mut self, fetch: AttemptId, first: usize) {
+        let mut loads = Vec::new();
+        for piece in self.tiers.serving.served(fetch).pieces.iter_mut().skip(first) {
+            piece.spans.clear();
+            piece.is_loading = false;
+            loads.push(piece.id);
         }
-        if !served.is_loading && (served.undrained == 0 || spans.is_empty() && planted_tier(TierBug::ServedFreedEarly)) {
-            let served = self.tiers.serving.fetches.remove(&id).expect("it is being served");
-            self.batch.release(id);
-            if !served.failed {
-                self.on_history_fetched(&served.chain.names);
+        for id in loads {
+            self.drop_load(id);
+        }
+    }
+
+    /// Starts streams, releases the pieces that have been sent, and ends the fetch after the last.
+    fn send_more(&mut self, id: AttemptId) {
+        self.start_streams(id);
+        let served = self.tiers.serving.served(id);
+        if !served.is_answered && served.unheld.is_empty() && served.pieces.iter().all(|piece| !piece.is_loading) {
+            served.is_answered = true;
+            answer(id, served, &mut self.effects);
+        }
+        let is_drained = |piece: &Piece| piece.undrained == 0 || planted_tier(TierBug::ServedFreedEarly);
+        let is_sent = |piece: &Piece| !piece.is_loading && piece.spans.is_empty() && is_drained(piece);
+        let sent = Vec::from_iter(served.pieces.iter().filter(|piece| is_sent(piece)).map(|piece| piece.id));
+        served.pieces.retain(|piece| !is_sent(piece));
+        if !sent.is_empty() {
+            served.progress = self.now;
+        }
+        let is_over = served.is_answered && served.pieces.is_empty();
+        for hold in sent {
+            self.batch.release(hold);
+            self.tiers.step_due = true;
+        }
+        if is_over
+            && let Some(served) = self.tiers.serving.fetches.remove(&id)
+            && !served.has_failed
+        {
+            self.on_history_fetched(&served.hashes[..served.unheld.end]);
+        }
+    }
+
+    fn start_streams(&mut self, id: AttemptId) {
+        let streams_max = if self.leaving.values().any(|leaving| leaving.undrained > 0) { 1 } else { STREAMS_MAX };
+        let served = self.tiers.serving.served(id);
+        let mut streams: u32 = served.pieces.iter().map(|piece| piece.undrained).sum();
+        for piece in &mut served.pieces {
+            while streams < streams_max * self.paths.scale(served.link)
+                && let Some(span) = piece.spans.pop_front()
+            {
+                let Chain { table, names, .. } = &piece.chain;
+                let cells =
+                    span.iter().map(|(layer, block)| (layer, block, table[block as usize], names[block as usize])).collect();
+                let job =
+                    SpanJob { attempt: id, link: served.link, span, generation: served.generation, priority: i32::MIN, cells };
+                self.effects.push_back(NodeOutput::Span(job));
+                piece.undrained += 1;
+                streams += 1;
+            }
+            // The asker counts pages, so it must get none beyond a piece that may yet fall short.
+            if piece.is_loading {
+                return;
             }
         }
     }
+}
+
+/// Tells the asker where a fetch ends, and why there.
+fn answer(id: AttemptId, served: &Served, effects: &mut VecDeque<NodeOutput>) {
+    let end = served.unheld.end;
+    if let Some(shortfall) = served.shortfall.filter(|_| served.wants_reports) {
+        effects.push_back(NodeOutput::Send(served.link, Frame::ShortFetch(id, shortfall.report(LoadSource::Peer, end))));
+    }
+    effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(id, Some(end as u32))));
 }
 
 /// The streams of a fetch. Whole blocks in chain order leave a usable prefix if it breaks off; by layer, the asker can compute meanwhile.

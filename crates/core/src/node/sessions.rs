@@ -177,13 +177,12 @@ impl Node {
         self.cache_use.note_change(key);
     }
 
-    /// The session goes on at another node. With storage the copy keeps its place in the eviction order, since its write may be due.
+    /// The session goes on at another node.
     fn leave_session(&mut self, key: SessionKey) {
         let Some(Session { turn, .. }) = self.sessions.remove(key) else { return };
         let last = turn.marks.iter().find(|(mark, _)| self.batch.resident(mark).is_some());
         if let Some((last, _)) = last
             && turn.is_continued
-            && self.tiers.stores.is_empty()
         {
             self.batch.leave(last, turn.shared_blocks, |name| self.sessions.by_mark.contains_key(name));
         }

@@ -3,7 +3,7 @@
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-use super::loads::{Holder, Purpose, Shared, Sources};
+use super::loads::{Purpose, Sources};
 use super::{LinkNo, Node, NodeOutput};
 use crate::batch::Wanted;
 use crate::identity::Owner;
@@ -157,7 +157,6 @@ impl Node {
         let Some(chain) = self.batch.hold(id, Wanted::whole(owner, &names, self.window_before(names.len()))) else {
             return self.effects.push_back(NodeOutput::Send(link, Frame::OfferDone));
         };
-        let holder = Some((Holder::Linked(link), names.len()));
-        self.begin_load(id, Purpose::Offer(link), chain, Sources { holder, shared: Shared::Holds(0), ..Sources::default() });
+        self.begin_load(id, Purpose::Offer(link), chain, Sources::linked(link, names.len()));
     }
 }

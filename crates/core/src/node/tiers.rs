@@ -4,18 +4,18 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use super::listing::Listing;
-use super::loads::Loads;
+use super::loads::{Loads, Report};
 use super::overlap::Overlap;
 use super::serving::Serving;
 use super::succession::Succession;
 use super::{LinkNo, Node, NodeOutput};
-use crate::batch::Batch;
+use crate::batch::{Batch, Chain};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
-use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, StoragePolicy, TierLoad, TokenOut};
+use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, ShortLoad, StoragePolicy, TierLoad, TokenOut};
 use crate::planted::{TierBug, planted_tier};
 use crate::publish::Publisher;
-use crate::tier::{Done, Event, Index, Medium, Retention, Store, TierConfig};
+use crate::tier::{ChainUse, Conditions, Done, Event, Index, Medium, Retention, Store, TierConfig};
 
 /// The shortest time between two reports of changed tiers, and the longest between any two.
 const REPORT_US: (u64, u64) = (50_000, 1_000_000);
@@ -39,9 +39,11 @@ pub(super) struct Tiers {
     pub(super) serving: Serving,
     pub(super) succession: Succession,
     /// What each attempt has loaded, until its first token.
-    pub(super) loaded: BTreeMap<AttemptId, Hits>,
+    pub(super) loaded: BTreeMap<AttemptId, Report>,
     /// The prompts of running attempts. When those end, a prompt is listed, and the lifetime that it asked for begins anew.
     renewals: BTreeMap<AttemptId, Renewal>,
+    /// The blocks that the pool has cached and whose stores have not said yet whether they will write them.
+    cached: Vec<BlockHash>,
     /// A load has ended since the last step was planned.
     pub(super) step_due: bool,
     /// Log index of the newest storage policy that was heard.
@@ -68,8 +70,9 @@ impl Tiers {
         self.stores.iter_mut().find(|store| store.medium() == medium)
     }
 
-    pub(super) fn readable(&self, medium: Medium) -> Option<&Store> {
-        self.store(medium).filter(|store| store.is_readable())
+    /// The tier, if a load of this chain may read it now.
+    pub(super) fn readable(&self, medium: Medium, chain: &Chain) -> Option<&Store> {
+        self.store(medium).filter(|store| store.is_up() && store.hides(chain.owner, &chain.names).is_none())
     }
 
     pub(super) fn is_opening(&self) -> bool {
@@ -77,7 +80,7 @@ impl Tiers {
     }
 
     pub(super) fn disk(&self) -> Option<&Index> {
-        self.store(Medium::Disk).map(Store::index)
+        self.store(Medium::Disk).and_then(Store::index)
     }
 
     /// Every block that this node holds, those of the pool first.
@@ -87,16 +90,24 @@ impl Tiers {
     }
 }
 
+fn conditions<'a>(now: Time, batch: &'a Batch, store: &Store, block_compute_ns: u64) -> Conditions<'a> {
+    Conditions { now, pool: batch.pool(), demand: batch.write_demand(store.unwritten_blocks()), block_compute_ns }
+}
+
 impl Node {
     /// Turns on storage tiers, retention and fetching.
     pub(super) fn open_tiers(&mut self, config: TierConfig) {
         let media = [(Medium::Disk, config.disk), (Medium::Shared, config.shared)];
-        let stores = media.into_iter().filter_map(|(medium, limits)| Some(Store::new(medium, limits?, &config)));
+        let timeout_us = self.shutdown_timeout_us;
+        let stores = media.into_iter().filter_map(|(medium, limits)| Some(Store::new(medium, limits?, &config, timeout_us)));
         let slots = self.batch.pool_stats().total as usize;
         let retention = Retention::new(slots, slots / 2);
         let listing = Listing::new(&config, slots);
         self.tiers = Tiers { enabled: true, config, listing, stores: stores.collect(), retention, ..Tiers::default() };
         self.batch.load_misses(!self.tiers.stores.is_empty());
+        if !self.tiers.stores.is_empty() {
+            self.batch.guard_unwritten_blocks();
+        }
         self.drain_stores();
     }
 
@@ -150,9 +161,25 @@ impl Node {
             let stores = self.tiers.stores.iter_mut().filter(|store| !from_shared || store.medium() != Medium::Shared);
             let key = self.batch.pool().record(&name).map(|(key, _)| key);
             stores.for_each(|store| store.on_cached(self.now, name, key));
+            if !self.tiers.stores.is_empty() {
+                self.tiers.cached.push(name);
+            }
         } else {
             self.tiers.stores.iter().for_each(|store| store.on_evicted(&name));
         }
+    }
+
+    /// Tells the pool which blocks it has to keep for storage. Returns whether that gave the scheduler blocks.
+    pub(super) fn sync_unwritten(&mut self) -> bool {
+        // A window that has become valuable is written too.
+        self.sync_windows();
+        self.drain_stores();
+        let mut changed = core::mem::take(&mut self.tiers.cached);
+        for store in &mut self.tiers.stores {
+            changed.append(&mut store.take_changed());
+        }
+        let stores = &self.tiers.stores;
+        self.batch.set_unwritten(changed.iter().map(|hash| (*hash, stores.iter().any(|store| store.guards(hash)))))
     }
 
     /// A request has arrived: its chain counts as used, and is retained as it asks.
@@ -186,29 +213,24 @@ impl Node {
     pub(super) fn retain(&mut self, owner: Owner, chain: &[BlockHash], asked: &[(usize, u64)]) {
         self.tiers.retention.used(self.now, owner, chain, asked);
         self.apply_retention();
+        let usage = ChainUse { owner, chain, cached: self.batch.pool().prefix(chain), retain: asked };
         for store in &mut self.tiers.stores {
-            store.retain(self.now, owner, chain, asked);
-            let (stored, cached) = (store.index().prefix(chain), self.batch.pool().prefix(chain));
-            if store.medium() == Medium::Shared {
-                store.expect(chain, cached);
-                store.touch(self.now, owner, &chain[..cached]);
-                continue;
-            }
-            store.touch(self.now, owner, &chain[..stored]);
-            store.on_used(self.now, owner, &chain[..cached], stored);
+            store.on_used(self.now, usage);
         }
         self.list_chain(chain);
         self.drain_stores();
     }
 
-    /// Counts the hits of a prompt, and tells its gateway where they came from.
-    pub(super) fn count_hits(&mut self, token: &TokenOut) {
-        let Some(stats) = &token.prefill else { return };
-        let hits = self.tiers.loaded.remove(&token.attempt).unwrap_or_default().within(stats.cached_tokens.into());
+    /// Counts the hits of a prompt, and tells its gateway where they came from. Returns what its loads did not deliver.
+    pub(super) fn count_hits(&mut self, token: &TokenOut) -> Vec<ShortLoad> {
+        let Some(stats) = &token.prefill else { return Vec::new() };
+        let report = self.tiers.loaded.remove(&token.attempt).unwrap_or_default();
+        let hits = report.hits.within(stats.cached_tokens.into());
         self.tiers.hits.add(&hits);
         let link = self.gateways.get(&token.attempt).and_then(|replica| self.uplinks.link(*replica));
         let loaded = hits.memory < stats.cached_tokens.into() && token.index == 0;
         self.effects.extend(link.filter(|_| loaded).map(|link| NodeOutput::Send(link, Frame::Hits(token.attempt, hits))));
+        report.short_loads
     }
 
     /// Evicts from the pool and from storage. A block in both counts once.
@@ -253,8 +275,11 @@ impl Node {
             self.tiers.stores.iter_mut().filter(|store| !store.knows_quotas()).for_each(|store| store.set_quotas(self.now, &[]));
         }
         self.sync_windows();
-        self.tiers.stores.iter_mut().for_each(|store| store.turn(self.now, self.batch.pool()));
-        self.drain_stores();
+        let block_compute_ns = self.block_compute_ns();
+        for store in &mut self.tiers.stores {
+            store.turn(&conditions(self.now, &self.batch, store, block_compute_ns));
+        }
+        self.drain_batch();
         self.tiers.loaded.retain(|attempt, _| self.gateways.contains_key(attempt));
         self.turn_loads();
         self.turn_serving();
@@ -265,8 +290,15 @@ impl Node {
 
     /// Timeouts of a second or more are left to the turns that heartbeats cause.
     pub(super) fn tiers_deadline(&self) -> Option<Time> {
-        (self.tiers.step_due || self.is_scan_due() || self.tiers.stores.iter().any(|store| store.is_due(self.now)))
-            .then_some(self.now)
+        let is_due = |store: &Store| store.is_due(&conditions(self.now, &self.batch, store, self.block_compute_ns()));
+        if self.tiers.step_due || self.is_scan_due() || self.tiers.stores.iter().any(is_due) {
+            return Some(self.now);
+        }
+        self.tiers.loads.deadline()
+    }
+
+    fn block_compute_ns(&self) -> u64 {
+        self.rates.prompt_ns_per_token().saturating_mul(self.layout.block_tokens.into())
     }
 
     /// Whether a stopping node has written, served and passed on all that it should.
@@ -286,6 +318,13 @@ impl Node {
             Frame::StoragePolicy(policy) if from_replica => self.on_storage_policy(&policy),
             Frame::FetchRequest(request) if from_node => self.on_fetch(link, request),
             Frame::Fetching(id, end) => self.on_fetching(link, id, end),
+            Frame::ShortFetch(id, short) => self.on_short_fetch(link, id, &short),
+            Frame::Unwritten(id) => self.on_unwritten(link, id),
+            Frame::WillWrite(last, blocks) if from_node => {
+                if let Some(disk) = self.tiers.store_mut(Medium::Disk) {
+                    disk.excuse(&last, blocks as usize);
+                }
+            }
             Frame::FetchEnd(id) => self.end_fetches(link, Some(id)),
             Frame::Offer(offer) if from_node => self.on_offer(link, offer),
             Frame::OfferDone => self.offer_next(link),
@@ -305,7 +344,7 @@ impl Node {
                 match event {
                     Event::Job(job) => self.effects.push_back(NodeOutput::Storage(medium, job)),
                     Event::Health(health) => self.effects.push_back(NodeOutput::StorageHealth(medium, health)),
-                    Event::Opened | Event::Closed(_) if medium == Medium::Shared => {}
+                    Event::Fault(fault) => self.effects.push_back(NodeOutput::StorageFault(fault)),
                     Event::Opened => self.on_disk_opened(),
                     Event::Closed(index) => self.on_disk_closed(&index),
                     Event::Lost(name) => self.on_lost(name),

@@ -46,10 +46,11 @@ impl Node {
     /// Tells the scheduler if a prompt leaves a chain of the disk at a branch point.
     pub(super) fn note_stored_branch(&mut self, attempt: AttemptId, chain: &Chain) {
         let Some((windows, disk)) = self.batch.pool().windows().zip(self.tiers.store(Medium::Disk)) else { return };
-        let stored = &chain.names[..disk.index().prefix(&chain.names)];
+        let Some(index) = disk.index() else { return };
+        let stored = &chain.names[..index.prefix(&chain.names)];
         let Some(last) = stored.last().filter(|_| stored.len() > chain.cached) else { return };
-        let lacks_window = !stored[self.window_before(stored.len())..].iter().all(|name| disk.has_window(name));
-        if lacks_window || disk.index().is_continued_by(last, BRANCH_TOKENS_MIN.div_ceil(windows.block_tokens())) {
+        let lacks_window = !(self.window_before(stored.len())..stored.len()).all(|block| disk.has_window(stored, block));
+        if lacks_window || index.is_continued_by(last, BRANCH_TOKENS_MIN.div_ceil(windows.block_tokens())) {
             self.batch.note_branch(attempt, stored.len());
         }
     }
@@ -94,7 +95,8 @@ impl Node {
     /// reach up to block `later`. The blocks before the end of a load need their windows.
     pub(super) fn usable_on_disk(&self, names: &[BlockHash], have: usize, later: usize) -> usize {
         let Some(disk) = self.tiers.store(Medium::Disk) else { return 0 };
-        let (stored, has) = (disk.index().prefix(names), |block: usize| block < have || disk.has_window(&names[block]));
+        let stored = disk.index().map_or(0, |index| index.extent(names, have).end);
+        let has = |block: usize| block < have || disk.has_window(names, block);
         match self.batch.pool().windows() {
             None => stored,
             Some(_) if later > stored => (self.window_before(later)..stored).find(|block| !has(*block)).unwrap_or(stored),

@@ -121,31 +121,31 @@ impl Pool {
         slots
     }
 
-    fn children(&self, slot: u32) -> impl Iterator<Item = u32> {
+    pub(super) fn children(&self, slot: u32) -> impl Iterator<Item = u32> {
         successors(self.block(slot).first_child, |child| self.block(*child).next_sibling)
     }
 
-    fn block(&self, slot: u32) -> &Cached {
+    pub(super) fn block(&self, slot: u32) -> &Cached {
         self.entries[slot as usize].block.as_ref().expect("the slot holds a cached block")
     }
 
-    fn block_mut(&mut self, slot: u32) -> &mut Cached {
+    pub(super) fn block_mut(&mut self, slot: u32) -> &mut Cached {
         self.entries[slot as usize].block.as_mut().expect("the slot holds a cached block")
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::identity::Owner;
 
     /// A chain that has the blocks of `before`, and then `count` blocks of its own.
-    fn chain(before: &[BlockHash], label: u8, count: u8) -> Vec<BlockHash> {
+    pub fn chain(before: &[BlockHash], label: u8, count: u8) -> Vec<BlockHash> {
         let own = (0..count).map(|at| BlockHash((u128::from(label) << 8 | u128::from(at)).to_le_bytes()));
         before.iter().copied().chain(own).collect()
     }
 
-    fn compute(pool: &mut Pool, chain: &[BlockHash]) {
+    pub fn compute(pool: &mut Pool, chain: &[BlockHash]) {
         let mut table = pool.acquire(chain);
         for at in table.len()..chain.len() {
             let slot = pool.alloc(1).unwrap()[0];

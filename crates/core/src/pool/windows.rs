@@ -72,6 +72,8 @@ pub(super) struct WindowPages {
     pinned: BTreeSet<u32>,
     pinned_idle: BTreeSet<u32>,
     evictable: BTreeSet<Turn>,
+    /// The valuable ones among them that storage has yet to write.
+    guarded: BTreeSet<u32>,
     /// Windows that have become valuable after their block was cached, until storage hears of them.
     valued: BTreeSet<u32>,
     ops: VecDeque<PageOp>,
@@ -91,6 +93,7 @@ impl WindowPages {
         if let Some(turn) = self.by_slot[slot as usize].as_mut().and_then(|window| window.turn.take()) {
             self.evictable.remove(&turn);
         }
+        self.guarded.remove(&slot);
         self.pinned.remove(&slot);
         self.pinned_idle.remove(&slot);
     }
@@ -134,6 +137,7 @@ impl Pool {
             pinned: BTreeSet::new(),
             pinned_idle: BTreeSet::new(),
             evictable: BTreeSet::new(),
+            guarded: BTreeSet::new(),
             valued: BTreeSet::new(),
             ops: VecDeque::new(),
             ends: Ends::default(),
@@ -149,8 +153,18 @@ impl Pool {
         self.pages.as_mut()?.ops.pop_front()
     }
 
-    /// Whether so many blocks and windows can be given out.
+    /// Whether so many blocks and windows can be given out now.
     pub(crate) fn has_room(&self, blocks: usize, windows: usize) -> bool {
+        self.has_room_after_writes(blocks + self.guarded_idle as usize, windows + self.guarded_windows())
+    }
+
+    /// The idle windows that wait for a write before they can be evicted.
+    pub(super) fn guarded_windows(&self) -> usize {
+        self.pages.as_ref().map_or(0, |pages| pages.guarded.len())
+    }
+
+    /// Whether so many blocks and windows can be given out once storage has written what it lacks.
+    pub(crate) fn has_room_after_writes(&self, blocks: usize, windows: usize) -> bool {
         let idle = self.free.len() + self.evictable as usize;
         let fits = |pages: &WindowPages| {
             pages.of(self.entries.len() - idle + blocks, pages.present - pages.evictable.len() + windows) <= pages.total
@@ -290,9 +304,11 @@ impl Pool {
             if pages.of(self.entries.len() - self.free.len(), pages.present) <= pages.total {
                 return pages.tell(slot, true);
             }
-            let leaf = self.leaves.first();
-            let is_first = |(valuable, used, _): &&Turn| !*valuable || leaf.is_none_or(|(leaf_used, _)| used < leaf_used);
-            if let Some(&(.., victim)) = pages.evictable.first().filter(is_first) {
+            let leaf = self.first_written_leaf();
+            let Some(pages) = &mut self.pages else { return };
+            let is_first = |(valuable, used, _): &&Turn| !*valuable || leaf.is_none_or(|(leaf_used, _)| *used < leaf_used);
+            let window = pages.evictable.iter().find(|(.., slot)| !pages.guarded.contains(slot));
+            if let Some(&(.., victim)) = window.filter(is_first) {
                 pages.remove(victim);
                 pages.tell(victim, true);
             } else {
@@ -330,6 +346,9 @@ impl Pool {
             let turn = (window.valuable, if window.valuable { used } else { window.used }, slot);
             pages.window(slot).turn = Some(turn);
             pages.evictable.insert(turn);
+            if window.valuable && block.is_some_and(|block| block.is_unwritten) {
+                pages.guarded.insert(slot);
+            }
         }
     }
 

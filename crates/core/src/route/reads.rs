@@ -4,7 +4,8 @@
 //! disk(x)    = (queued reads + blocks only on x's disk) / read rate(x)
 //! fetch(x)   = disk(q) for those blocks + bytes / send rate(q) + round trip      q holds the longest prefix
 //! ```
-//! Each is used unless computing the same blocks is clearly faster. A holder's disk is held to the same rule as a node's own: a disk
+//! Each is used unless computing the same blocks is clearly faster. Queued reads add to the predicted time but not to that comparison,
+//! because prompts that are computed instead would queue for the engine. A holder's disk is held to the same rule as a node's own: a disk
 //! that the router avoids is not measured again, so a stricter rule would let one slow moment keep it unread.
 //!
 //! Shared storage is not in the index and is the same from every node, so it does not change a placement; [`decode_percent`]
@@ -111,6 +112,20 @@ pub fn plan(nodes: &mut [Candidate], costs: &CostModel, ask: &Ask) {
     nodes.iter_mut().zip(reaches).for_each(|(node, reach)| node.reach = reach);
 }
 
+/// The time to read blocks from a disk.
+#[derive(Default)]
+struct DiskRead {
+    own_us: u64,
+    /// The time of the reads that wait already.
+    queue_us: u64,
+}
+
+impl DiskRead {
+    fn total_us(&self) -> u64 {
+        term(self.own_us + self.queue_us)
+    }
+}
+
 /// A node that reports its tiers.
 struct Store<'a> {
     node: &'a NodeView,
@@ -144,8 +159,9 @@ impl<'a> Store<'a> {
         let memory_blocks = self.tiers.memory_blocks.min(self.node.prefix_blocks);
         let mut reach = Reach { node: self.node.node, memory_blocks, ..Reach::default() };
         let own = self.node.prefix_blocks.min(blocks_max).max(memory_blocks);
-        let (load_us, recompute_us) = (self.disk_us(ask, 0, own), self.compute_us(ask, memory_blocks, own));
-        if is_worth_reading(load_us, recompute_us) {
+        let read = self.disk_read(ask, 0, own);
+        let (load_us, recompute_us) = (read.total_us(), self.compute_us(ask, memory_blocks, own));
+        if is_worth_reading(read.own_us, recompute_us) {
             (reach.disk_blocks, reach.load_us, reach.recompute_us) = (own - memory_blocks, load_us, recompute_us);
         }
         let Some(holder) = holder.filter(|holder| holder.node.node != self.node.node) else { return reach };
@@ -153,8 +169,9 @@ impl<'a> Store<'a> {
         let bytes = u64::from(to.saturating_sub(from)).saturating_mul(ask.block_bytes);
         let (speed, backlog_us) = (holder.zone.speed_to(self.zone, holder.speed), holder.zone.backlog_us(self.zone, 0));
         let send_us = term((speed.transfer_us(bytes) + backlog_us).saturating_add(speed.handover_us));
-        let (read_us, recompute_us) = (holder.disk_us(ask, from, to), self.compute_us(ask, from, to));
-        if to > from && is_worth_reading(read_us, recompute_us) && send_us <= recompute_us + FETCH_SLACK_US {
+        let read = holder.disk_read(ask, from, to);
+        let (read_us, recompute_us) = (read.total_us(), self.compute_us(ask, from, to));
+        if to > from && is_worth_reading(read.own_us, recompute_us) && send_us <= recompute_us + FETCH_SLACK_US {
             let fetch_us = term(read_us + send_us);
             (reach.peer_blocks, reach.holder) = (to - from, Some(holder.node.node));
             (reach.load_us, reach.recompute_us) = (term(reach.load_us + fetch_us), term(reach.recompute_us + recompute_us));
@@ -164,10 +181,11 @@ impl<'a> Store<'a> {
     }
 
     /// Time to have the blocks `from..to` in the pool.
-    fn disk_us(&self, ask: &Ask, from: u32, to: u32) -> u64 {
+    fn disk_read(&self, ask: &Ask, from: u32, to: u32) -> DiskRead {
         let bytes = u64::from(to.saturating_sub(from.max(self.tiers.memory_blocks))).saturating_mul(ask.block_bytes);
         let disk = self.tiers.load.disk.as_ref().filter(|_| bytes > 0);
-        disk.map_or(0, |disk| time_us(disk.queued_read_bytes.saturating_add(bytes), rate(disk)))
+        let Some(disk) = disk else { return DiskRead::default() };
+        DiskRead { own_us: time_us(bytes, rate(disk)), queue_us: time_us(disk.queued_read_bytes, rate(disk)) }
     }
 
     fn compute_us(&self, ask: &Ask, from: u32, to: u32) -> u64 {

@@ -3,6 +3,7 @@
 //!
 //! A removal of any size is only noted at first, and [`Index::reap`] carries it out a little at a time.
 
+mod gaps;
 mod open;
 mod runs;
 mod strays;
@@ -10,6 +11,7 @@ mod strays;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
+pub(crate) use self::gaps::{Extent, Loss, Repair};
 pub(crate) use self::open::{Kept, Listed};
 use self::runs::{Place, RUNS_MAX, Run, RunId, Runs};
 use self::strays::Strays;
@@ -19,9 +21,6 @@ use crate::identity::Owner;
 use crate::ids::BlockHash;
 use crate::message::Evict;
 use crate::planted::{TierBug, planted_tier};
-
-/// Each look-up of a prefix passes over them.
-const DAMAGED_MAX: usize = 1024;
 
 /// A leaf's place in the eviction order: whether it is retained, then its last use. It is the last block of its run.
 type Rank = (bool, u64, RunId);
@@ -83,8 +82,8 @@ pub struct Index {
     doomed: Vec<Place>,
     may_exceed: bool,
     cuts: Vec<Cut>,
-    /// Records that wait to be written again, and their depth. They keep those after them.
-    damaged: BTreeMap<BlockHash, usize>,
+    /// Records that wait to be written again. They keep those after them.
+    damaged_blocks: usize,
     /// Blocks that were removed to make room.
     displaced: u64,
     strays: Strays,
@@ -92,7 +91,7 @@ pub struct Index {
 
 impl Index {
     pub(crate) fn new(bytes_max: u64, quotas: Quotas, window_bytes: u64) -> Self {
-        let (runs, links, roots, all, tenants, doomed, cuts, damaged) = Default::default();
+        let (runs, links, roots, all, tenants, doomed, cuts) = Default::default();
         Self {
             bytes_max,
             quotas,
@@ -106,7 +105,7 @@ impl Index {
             doomed,
             may_exceed: false,
             cuts,
-            damaged,
+            damaged_blocks: 0,
             displaced: 0,
             strays: Strays::default(),
         }
@@ -121,23 +120,7 @@ impl Index {
     /// How many leading blocks of a chain it holds.
     #[must_use]
     pub fn prefix(&self, chain: &[BlockHash]) -> usize {
-        let damaged = self.damaged.iter().filter(|(name, depth)| chain.get(**depth) == Some(name));
-        damaged.map(|(_, depth)| *depth).fold(chain.partition_point(|name| self.has(name)), usize::min)
-    }
-
-    /// Ends prefixes before a record until it [is repaired](Self::repair). False if too many are damaged.
-    pub(crate) fn set_damaged(&mut self, name: &BlockHash) -> bool {
-        let place = self.runs.find(name).filter(|_| self.damaged.len() < DAMAGED_MAX);
-        place.inspect(|place| _ = self.damaged.insert(*name, self.runs[place.run()].depth as usize + place.at())).is_some()
-    }
-
-    pub(crate) fn is_damaged(&self, name: &BlockHash) -> bool {
-        self.damaged.contains_key(name)
-    }
-
-    /// Where a damaged record is to be written again. It counts as intact from now on.
-    pub(crate) fn repair(&mut self, name: &BlockHash) -> Option<Location> {
-        self.damaged.remove(name).and_then(|_| self.locate(name)).map(|(location, _)| location)
+        self.readable_end(chain, 0)
     }
 
     /// All blocks.
@@ -181,12 +164,11 @@ impl Index {
     /// Where a block's record is, and whether it has a window record too.
     pub(crate) fn locate(&self, name: &BlockHash) -> Option<(Location, bool)> {
         let place = self.runs.find(name)?;
-        Some((self.location(place), self.runs[place.run()].windows & place.bit() != 0))
+        Some(self.runs[place.run()].locate(place.at()))
     }
 
     fn location(&self, place: Place) -> Location {
-        let run = &self.runs[place.run()];
-        Location { run: run.key(0), index: place.at() as u32, record_bytes: run.record_bytes }
+        self.runs[place.run()].locate(place.at()).0
     }
 
     /// Adds a record whose parent is here, evicting others. It begins a run, or `extends` the one that ends with its parent. False
@@ -413,6 +395,7 @@ impl Index {
             cut.names = index.runs.cut(from);
             let run = index.runs.get_mut(id);
             (run.retained, run.windows) = (run.retained & kept, run.windows & kept);
+            run.damaged &= kept;
         });
         if from.at() == 0 {
             self.roots.remove(&(location.run.owner, id));
@@ -423,7 +406,6 @@ impl Index {
                 index.runs.get_mut(parent.run()).used = used.max(index.runs[parent.run()].used);
             });
         }
-        cut.names.iter().for_each(|name| _ = self.damaged.remove(name));
         if let Some(earlier) =
             self.cuts.pop_if(|earlier| earlier.location.run == location.run && earlier.location.index > location.index)
         {
@@ -453,6 +435,8 @@ impl Index {
     /// Adds a run to the shares, or takes it out.
     fn count(&mut self, id: RunId, adds: bool) {
         let (run, bytes, rank) = (&self.runs[id], self.bytes_of(id), self.rank(id));
+        let damaged = run.damaged.count_ones() as usize;
+        self.damaged_blocks = if adds { self.damaged_blocks + damaged } else { self.damaged_blocks - damaged };
         for share in [&mut self.all, self.tenants.entry(run.owner).or_default()] {
             if adds {
                 (share.bytes, share.blocks) = (share.bytes + bytes, share.blocks + run.names.len());
@@ -485,6 +469,7 @@ impl Index {
         assert_eq!(self.roots, self.runs.iter().filter(|(_, run)| run.parent.is_none()).map(|(id, run)| (run.owner, id)).collect());
         assert_eq!(self.all.leaves, self.runs.iter().filter_map(|(id, _)| self.rank(id)).collect());
         assert_eq!(self.all.bytes, self.runs.iter().map(|(id, _)| self.bytes_of(id)).sum::<u64>());
+        assert_eq!(self.damaged_blocks, self.runs.iter().map(|(_, run)| run.damaged.count_ones() as usize).sum::<usize>());
         assert_eq!(self.all.leaves.len(), self.tenants.values().map(|own| own.leaves.len()).sum::<usize>());
         assert!(self.may_exceed || self.all.bytes <= self.bytes_max, "the tier holds {} bytes", self.all.bytes);
         let is_within = |(owner, own): (&Owner, &Share)| own.bytes <= self.quotas.of(*owner);

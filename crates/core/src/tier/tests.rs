@@ -143,7 +143,7 @@ fn opening_keeps_the_newer_of_two_runs_and_retains_a_run_up_to_its_branch() {
         FoundRun::new(Found::new(Key::of(owner, chain, from), 1, stamp_us), chain[from..].to_vec())
     };
     let windows = vec![Key::of(owner, &long, 7), Key::of(owner, &chain(3, 1), 0)];
-    let Listed { mut index, kept, stray_windows } =
+    let Listed { mut index, kept, stray_windows, .. } =
         Listed::new(vec![run(&long[..6], 0, -9), run(&long, 4, -5), run(&branch, 2, 70)], windows.clone(), 10);
     index.check();
     assert_eq!((index.prefix(&long), index.prefix(&branch), index.bytes(), &stray_windows[..]), (8, 4, 20, &windows[1..]));

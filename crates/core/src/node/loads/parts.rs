@@ -5,13 +5,14 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{Holder, Loads, Path};
+use super::plan::PlannedPart;
+use super::{Finished, Holder, Loads, Path, Purpose, Shortfall};
 use crate::ids::{AttemptId, Generation, Time};
-use crate::message::{Fetch, FetchRequest, Frame};
+use crate::message::{Fetch, FetchRequest, Frame, LoadEnd, ShortLoad};
 use crate::node::{LinkNo, Node, NodeOutput};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::run::Slice;
-use crate::tier::{Done, Job, Key, Read};
+use crate::tier::{BlockRead, Done, Medium, Read};
 use crate::transfer::Cells;
 use crate::transfer::gate::{Gate, Standing};
 
@@ -25,6 +26,11 @@ pub(super) struct Part {
     pub asked: Range<usize>,
     /// The end of what may still arrive.
     pub end: usize,
+    /// Why that is before the end of what was asked.
+    pub cut: Option<Shortfall>,
+    /// Why it was ended, or lacks a page, before that.
+    pub ended: Option<LoadEnd>,
+    pub began: Time,
     generation: Generation,
     /// The first block whose window the gate takes.
     window_from: usize,
@@ -42,19 +48,17 @@ pub(super) struct Part {
     pub layers: Option<u16>,
     /// For a node: whether it sends the draft head's pages too. `None` until it has said so, or said what it sends.
     pub has_head: Option<bool>,
+    /// For a node: why it sends fewer blocks, and whether it has yet to write some of them.
+    told: Option<Shortfall>,
+    is_unwritten: bool,
     /// The gate has been asked what it holds in the end.
-    closing: bool,
+    pub closing: bool,
 }
 
 impl Node {
     /// With `slices`, the part arrives by layer.
-    pub(super) fn begin_part(
-        &mut self,
-        id: AttemptId,
-        (path, slices): (Path, Option<u8>),
-        asked: Range<usize>,
-        holder: Option<Holder>,
-    ) {
+    pub(super) fn begin_part(&mut self, id: AttemptId, planned: PlannedPart, slices: Option<u8>) {
+        let PlannedPart { path, blocks: asked, holder } = planned;
         let gate = self.fresh_id();
         self.generation = Generation(self.generation.0.wrapping_add(1));
         let (generation, next, end) = (self.generation, asked.start, asked.end);
@@ -62,24 +66,28 @@ impl Node {
         let open =
             Gate::new(self.grid(end, true), next as u32, generation, chain.table[..end].to_vec(), chain.names[..end].to_vec());
         self.effects.push_back(NodeOutput::OpenGate(gate, NO_LINK, Box::new(open.skipping(self.load_skip(id)))));
-        let (heard, layers, closing, reading, pages, has_head) = (self.now, slices.map(|_| 0), false, 0, 0, None);
         let part = Part {
             load: id,
             path,
             asked,
             end,
+            cut: None,
+            ended: None,
+            began: self.now,
             generation,
             window_from: self.batch.load_window_from(id),
             next,
-            reading,
+            reading: 0,
             slice: Slice { index: 0, of: slices.unwrap_or(1) },
             whole: BTreeSet::new(),
             holder: holder.clone(),
-            pages,
-            heard,
-            layers,
-            has_head,
-            closing,
+            pages: 0,
+            heard: self.now,
+            layers: slices.map(|_| 0),
+            has_head: None,
+            told: None,
+            is_unwritten: false,
+            closing: false,
         };
         self.tiers.loads.parts.insert(gate, part);
         let link = match holder {
@@ -90,7 +98,7 @@ impl Node {
         match link {
             Some(Some(link)) => self.send_fetch(gate, link),
             Some(None) => {}
-            None => self.finish_part(gate),
+            None => self.end_part(gate, LoadEnd::HolderLost),
         }
     }
 
@@ -99,6 +107,7 @@ impl Node {
         let Some(part) = parts.get_mut(&gate).filter(|part| !part.closing) else { return };
         (part.holder, part.heard) = (Some(Holder::Linked(link)), self.now);
         let chain = &loads[&part.load].chain;
+        let wants_reports = loads[&part.load].purpose == Purpose::Sequence && part.path == Path::Peer;
         let mut fetch = Fetch::default();
         fetch.id = gate;
         fetch.generation = part.generation;
@@ -110,6 +119,7 @@ impl Node {
         let mut request = FetchRequest::new(fetch);
         (request.window_from, request.by_layer) = (self.batch.load_window_from(part.load) as u32, part.layers.is_some());
         request.head = self.head;
+        request.wants_reports = wants_reports;
         self.send(link, Frame::FetchRequest(request));
     }
 
@@ -119,29 +129,46 @@ impl Node {
         for gate in self.tiers.loads.gates(waits) {
             match link {
                 Some(link) => self.send_fetch(gate, link),
-                None => self.finish_part(gate),
+                None => self.end_part(gate, LoadEnd::HolderLost),
             }
         }
     }
 
     pub(in crate::node) fn on_holder_down(&mut self, link: LinkNo) {
-        let lost = self.tiers.loads.gates(|part| part.is_from(link));
-        lost.into_iter().for_each(|gate| self.finish_part(gate));
+        for gate in self.tiers.loads.gates(|part| part.is_from(link)) {
+            self.end_part(gate, LoadEnd::HolderLost);
+        }
     }
 
-    /// Starts as many reads as each tier takes, for the oldest part first.
+    /// Starts as many reads as each tier takes.
+    ///
+    /// They go in turns to the oldest load and to the one with the least left. So a short load passes long ones, and none starves.
     pub(super) fn read_more(&mut self) {
-        let Loads { parts, loads, .. } = &mut self.tiers.loads;
-        for (gate, part) in parts.iter_mut().filter(|(_, part)| !part.closing) {
-            let Some(store) = self.tiers.stores.iter_mut().find(|store| part.path == Path::Storage(store.medium())) else {
-                continue;
-            };
-            let chain = &loads[&part.load].chain;
-            while part.next < part.end && store.may_read() {
-                let key = Key::of(chain.owner, &chain.names, part.next);
-                let job = Job::Read { key, gate: *gate, generation: part.generation, block: part.next as u32 };
-                store.read_record(self.now, job, &chain.names, part.next >= part.window_from, part.slice);
-                (part.next, part.reading) = (part.next + 1, part.reading + 1);
+        let Loads { parts, loads, reads, .. } = &mut self.tiers.loads;
+        for store in &mut self.tiers.stores {
+            while store.may_read() {
+                let path = Path::Storage(store.medium());
+                let unread = parts.iter_mut().filter(|(_, part)| part.path == path && !part.closing && part.next < part.end);
+                let order = |part: &Part| match loads[&part.load].purpose {
+                    purpose if *reads % 2 == 1 => (part.unread_blocks() + purpose.later_blocks()) as u64,
+                    Purpose::Serve(piece) => piece.asked.0,
+                    _ => loads[&part.load].began.0,
+                };
+                let Some((gate, part)) = unread.min_by_key(|(_, part)| order(part)) else { break };
+                let chain = &loads[&part.load].chain;
+                let read = BlockRead {
+                    owner: chain.owner,
+                    chain: &chain.names,
+                    block: part.next,
+                    gate: *gate,
+                    generation: part.generation,
+                    needs_window: part.next >= part.window_from,
+                    slice: part.slice,
+                };
+                store.read(self.now, read);
+                *reads += 1;
+                part.next += 1;
+                part.reading += 1;
                 part.skip_to_unread();
             }
         }
@@ -152,39 +179,76 @@ impl Node {
     pub(in crate::node) fn on_read(&mut self, done: Done) {
         match done {
             Done::Probed(id, blocks) => self.on_probed(id, blocks as usize),
-            Done::Read(_, gate, block, read) => {
-                if let Some(part) = self.tiers.loads.parts.get_mut(&gate) {
-                    part.reading -= 1;
-                    part.end = if read.is_intact() { part.end } else { part.end.min(block as usize) };
-                    if let Read::Part(slice) = read {
-                        part.pages += slice.pages(self.layout.layers).len() as u64;
-                    } else if part.slice != Slice::WHOLE && part.whole.insert(block as usize) {
-                        part.pages += u64::from(self.layout.layers);
-                    }
-                    part.skip_to_unread();
-                    self.settle(gate);
-                    self.look_for_layers(gate);
-                }
-            }
+            Done::Read(_, gate, block, read) if self.tiers.loads.has_gate(gate) => self.on_block_read(gate, block as usize, &read),
             _ => {}
         }
         self.read_more();
     }
 
+    fn on_block_read(&mut self, gate: AttemptId, block: usize, read: &Read) {
+        let group_blocks = self.tiers.store(Medium::Shared).map_or(1, |shared| shared.group_blocks());
+        let part = self.tiers.loads.parts.get_mut(&gate).expect("the gate is open");
+        part.reading -= 1;
+        if !read.is_intact() && block < part.end {
+            part.end = block;
+            part.cut = Some(part.shortfall_of_read(block, read, group_blocks));
+        } else if *read == Read::WindowLost {
+            part.ended.get_or_insert(LoadEnd::Damaged);
+        }
+        if let Read::Part(slice) = read {
+            part.pages += slice.pages(self.layout.layers).len() as u64;
+        } else if part.slice != Slice::WHOLE && part.whole.insert(block) {
+            part.pages += u64::from(self.layout.layers);
+        }
+        part.skip_to_unread();
+        self.settle(gate);
+        self.look_for_layers(gate);
+    }
+
     /// A holder is still working on a fetch, or says up to which block it sends.
     pub(in crate::node) fn on_fetching(&mut self, link: LinkNo, gate: AttemptId, end: Option<u32>) {
-        let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| part.is_from(link)) else { return };
-        (part.heard, part.has_head) = (self.now, part.has_head.or(end.map(|_| false)));
-        part.end = end.map_or(part.end, |end| part.end.min(end as usize).max(part.asked.start));
+        let Loads { parts, loads, .. } = &mut self.tiers.loads;
+        let Some(part) = parts.get_mut(&gate).filter(|part| part.is_from(link)) else { return };
+        part.heard = self.now;
+        let Some(end) = end else {
+            if let Some(load) = loads.get_mut(&part.load) {
+                load.extend(self.now);
+            }
+            return;
+        };
+        part.has_head.get_or_insert(false);
+        if (end as usize) < part.end {
+            part.end = part.asked.start.max(end as usize);
+            part.cut = Some(part.told.unwrap_or(Shortfall::new(LoadEnd::Unexplained, part.asked.end)));
+        }
         self.settle(gate);
+    }
+
+    /// A holder says why it sends fewer blocks.
+    pub(in crate::node) fn on_short_fetch(&mut self, link: LinkNo, gate: AttemptId, short: &ShortLoad) {
+        let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| part.is_from(link)) else { return };
+        part.told = Some(Shortfall::of(short));
+        if short.end() == LoadEnd::TransferFailed {
+            self.end_part(gate, LoadEnd::TransferFailed);
+        }
+    }
+
+    /// A holder has not written some blocks of a fetch.
+    pub(in crate::node) fn on_unwritten(&mut self, link: LinkNo, gate: AttemptId) {
+        if let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| part.is_from(link)) {
+            part.is_unwritten = true;
+        }
     }
 
     /// A stream has written through a part's gate.
     pub(in crate::node) fn on_fetched_pages(&mut self, gate: AttemptId, standing: &Standing) {
         let Some(part) = self.tiers.loads.parts.get_mut(&gate) else { return };
         (part.heard, part.pages) = (self.now, standing.cells);
+        if let Some(load) = self.tiers.loads.loads.get_mut(&part.load) {
+            load.heard = self.now;
+        }
         if standing.fault.is_some() {
-            self.finish_part(gate)
+            self.end_part(gate, LoadEnd::TransferFailed)
         } else {
             self.settle(gate)
         }
@@ -206,10 +270,10 @@ impl Node {
             part.layers = part.layers.map(|known| known + (known..self.layout.layers).take_while(whole).count() as u16);
             let id = part.load;
             if let Some((blocks, layers @ 1..)) = self.tiers.loads.verified(id, self.layout.layers)
-                && self.send_layers(id, blocks, layers)
+                && let Purpose::Serve(piece) = self.tiers.loads.loads[&id].purpose
+                && self.send_layers(piece.fetch, blocks, layers)
             {
-                // Another round would write what streams read.
-                self.tiers.loads.loads.entry(id).and_modify(|load| load.overlapped = true);
+                self.tiers.loads.load(id).overlapped = true;
             }
             return;
         }
@@ -218,10 +282,19 @@ impl Node {
         let (skip, head) = (self.load_skip(part.load), self.layout.layers..self.grid(0, true).layers);
         let whole = |&block: &usize| (0..layers).all(|layer| stands.has(layer, block as u32) || skip.has(layer, block as u32));
         let reached = part.asked.start + part.asked.clone().take_while(whole).count();
-        let Some(load) = self.tiers.loads.loads.get_mut(&part.load) else { return };
+        let Some(load) = self.tiers.loads.loads.get(&part.load) else { return };
         let lacks_head = |block: &usize| !head.clone().all(|layer| stands.has(layer, *block as u32));
         let headless: Vec<_> = (part.asked.start..reached).filter(lacks_head).map(|block| load.chain.table[block]).collect();
-        load.finished.push((part.path, part.asked, reached));
+        let shortfall = self.shortfall_of(&part, reached);
+        let finished = Finished {
+            path: part.path,
+            asked: part.asked.clone(),
+            reached,
+            shortfall,
+            may_pass: shortfall.is_some_and(|shortfall| part.may_pass(self.now, reached, shortfall.reason)),
+            unwritten_at: part.link().filter(|_| part.is_unwritten),
+        };
+        self.tiers.loads.load(part.load).finished.push(finished);
         self.clear_head(headless.into_iter());
         if self.tiers.loads.parts.values().all(|other| other.load != part.load) {
             self.end_round(part.load);
@@ -243,7 +316,15 @@ impl Node {
         }
     }
 
-    pub(super) fn finish_part(&mut self, gate: AttemptId) {
+    /// Gives up what has not arrived of a part.
+    pub(super) fn end_part(&mut self, gate: AttemptId, reason: LoadEnd) {
+        if let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| !part.closing) {
+            part.ended = Some(reason);
+        }
+        self.finish_part(gate);
+    }
+
+    fn finish_part(&mut self, gate: AttemptId) {
         if let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| !part.closing) {
             part.closing = true;
             self.effects.push_back(NodeOutput::ReadGate(gate));
@@ -282,6 +363,11 @@ impl Part {
     }
 
     pub(super) fn is_from(&self, link: LinkNo) -> bool {
-        matches!(self.holder, Some(Holder::Linked(own)) if own == link)
+        self.link() == Some(link)
+    }
+
+    /// The link on which it has been asked for.
+    pub(super) const fn link(&self) -> Option<LinkNo> {
+        if let Some(Holder::Linked(link)) = self.holder { Some(link) } else { None }
     }
 }

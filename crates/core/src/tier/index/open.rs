@@ -6,8 +6,8 @@ use core::cmp::Reverse;
 
 use super::runs::{Place, RUNS_MAX, Run, RunId};
 use super::{Cut, Index, Runs};
-use crate::identity::Owner;
 use crate::ids::BlockHash;
+use crate::message::Evict;
 use crate::tier::run::FoundRun;
 use crate::tier::{Found, Key, Quotas};
 
@@ -27,18 +27,24 @@ pub(crate) struct Listed {
     pub kept: Vec<Kept>,
     /// Window records whose block is missing.
     pub stray_windows: Vec<Key>,
+    /// The blocks that are missing although a run continues them.
+    pub missing: BTreeSet<BlockHash>,
 }
 
 impl Listed {
     /// Of single records.
     pub fn of_records(found: Vec<Found>) -> Self {
-        Self::new(found.into_iter().map(|found| FoundRun::new(found, alloc::vec![found.key.name])).collect(), Vec::new(), 0)
+        let runs = found.into_iter().map(|found| FoundRun::new(found, alloc::vec![found.key.name]));
+        let mut listed = Self::new(runs.collect(), Vec::new(), 0);
+        // Only runs are read after a gap.
+        listed.index.drop_strays(&Evict::All);
+        listed.missing.clear();
+        listed
     }
 
     pub fn new(mut found: Vec<FoundRun>, mut windows: Vec<Key>, window_bytes: u64) -> Self {
         // The newer of two runs keeps a block that both have.
         found.sort_unstable_by_key(|run| Reverse((run.first.stamp_us, run.first.key)));
-        let torn = BTreeSet::from_iter(found.iter().filter(|run| run.is_cut).map(|run| run.first.key.owner));
         found.retain(|run| !run.names.is_empty());
         let mut index = Index { clock: found.len() as u64, ..Index::new(u64::MAX, Quotas::default(), window_bytes) };
         index.runs = Runs::with_room_for(found.iter().flat_map(|run| &run.names));
@@ -51,10 +57,12 @@ impl Listed {
         windows.retain(|key| {
             index.runs.find(&key.name).inspect(|place| index.runs.get_mut(place.run()).windows |= place.bit()).is_none()
         });
-        let order = index.link_all(&torn);
+        let parents = index.runs.iter().filter_map(|(_, run)| run.parent);
+        let missing = parents.filter(|parent| !index.has(parent)).collect();
+        let order = index.link_all();
         let kept = index.inherit(&order, &stamps_us);
         order.into_iter().for_each(|id| index.count(id, true));
-        Self { index, kept, stray_windows: windows }
+        Self { index, kept, stray_windows: windows, missing }
     }
 }
 
@@ -77,9 +85,8 @@ impl Index {
         true
     }
 
-    /// Links the runs to their parents, and returns those that lead to a first block, parents first. The others
-    /// become strays if their tenant has a `torn` run, and are cut otherwise.
-    fn link_all(&mut self, torn: &BTreeSet<Owner>) -> Vec<RunId> {
+    /// Links the runs to their parents, and returns those that lead to a first block, parents first. The others become strays.
+    fn link_all(&mut self) -> Vec<RunId> {
         let parent = |run: &Run| self.runs.find(&run.parent?).filter(|parent| self.runs[parent.run()].owner == run.owner);
         self.links = BTreeSet::from_iter(self.runs.iter().filter_map(|(id, run)| Some((parent(run)?, id))));
         self.roots = self.runs.iter().filter(|(_, run)| run.parent.is_none()).map(|(id, run)| (run.owner, id)).collect();
@@ -96,7 +103,7 @@ impl Index {
         for id in self.runs.ids().filter(|id| !is_reached[*id as usize]) {
             let run = self.runs[id].clone();
             self.runs.cut(Place::new(id, 0));
-            if torn.contains(&run.owner) { self.strays.add(run, self.window_bytes) } else { self.cuts.push(Cut::of(run)) }
+            self.strays.add(run, self.window_bytes);
         }
         order
     }

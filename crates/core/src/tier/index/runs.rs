@@ -9,7 +9,7 @@ use crate::identity::Owner;
 use crate::ids::BlockHash;
 use crate::sampling::mix;
 use crate::tier::Key;
-use crate::tier::run::BLOCKS_MAX;
+use crate::tier::run::{BLOCKS_MAX, Location};
 
 pub(super) type RunId = u32;
 
@@ -64,16 +64,37 @@ pub(super) struct Run {
     /// The blocks that are retained, and those that have a window record.
     pub retained: u128,
     pub windows: u128,
+    /// The blocks whose records cannot be read.
+    pub damaged: u128,
 }
 
 impl Run {
     /// Without blocks.
     pub const fn new(first: Key, record_bytes: u64, used: u64) -> Self {
-        Self { owner: first.owner, parent: first.parent, names: Vec::new(), record_bytes, depth: 0, used, retained: 0, windows: 0 }
+        Self {
+            owner: first.owner,
+            parent: first.parent,
+            names: Vec::new(),
+            record_bytes,
+            depth: 0,
+            used,
+            retained: 0,
+            windows: 0,
+            damaged: 0,
+        }
     }
 
     pub fn key(&self, at: usize) -> Key {
         Key::new(self.owner, at.checked_sub(1).map(|before| self.names[before]).or(self.parent), self.names[at])
+    }
+
+    /// Where the record at a position is, and whether it has a window record too.
+    pub fn locate(&self, at: usize) -> (Location, bool) {
+        (Location { run: self.key(0), index: at as u32, record_bytes: self.record_bytes }, self.windows >> at & 1 == 1)
+    }
+
+    pub const fn is_damaged(&self, at: usize) -> bool {
+        self.damaged >> at & 1 == 1
     }
 
     /// The blocks from position `from` on that have a window record.

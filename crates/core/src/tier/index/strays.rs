@@ -1,6 +1,7 @@
-//! Runs whose chain has a gap, because a power cut has shortened a run before them.
+//! Runs whose chain has a gap, because a listing found the file before them cut or did not find it.
 //!
-//! No prompt can use them, so they are the first to make room. They return to the index when the gap has been written again.
+//! Only a prompt's own chain says where they belong, so they are not in the KV index and are the first to make room. They return to the
+//! index when the gap has been written again.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -10,6 +11,8 @@ use super::runs::{RUNS_MAX, Run};
 use super::{Cut, Index};
 use crate::identity::Owner;
 use crate::ids::BlockHash;
+use crate::message::Evict;
+use crate::tier::Key;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Strays {
@@ -36,6 +39,16 @@ impl Strays {
         BTreeSet::from_iter(self.runs.values().map(|run| run.owner)).into_iter()
     }
 
+    /// The run that begins with the block `first`.
+    pub fn get(&self, parent: BlockHash, first: BlockHash) -> Option<&Run> {
+        self.runs.get(&(parent, first))
+    }
+
+    /// The caller leaves its blocks and its size alone.
+    pub fn get_mut(&mut self, parent: BlockHash, first: BlockHash) -> Option<&mut Run> {
+        self.runs.get_mut(&(parent, first))
+    }
+
     pub const fn is_due(&self) -> bool {
         !self.parents.is_empty()
     }
@@ -58,11 +71,24 @@ impl Index {
         self.strays.runs.range(children(name)).next().is_some()
     }
 
-    /// Removes the strays of a tenant, or all. O(strays).
-    pub(crate) fn drop_strays(&mut self, owner: Option<Owner>) {
+    /// Removes the strays that an eviction may concern: those of its tenant, or all if that is unknown. O(strays).
+    pub(crate) fn drop_strays(&mut self, what: &Evict) {
+        let owner = match what {
+            Evict::All => None,
+            Evict::Owner(owner) => Some(*owner),
+            Evict::Prompt(chain) => (0..chain.len()).find_map(|at| self.run_from_block(chain, at)).map(|(run, _)| run.owner),
+        };
         let own = self.strays.runs.iter().filter(|(_, run)| owner.is_none_or(|owner| run.owner == owner));
         for key in Vec::from_iter(own.map(|(key, _)| *key)) {
             self.cuts.push(Cut::of(self.strays.take(key, self.window_bytes)));
+        }
+    }
+
+    /// Removes a record whose deletion had failed, with all that continue it.
+    pub(crate) fn remove_again(&mut self, key: &Key) {
+        match key.parent.filter(|parent| self.strays.get(*parent, key.name).is_some()) {
+            Some(parent) => self.cuts.push(Cut::of(self.strays.take((parent, key.name), self.window_bytes))),
+            None => _ = self.doom(self.subtree(&key.name)),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The cached blocks that a tier lacks and that are not due yet.
 //!
 //! A session that goes on adds to its chain, or moves to another node. So a chain waits until it is idle: it then makes long runs,
-//! and the nodes that it has left write nothing. It does not wait beyond a limit, or once the pool comes close to evicting it.
+//! and the nodes that it has left write nothing. It does not wait beyond a limit, or when the tier is in a hurry.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -9,20 +9,26 @@ use core::iter::successors;
 
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
+use crate::planted::{TierBug, planted_tier};
 use crate::tier::Key;
 
 /// No block waits for more than this many delays. That bounds what a crash loses.
 const DELAYS_MAX: u64 = 10;
 
-/// Consecutive blocks. A branch begins another one.
+/// Consecutive blocks. A branch begins another segment.
 #[derive(Debug)]
 struct Segment {
     first: Key,
     blocks: Vec<BlockHash>,
     since: Time,
-    /// Its last use, and how many blocks the pool had cached by then.
     used: Time,
-    cached: u64,
+}
+
+/// Where a block is in the backlog.
+#[derive(Clone, Copy, Debug)]
+struct Place {
+    segment: u64,
+    at: usize,
 }
 
 #[derive(Debug, Default)]
@@ -31,10 +37,8 @@ pub(super) struct Backlog {
     /// Oldest first.
     segments: BTreeMap<u64, Segment>,
     by_use: BTreeSet<(Time, u64)>,
-    /// Each block's segment, and its position there.
-    places: BTreeMap<BlockHash, (u64, usize)>,
+    places: BTreeMap<BlockHash, Place>,
     serial: u64,
-    cached: u64,
 }
 
 impl Backlog {
@@ -50,83 +54,108 @@ impl Backlog {
         self.places.len()
     }
 
-    pub fn has(&self, name: &BlockHash) -> bool {
-        self.places.contains_key(name)
+    pub fn has(&self, hash: &BlockHash) -> bool {
+        self.places.contains_key(hash)
     }
 
-    /// The pool has cached a block, which brings all others closer to their eviction.
-    pub const fn count_cached(&mut self) {
-        self.cached += 1;
+    pub fn blocks(&self) -> impl Iterator<Item = &BlockHash> {
+        self.places.keys()
     }
 
     /// A block has been cached or used.
     pub fn offer(&mut self, now: Time, key: Key) {
         if !self.has(&key.name) {
-            let is_last = |(id, at): &&(u64, usize)| self.segments[id].blocks.len() == at + 1;
-            let id = key.parent.and_then(|parent| self.places.get(&parent)).filter(is_last).map_or(self.serial, |(id, _)| *id);
+            let parent = key.parent.and_then(|parent| self.places.get(&parent));
+            let id = parent.filter(|parent| self.is_last(**parent)).map_or(self.serial, |parent| parent.segment);
             let segment = self.segments.entry(id).or_insert_with(|| {
                 self.serial += 1;
                 self.by_use.insert((now, id));
-                Segment { first: key, blocks: Vec::new(), since: now, used: now, cached: self.cached }
+                Segment { first: key, blocks: Vec::new(), since: now, used: now }
             });
-            self.places.insert(key.name, (id, segment.blocks.len()));
+            self.places.insert(key.name, Place { segment: id, at: segment.blocks.len() });
             segment.blocks.push(key.name);
             // The blocks of one step cost one walk up the chain.
             if segment.blocks.len() > 1 && segment.used == now {
                 return;
             }
         }
-        for (id, _) in self.up_from(&key.name) {
-            let segment = self.segments.get_mut(&id).expect("places name segments");
-            self.by_use.remove(&(segment.used, id));
-            self.by_use.insert((now, id));
-            (segment.used, segment.cached) = (now, self.cached);
+        for place in self.up_from(&key.name) {
+            let segment = self.segments.get_mut(&place.segment).expect("places name segments");
+            self.by_use.remove(&(segment.used, place.segment));
+            self.by_use.insert((now, place.segment));
+            segment.used = now;
         }
     }
 
-    /// Another node fetches the chain that ends with this block, and will write it. Segments that it mostly leaves out stay.
-    pub fn moved(&mut self, last: &BlockHash) {
-        for (id, at) in self.up_from(last) {
-            if 2 * (at + 1) > self.segments[&id].blocks.len() {
-                self.take(id);
+    /// Another node will write so many blocks that end with `last`. Returns those that leave the backlog.
+    ///
+    /// A disk stores a block only after its parent. So blocks stay if their segment goes on beyond what the other node has.
+    pub fn excuse(&mut self, last: &BlockHash, blocks: usize) -> Vec<BlockHash> {
+        let mut excused = Vec::new();
+        for place in self.up_from(last) {
+            let length = self.segments[&place.segment].blocks.len();
+            if planted_tier(TierBug::FetchExcusesTooMuch) && 2 * (place.at + 1) > length {
+                excused.extend(self.take(place.segment));
+                continue;
             }
+            let left = blocks.saturating_sub(excused.len());
+            if !self.is_last(place) || left == 0 {
+                break;
+            }
+            excused.extend(self.truncate(place.segment, length.saturating_sub(left)));
         }
+        excused
     }
 
-    /// Forgets the blocks of one tenant, or of all.
-    pub fn forget(&mut self, owner: Option<Owner>) {
+    /// Forgets the blocks of one tenant, or of all, and returns them.
+    pub fn forget(&mut self, owner: Option<Owner>) -> Vec<BlockHash> {
         let own = self.segments.iter().filter(|(_, segment)| owner.is_none_or(|owner| segment.first.owner == owner));
-        own.map(|(id, _)| *id).collect::<Vec<_>>().into_iter().for_each(|id| _ = self.take(id));
+        let ids = Vec::from_iter(own.map(|(id, _)| *id));
+        ids.into_iter().flat_map(|id| self.take(id)).collect()
     }
 
-    /// Whether a segment has waited for long enough.
-    pub fn is_due(&self, now: Time) -> bool {
-        self.due(now, u64::MAX).is_some()
+    /// A segment that has waited for long enough.
+    pub fn expired(&self, now: Time) -> Option<u64> {
+        let (oldest, segment) = self.segments.first_key_value()?;
+        if now.since(segment.since) >= DELAYS_MAX * self.delay_us {
+            return Some(*oldest);
+        }
+        let (used, idlest) = self.by_use.first()?;
+        (now.since(*used) >= self.delay_us).then_some(*idlest)
     }
 
-    /// The next segment to write, when the pool has `idle_blocks` that are free or evictable.
-    pub fn take_due(&mut self, now: Time, idle_blocks: u64) -> Option<Vec<BlockHash>> {
-        self.due(now, idle_blocks).map(|id| self.take(id))
+    /// The least recently used segment for whose blocks `is_wanted` holds.
+    pub fn idlest(&self, is_wanted: impl Fn(&[BlockHash]) -> bool) -> Option<u64> {
+        self.by_use.iter().map(|(_, id)| *id).find(|id| is_wanted(&self.segments[id].blocks))
     }
 
-    fn due(&self, now: Time, idle_blocks: u64) -> Option<u64> {
-        let ((oldest, Segment { since, .. }), (used, idlest)) = (self.segments.first_key_value()?, self.by_use.first()?);
-        let Segment { cached, blocks, .. } = &self.segments[idlest];
-        let nears_eviction = 2 * (self.cached - cached + blocks.len() as u64) >= idle_blocks;
-        let is_old = now.since(*since) >= DELAYS_MAX * self.delay_us;
-        is_old.then_some(*oldest).or((nears_eviction || now.since(*used) >= self.delay_us).then_some(*idlest))
+    /// Removes a segment, and returns its blocks.
+    pub fn take(&mut self, id: u64) -> Vec<BlockHash> {
+        self.truncate(id, 0)
+    }
+
+    /// Keeps so many blocks of a segment, and returns the others.
+    fn truncate(&mut self, id: u64, kept: usize) -> Vec<BlockHash> {
+        let segment = self.segments.get_mut(&id).expect("places name segments");
+        let removed = segment.blocks.split_off(kept);
+        if kept == 0 {
+            self.by_use.remove(&(segment.used, id));
+            self.segments.remove(&id);
+        }
+        for hash in &removed {
+            self.places.remove(hash);
+        }
+        removed
+    }
+
+    fn is_last(&self, place: Place) -> bool {
+        self.segments[&place.segment].blocks.len() == place.at + 1
     }
 
     /// The places of a block, and of the parent of each segment before it.
-    fn up_from(&self, name: &BlockHash) -> Vec<(u64, usize)> {
-        successors(self.places.get(name), |(id, _)| self.places.get(&self.segments[id].first.parent?)).copied().collect()
-    }
-
-    fn take(&mut self, id: u64) -> Vec<BlockHash> {
-        let segment = self.segments.remove(&id).expect("it is taken once");
-        self.by_use.remove(&(segment.used, id));
-        segment.blocks.iter().for_each(|name| _ = self.places.remove(name));
-        segment.blocks
+    fn up_from(&self, hash: &BlockHash) -> Vec<Place> {
+        let parent = |place: &&Place| self.places.get(&self.segments[&place.segment].first.parent?);
+        successors(self.places.get(hash), parent).copied().collect()
     }
 }
 
@@ -140,38 +169,38 @@ mod tests {
 
     fn cache(backlog: &mut Backlog, now: u64, chain: &[BlockHash], from: usize) {
         for at in from..chain.len() {
-            backlog.count_cached();
             backlog.offer(Time(now), Key::of(Owner(1), chain, at));
         }
     }
 
-    fn with_delay(delay_us: u64) -> Backlog {
-        Backlog { delay_us, ..Backlog::default() }
+    fn take_expired(backlog: &mut Backlog, now: u64) -> Option<Vec<BlockHash>> {
+        backlog.expired(Time(now)).map(|id| backlog.take(id))
     }
 
     #[test]
     fn a_chain_waits_while_any_branch_of_it_is_used_but_not_for_good() {
-        let (mut backlog, first) = (with_delay(30), chain(1, 4));
+        let mut backlog = Backlog { delay_us: 30, ..Backlog::default() };
+        let first = chain(1, 4);
         let branch = [&first[..3], &chain(2, 20)].concat();
         cache(&mut backlog, 0, &first, 0);
         for turn in 1..15 {
             cache(&mut backlog, 20 * turn as u64, &branch[..3 + turn], 2 + turn);
-            assert_eq!(backlog.take_due(Time(20 * turn as u64 + 19), 1000), None);
+            assert_eq!(take_expired(&mut backlog, 20 * turn as u64 + 19), None);
         }
-        assert_eq!(backlog.take_due(Time(300), 1000), Some(first));
-        assert_eq!(backlog.take_due(Time(309), 1000), None);
-        assert_eq!(backlog.take_due(Time(310), 1000).as_deref(), Some(&branch[3..17]));
+        assert_eq!(take_expired(&mut backlog, 300), Some(first));
+        assert_eq!(take_expired(&mut backlog, 309), None);
+        assert_eq!(take_expired(&mut backlog, 310).as_deref(), Some(&branch[3..17]));
     }
 
     #[test]
-    fn a_chain_is_written_before_the_pool_evicts_it_unless_it_has_moved() {
-        let (mut backlog, [moved, glanced, newer]) = (with_delay(30), [1, 2, 3].map(|first| chain(first, 10)));
+    fn a_fetch_excuses_only_the_blocks_that_it_fetched() {
+        let mut backlog = Backlog { delay_us: 30, ..Backlog::default() };
+        let [moved, forked] = [1, 2].map(|first| chain(first, 10));
         cache(&mut backlog, 0, &moved, 0);
-        cache(&mut backlog, 1, &glanced, 0);
-        backlog.moved(&moved[8]);
-        backlog.moved(&glanced[2]);
-        assert_eq!(backlog.take_due(Time(2), 50), None);
-        cache(&mut backlog, 2, &newer, 0);
-        assert_eq!((backlog.take_due(Time(2), 50), backlog.take_due(Time(2), 50), backlog.len()), (Some(glanced), None, 10));
+        cache(&mut backlog, 1, &forked, 0);
+        assert_eq!(backlog.excuse(&moved[9], 8), moved[2..]);
+        assert_eq!(backlog.excuse(&forked[8], 9), []);
+        assert_eq!(take_expired(&mut backlog, 40).as_deref(), Some(&moved[..2]));
+        assert_eq!(take_expired(&mut backlog, 40), Some(forked));
     }
 }

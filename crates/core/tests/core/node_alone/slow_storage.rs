@@ -115,7 +115,7 @@ fn a_load_keeps_no_other_request_off_the_device() {
 #[test]
 fn a_first_load_ends_as_soon_as_computing_is_clearly_faster() {
     assert_eq!(waited(10, None), (240, 0), "a fast disk is read to the end");
-    assert_eq!(waited(400, None), (800, BLOCKS - 2), "two reads measure a slow one");
+    assert_eq!(waited(400, None), (2400, BLOCKS - 6), "six reads measure a slow one");
     assert_eq!(waited(400, Some(40 << 10)), (0, 0), "a stated rate needs no measurement");
     let (silent_ms, _) = waited(u64::MAX, None);
     assert!((2000..3000).contains(&silent_ms), "{silent_ms}");

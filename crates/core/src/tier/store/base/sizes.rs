@@ -1,0 +1,69 @@
+//! The sizes of a tier's records and runs.
+//!
+//! A hit on a model with sliding windows needs the windows before its end only. So a record has its window pages only if the pool counts
+//! them as valuable: they end a prefix that later prompts are likely to share. Other records are *bare*.
+
+use crate::ids::BlockHash;
+use crate::pool::Pool;
+use crate::tier::run::{BLOCKS_MAX, Location, Slice};
+use crate::tier::{Medium, Read, TierConfig};
+
+#[derive(Clone, Copy, Debug)]
+pub(in crate::tier::store) struct Sizes {
+    /// A record with all pages.
+    pub record_bytes: u64,
+    /// A bare record; `None` for a model without windows.
+    pub bare_bytes: Option<u64>,
+    /// What a window adds to a bare record.
+    pub window_bytes: u64,
+    /// The records of a full run; 0 if each record is a file.
+    pub run_blocks: usize,
+    /// Whether a plain record has every recurrent state that the pool has, as earlier releases expect on shared storage.
+    keeps_states: bool,
+}
+
+impl Sizes {
+    pub fn new(medium: Medium, config: &TierConfig) -> Self {
+        let run_blocks = if medium == Medium::Disk { config.run_blocks } else { config.shared_run_blocks };
+        let added_bytes = config.record_bytes - config.bare_record_bytes.unwrap_or(0);
+        Self {
+            record_bytes: config.record_bytes,
+            bare_bytes: config.bare_record_bytes,
+            window_bytes: if run_blocks > 0 { config.window_record_bytes } else { added_bytes },
+            run_blocks: run_blocks.min(BLOCKS_MAX),
+            keeps_states: medium == Medium::Shared && config.has_states,
+        }
+    }
+
+    pub const fn has_runs(&self) -> bool {
+        self.run_blocks > 0
+    }
+
+    /// The size of a record in a run.
+    pub fn bare(&self) -> u64 {
+        self.bare_bytes.unwrap_or(self.record_bytes)
+    }
+
+    /// The size of a cached block's plain record, if it were written now.
+    pub fn plain_bytes(&self, pool: &Pool, hash: &BlockHash) -> u64 {
+        let is_whole = pool.has_valuable_window(hash) || self.keeps_states && pool.has_window(hash);
+        if is_whole { self.record_bytes } else { self.bare() }
+    }
+
+    /// Whether a block that an index has located has its window pages, in its record or in a window record.
+    pub fn has_window(&self, (location, has_window_record): (Location, bool)) -> bool {
+        has_window_record || Some(location.record_bytes) != self.bare_bytes
+    }
+
+    /// The bytes that an intact read has delivered.
+    pub fn read_bytes(&self, read: &Read) -> u64 {
+        match *read {
+            Read::Part(Slice { index, of }) => {
+                let start = |index: u8| self.record_bytes * u64::from(index) / u64::from(of);
+                start(index + 1) - start(index)
+            }
+            Read::Hit => self.record_bytes,
+            _ => self.bare(),
+        }
+    }
+}
