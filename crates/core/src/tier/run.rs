@@ -78,6 +78,14 @@ pub struct Location {
     pub record_bytes: u64,
 }
 
+impl Location {
+    /// The record after `index` others in the run that begins with `run`.
+    #[must_use]
+    pub const fn new(run: Key, index: u32, record_bytes: u64) -> Self {
+        Self { run, index, record_bytes }
+    }
+}
+
 /// Which pages of a block a record has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -107,14 +115,22 @@ pub struct RunWrite {
     pub replaces: Option<Location>,
     /// Leading blocks that the pool still has.
     valid: AtomicUsize,
+    /// The positions of the blocks, sorted by their hashes.
+    by_hash: Vec<usize>,
 }
 
 impl RunWrite {
-    pub(crate) fn new(key: Key, blocks: Vec<(BlockHash, Slot)>, pages: RunPages, keep_us: u64) -> Self {
-        Self { key, valid: AtomicUsize::new(blocks.len()), blocks, pages, keep_us, replaces: None }
+    /// A write of blocks that are all valid.
+    #[must_use]
+    pub fn new(key: Key, blocks: Vec<(BlockHash, Slot)>, pages: RunPages, keep_us: u64) -> Self {
+        let mut by_hash = Vec::from_iter(0..blocks.len());
+        by_hash.sort_unstable_by_key(|at| blocks[*at].0);
+        Self { key, valid: AtomicUsize::new(blocks.len()), by_hash, blocks, pages, keep_us, replaces: None }
     }
 
-    pub(crate) fn replacing(self, replaces: Option<Location>) -> Self {
+    /// The same write, with [`Self::replaces`] set.
+    #[must_use]
+    pub fn replacing(self, replaces: Option<Location>) -> Self {
         Self { replaces, ..self }
     }
 
@@ -130,10 +146,29 @@ impl RunWrite {
         at < self.valid.load(SeqCst)
     }
 
-    /// Gives up the last valid block if it `is_gone`. The pool evicts a chain from its end.
-    pub(crate) fn revoke_if(&self, is_gone: impl FnOnce(&(BlockHash, Slot)) -> bool) {
-        if let Some(last) = self.valid.load(SeqCst).checked_sub(1).filter(|last| is_gone(&self.blocks[*last])) {
-            self.valid.store(last, SeqCst);
+    /// Gives up a block that the pool has evicted, if the write has it. O(log blocks).
+    pub(crate) fn revoke(&self, hash: &BlockHash) {
+        if let Ok(found) = self.by_hash.binary_search_by_key(hash, |at| self.blocks[*at].0) {
+            self.revoke_at(self.by_hash[found]);
+        }
+    }
+
+    /// Gives up the block that `is_gone`, if the write has one. O(blocks), and the write of a window has one block.
+    pub(crate) fn revoke_if(&self, is_gone: impl FnMut(&(BlockHash, Slot)) -> bool) {
+        if let Some(at) = self.blocks.iter().position(is_gone) {
+            self.revoke_at(at);
+        }
+    }
+
+    /// The writer checksums its own copy, so a copy of a reused slot would pass verification. Only this keeps it off the storage.
+    fn revoke_at(&self, at: usize) {
+        let valid = self.valid.load(SeqCst);
+        if at < valid {
+            self.valid.store(at, SeqCst);
+            assert!(
+                at + 1 == valid,
+                "the pool evicts a chain from its end, but gave up block {at} of {valid} that are being written"
+            );
         }
     }
 }
@@ -158,6 +193,14 @@ pub struct RunRead {
     pub slice: Slice,
 }
 
+impl RunRead {
+    /// A read of all pages but those of windows, as the first block behind the gate.
+    #[must_use]
+    pub const fn new(key: Key, location: Location, gate: AttemptId, generation: Generation) -> Self {
+        Self { key, location, window: false, gate, generation, block: 0, slice: Slice::WHOLE }
+    }
+}
+
 /// One of some nearly equal ranges of a record's pages. Reading all blocks slice by slice lets the first layers compute early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slice {
@@ -180,5 +223,48 @@ impl Slice {
     #[must_use]
     pub const fn is_last(self) -> bool {
         self.index + 1 == self.of
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::Owner;
+
+    /// The order of the hashes is not that of the chain.
+    const HASHES: [BlockHash; 4] = [BlockHash([7; 16]), BlockHash([2; 16]), BlockHash([9; 16]), BlockHash([4; 16])];
+
+    fn write() -> RunWrite {
+        let blocks = HASHES.into_iter().zip((0..).map(Slot)).collect();
+        RunWrite::new(Key::new(Owner(1), None, HASHES[0]), blocks, RunPages::Bare, 0)
+    }
+
+    fn valid_blocks(write: &RunWrite) -> usize {
+        (0..HASHES.len()).filter(|at| write.is_valid(*at)).count()
+    }
+
+    #[test]
+    fn a_write_loses_its_blocks_from_its_end() {
+        let write = write();
+        write.revoke(&BlockHash([5; 16]));
+        assert_eq!(valid_blocks(&write), 4);
+        write.revoke(&HASHES[3]);
+        write.revoke_if(|(_, slot)| *slot == Slot(2));
+        assert_eq!(valid_blocks(&write), 2);
+        // The pool may cache a block again, and evict it again.
+        write.revoke(&HASHES[3]);
+        assert_eq!(valid_blocks(&write), 2);
+    }
+
+    #[test]
+    #[should_panic(expected = "evicts a chain from its end")]
+    fn an_eviction_inside_a_write_is_a_broken_invariant() {
+        write().revoke(&HASHES[1]);
+    }
+
+    #[test]
+    #[should_panic(expected = "evicts a chain from its end")]
+    fn a_remapped_slot_inside_a_write_is_a_broken_invariant() {
+        write().revoke_if(|(_, slot)| *slot == Slot(0));
     }
 }

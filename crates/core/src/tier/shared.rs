@@ -94,13 +94,14 @@ impl Group {
     /// What the storage lacks of it.
     pub fn plan(&self, files: &impl Files) -> Plan {
         let (blocks, linked) = (self.names.len(), self.in_run(files));
-        let stored = self.stored_from(files, linked);
+        // Bisection would overlook a record that was lost between two others.
+        let stored = (linked..blocks).find(|at| !self.has_single(files, *at)).unwrap_or(blocks);
         match stored {
             _ if stored == blocks => Plan::Singles(Vec::new()),
             _ if self.is_full => Plan::Run,
             // A sweep takes a record for an orphan unless its parent names a file.
             _ if linked > 0 => Plan::Singles((0..blocks).filter(|at| !self.has_single(files, *at)).collect()),
-            _ => Plan::Singles((stored..blocks).collect()),
+            _ => Plan::Singles((stored..blocks).filter(|at| !self.has_single(files, *at)).collect()),
         }
     }
 
@@ -120,6 +121,23 @@ impl Group {
     /// Leading blocks that are stored, if the first `from` are.
     fn stored_from(&self, files: &impl Files, from: usize) -> usize {
         from + crate::pool::largest(self.names.len() - from, |more| more == 0 || self.has_single(files, from + more - 1))
+    }
+
+    fn is_stored(&self, files: &impl Files) -> bool {
+        self.stored_from(files, self.in_run(files)) == self.names.len()
+    }
+
+    fn has_first(&self, files: &impl Files) -> bool {
+        self.in_run(files) > 0 || self.has_single(files, 0)
+    }
+
+    /// The position after the group's last stored block, looking past single records that are missing.
+    fn stored_end(&self, files: &impl Files) -> usize {
+        let mut end = self.stored_from(files, self.in_run(files));
+        while end + 1 < self.names.len() && self.has_single(files, end + 1) {
+            end = self.stored_from(files, end + 2);
+        }
+        end
     }
 
     fn has_single(&self, files: &impl Files, at: usize) -> bool {
@@ -144,16 +162,28 @@ pub fn window_file(key: &Key) -> Key {
 }
 
 /// The leading blocks of a chain that are stored, and before whose end these `windows` are too.
+///
+/// One missing run or record does not end them if the chain goes on right after it. A load computes such a gap.
 pub fn probe(files: &impl Files, keys: &[Key], run_blocks: usize, windows: Option<&Windows>) -> usize {
-    let groups = Vec::from_iter(keys.chunks(run_blocks));
-    let stored = |keys: &[Key]| {
-        let group = Group::new(keys[0], keys.iter().map(|key| key.name).collect(), run_blocks);
-        group.stored_from(files, group.in_run(files))
-    };
-    let whole = groups.partition_point(|keys| stored(keys) == keys.len());
-    let blocks = groups.get(whole).map_or(keys.len(), |keys| whole * run_blocks + stored(keys));
+    let blocks = stored_end(files, keys, run_blocks);
     let has_window = |block: usize| files.has_window(&keys[block]) || files.plain(&keys[block]) == Some(true);
     windows.map_or(blocks, |windows| windows.longest_hit(blocks, has_window))
+}
+
+/// The position after the last stored block of a chain. O(log blocks) lookups, and as many again for each gap.
+fn stored_end(files: &impl Files, keys: &[Key], run_blocks: usize) -> usize {
+    let groups = Vec::from_iter(keys.chunks(run_blocks));
+    let group = |keys: &[Key]| Group::new(keys[0], keys.iter().map(|key| key.name).collect(), run_blocks);
+    let mut at = 0;
+    loop {
+        at += groups[at..].partition_point(|keys| group(keys).is_stored(files));
+        let Some(incomplete) = groups.get(at) else { return keys.len() };
+        let continues = groups.get(at + 1).is_some_and(|next| group(next).has_first(files));
+        if !continues {
+            return at * run_blocks + group(incomplete).stored_end(files);
+        }
+        at += 1;
+    }
 }
 
 /// A sweep knows a run only by its last block. Returns the evictions that also name this `file`, if a prompt ends inside it.

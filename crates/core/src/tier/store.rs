@@ -320,7 +320,7 @@ impl Store {
     pub fn on_evicted(&self, hash: &BlockHash) {
         if !planted_tier(TierBug::EvictedBlockWritten) {
             for write in self.base.jobs.run_writes() {
-                write.revoke_if(|(own, _)| own == hash);
+                write.revoke(hash);
             }
         }
     }
