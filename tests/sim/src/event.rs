@@ -195,7 +195,7 @@ pub enum Act {
 /// What a node with tiers wants done.
 #[derive(Debug)]
 pub enum TierAct {
-    /// Do a storage job; a write has its block's pages.
+    /// Do a storage job; a write has the pages that the driver may copy at once.
     Storage(Medium, Job, Vec<Vec<u64>>),
     /// A tier has gone down.
     Down,

@@ -31,7 +31,7 @@ impl World {
         self.stalls.disturb(self.now);
         let host = self.random.below(self.hosts.len() as u64) as Host;
         if let Some(storage) = &mut self.storage {
-            storage.rot(host, &mut self.random);
+            storage.rot(self.now, host, &mut self.random);
         }
         match self.random.below(20) {
             0..=4 => self.crash(host),

@@ -6,7 +6,7 @@
 //! machines (`millrace_control::drive`: requests, links to nodes, duties, cache reports). Every frame goes through the
 //! real codec at its link's protocol version (`wire`).
 //! What is modelled: the shell of a node (`node`), links and KV streams (`net`;
-//! in some worlds they are real QUIC, `quic`), how a proposal reaches the leader (`replica`), clients' proxies (`gateway`), storage, KV memory
+//! in some worlds they are real QUIC, `quic`), how a proposal reaches the leader (`replica`), clients' proxies (`gateway`), the file system under the real storage driver (`storage`), KV memory
 //! and the arithmetic of the `checksum` engine (`memory`, `logits`), so that a lost, stale or misplaced cell changes an answer.
 //!
 //! To find the way, follow an event. `plan` has drawn the world. `world` takes the earliest event of its queue (`event`). What concerns a
@@ -54,4 +54,5 @@ mod world;
 mod zones;
 
 pub use placements::Coverage;
+pub use storage::{crashes as storage_crashes, losses as storage_losses};
 pub use world::{Options, Outcome, run, run_large, run_with_coverage};

@@ -110,11 +110,13 @@ impl Memory {
 
     /// A copy of a block's cells; an unmapped one is empty.
     pub fn pages(&mut self, slot: Slot, layers: u16) -> Vec<Vec<u64>> {
-        let page = |layer| match self.window.is_none() || self.mapped.contains(&(slot, layer)) {
-            true => self.cell(slot, layer).words.clone(),
-            false => Vec::new(),
-        };
-        (0..layers).map(page).collect()
+        (0..layers).map(|layer| self.page(slot, layer)).collect()
+    }
+
+    /// A copy of one cell; an unmapped one is empty.
+    pub fn page(&mut self, slot: Slot, layer: u16) -> Vec<u64> {
+        let is_mapped = self.window.is_none() || self.mapped.contains(&(slot, layer));
+        if is_mapped { self.cell(slot, layer).words.clone() } else { Vec::new() }
     }
 
     /// Puts what arrived in its place.

@@ -114,6 +114,8 @@ impl Mutant {
             Self::Tier(TierBug::ServedFreedEarly) => &["I5"],
             Self::Tier(TierBug::DiskLossUnsaid | TierBug::WithdrawalUnsaid) => &["I6"],
             Self::Tier(TierBug::EvictionMissesDisk | TierBug::MissedEvictionIgnored) => &["I8"],
+            Self::Tier(TierBug::RemovalOvertakesWrite | TierBug::RenamedOutOfOrder) => &["I6", "I8"],
+            Self::Tier(TierBug::ReadOvertakesWrite) => &["I6"],
             Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
             Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],
             Self::Tier(_) => &["I2"],

@@ -11,7 +11,6 @@ use millrace_core::layout::Windows;
 use millrace_core::message::{Assignment, Frame, Message, NodeDetails};
 use millrace_core::node::{self, NodeInput, NodeOutput, NodeSetup, Note};
 use millrace_core::speculate::Speculation;
-use millrace_core::tier::Job;
 use millrace_core::transfer::gate::Gate;
 
 pub use beside::Cell;
@@ -20,6 +19,7 @@ use crate::event::{Act, LinkNo, TierAct};
 use crate::logits::Processors;
 use crate::memory::Memory;
 use crate::plan::Plan;
+use crate::storage::copied_slots;
 
 /// Events told before the machine has its turn.
 const EVENTS_PER_TURN: usize = 256;
@@ -308,10 +308,7 @@ impl Node {
                 assert!(mapped <= Some(self.pages), "I7: {} maps {mapped:?} of {} pages", self.name, self.pages);
             }
             NodeOutput::Storage(medium, job) => {
-                let pages = match job {
-                    Job::Write { slot, .. } | Job::WriteBare { slot, .. } => self.memory.pages(slot, self.layers),
-                    _ => Vec::new(),
-                };
+                let pages = copied_slots(&job).into_iter().flat_map(|slot| self.memory.pages(slot, self.layers)).collect();
                 self.acts.push(Act::Tier(TierAct::Storage(medium, job, pages)));
             }
             NodeOutput::StorageFault(_) => {}

@@ -15,7 +15,7 @@ use crate::gateway::Desk;
 use crate::node::Node;
 use crate::plan::REPLICAS;
 use crate::replica::{Replica, Setup};
-use crate::storage::{Access, Progress, Task};
+use crate::storage::{Access, Task};
 use crate::world::World;
 
 /// How long a replica's loop lets an event wait, microseconds.
@@ -372,11 +372,7 @@ impl World {
                 }
             }
             Act::Gateway(from, event) => self.tell_gateway(host, from, event),
-            Act::Tier(TierAct::Storage(medium, job, pages)) => {
-                let storage = self.storage.as_mut().expect("only nodes with tiers use storage");
-                let after_us = storage.submit(self.now, host, &job, &mut self.random);
-                self.schedule(after_us, Event::Storage(host, life, Task::Job(medium, job, pages)));
-            }
+            Act::Tier(TierAct::Storage(medium, job, pages)) => self.storage_task(host, life, Task::Job(medium, job, pages)),
             Act::Tier(TierAct::Down) => {}
             Act::Look => self.sweep(host),
             Act::Operated(no, outcome) => self.operators.answered_with(no, outcome),
@@ -389,10 +385,14 @@ impl World {
             return;
         };
         let is_calm = self.plan.faults.gap_us == 0;
-        match storage.run(&mut Access { host, node, now: self.now, random: &mut self.random, is_calm }, task) {
-            Progress::Done => self.wake(host, 0),
-            Progress::Paused(after_us, task) => self.schedule(after_us, Event::Storage(host, life, task)),
-            Progress::PowerFailed => self.crash(host),
+        let progress = storage.run(&mut Access { host, life, node, now: self.now, random: &mut self.random, is_calm }, task);
+        for (after_us, task) in progress.next {
+            self.schedule(after_us, Event::Storage(host, life, task));
+        }
+        if progress.has_crashed {
+            self.crash(host);
+        } else if progress.has_reported {
+            self.wake(host, 0);
         }
     }
 

@@ -1,46 +1,55 @@
-//! Each host's disk and the shared storage, with the jobs of `millrace_core::tier` carried out on real records.
+//! Each host's disk and the shared storage. The shipped driver (`millrace_storage`) executes the jobs, over a simulated file system.
+//!
+//! `volume` and `mount` are that file system, `process` stands in for a node's threads, and `faults` damages files and drives.
+//! `records` reads the files without the driver, for the `checks`. `crashes` and `losses` test the driver without a node.
 
-mod runs;
-mod shared;
-mod sweeps;
+mod bench;
+mod checks;
+pub mod crashes;
+mod faults;
+pub mod losses;
+mod mount;
+mod pool;
+mod process;
+mod records;
+mod volume;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::Path;
 
-use millrace_core::ids::{AttemptId, BlockHash, Generation, Time};
+use millrace_core::ids::{BlockHash, Time};
 use millrace_core::layout::Windows;
-use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
-use millrace_core::tier::run::{RunRead, Slice};
-use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, Sweep};
-use millrace_core::tier::{Limits, TierConfig};
+use millrace_core::tier::{Job, Key, Limits, Medium, TierConfig};
+use millrace_storage::{Access as OpenAs, Config, FileSystem};
 
-use crate::event::Host;
-use crate::memory::{Memory, digest};
-use crate::node::{Cell, Node};
+use self::mount::{Machine, Mount};
+pub use self::pool::copied_slots;
+use self::process::Process;
+use self::records::{ModelFormats, RecordFile, record_files};
+use crate::event::{Host, Life};
+use crate::memory::Memory;
+use crate::node::Node;
 use crate::plan::Plan;
 use crate::random::Random;
-use sweeps::Sweeping;
+
+/// Whether some worlds lose files and drives.
+const LOSES_FILES: bool = false;
+const SHARED_VOLUME: &str = "/shared";
 
 /// Work of one node's storage.
+#[derive(Debug)]
 pub enum Task {
-    /// A job; a write has its block's pages.
+    /// The node gives out a job, with the pages of its [`copied_slots`].
     Job(Medium, Job, Vec<Vec<u64>>),
-    /// The rest of a sweep.
-    Sweep(Box<Sweeping>),
-}
-
-impl std::fmt::Debug for Task {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Job(medium, job, _) => write!(f, "{medium:?}, {job:?}"),
-            Self::Sweep(_) => f.write_str("Sweep"),
-        }
-    }
+    /// A thread goes on with the driver's task that has this serial number.
+    Step(Medium, u64),
 }
 
 /// Where and when a task runs.
 pub struct Access<'a> {
     pub host: Host,
+    pub life: Life,
     pub node: &'a mut Node,
     pub now: Time,
     pub random: &'a mut Random,
@@ -55,30 +64,19 @@ impl Access<'_> {
 }
 
 /// What became of a task.
-pub enum Progress {
-    /// The result is in the node's inbox.
-    Done,
-    /// It goes on after so many microseconds.
-    Paused(u64, Task),
-    /// The host lost power during a write.
-    PowerFailed,
+#[derive(Default)]
+pub struct Progress {
+    /// The tasks that follow, each after so many microseconds.
+    pub next: Vec<(u64, Task)>,
+    /// Whether the node's inbox has got something.
+    pub has_reported: bool,
+    /// Whether the host has lost power.
+    pub has_crashed: bool,
 }
 
-/// A record's bytes and its stamp.
-type Records = BTreeMap<Key, (Vec<u8>, Time)>;
-
-/// How a host's storage is doing.
-#[derive(Clone, Copy, Default)]
-struct Health {
-    /// When the jobs submitted so far have taken effect.
-    ordered: Time,
-    failing_until: Time,
-    hanging_until: Time,
-}
-
-pub struct Storage {
-    /// The tiers of every node.
-    pub config: TierConfig,
+/// What the driver has met.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counts {
     /// Reads of damaged records.
     pub damaged: u64,
     /// Writes that found their file system full.
@@ -89,342 +87,217 @@ pub struct Storage {
     pub repairs: u64,
     /// Blocks that were read from a run on shared storage.
     pub shared_run_reads: u64,
-    /// How long a job takes, microseconds.
-    job_us: (u64, u64),
-    /// Nodes that write to shared storage.
-    writers: u32,
+    /// Files that a read or a listing found cut or unreadable.
+    pub broken_files: u64,
+    /// Drives that failed beside others that work.
+    pub lost_drives: u64,
+    /// Writes whose files were complete before those of an earlier write.
+    pub overtaking_writes: u64,
+}
+
+/// The time for each block.
+#[derive(Clone, Copy)]
+struct Rates {
+    read_us: u64,
+    write_us: u64,
+}
+
+/// One host's side of the storage.
+#[derive(Default)]
+struct HostStorage {
+    /// The mount point of each drive of its disk.
+    drives: Vec<String>,
+    /// The driver's state in the host's last process.
+    process: Option<Process>,
+    failing_until: Time,
+    hanging_until: Time,
+    /// With [`Rates`]: when the reads so far end, and the writes.
+    reading_until: Time,
+    writing_until: Time,
+    /// Its disk may have lost records of which its node does not know.
+    has_silent_losses: bool,
+}
+
+pub struct Storage {
+    /// The tiers of every node. A node's driver is set up by this when the node starts.
+    pub config: TierConfig,
+    pub counts: Counts,
+    machine: Machine,
+    hosts: Vec<HostStorage>,
+    /// The hosts that run nodes.
+    nodes: Range<Host>,
     format: Format,
-    /// Where records may be bare.
+    model_formats: ModelFormats,
     windows: Option<Windows>,
-    /// Disks of single records, and those of runs. Only one kind is used.
-    disks: Vec<Records>,
-    run_disks: Vec<runs::Disk>,
-    shared: Records,
-    /// Those of them that belong to the directories of runs and windows, and the links to runs.
-    packed: BTreeSet<Key>,
-    links: BTreeMap<BlockHash, Key>,
-    /// When each record last came into being on shared storage, as a serial number.
-    births: BTreeMap<BlockHash, (u64, Key)>,
-    serial: u64,
-    /// What each file system has room for.
-    records_max: usize,
-    /// Each disk's, then that of shared storage.
-    marks: Vec<u64>,
-    health: Vec<Health>,
+    /// How long a step takes without [`Rates`], microseconds.
+    job_us: (u64, u64),
+    rates: Option<Rates>,
+    /// The records that each volume has room for.
+    records_max: Option<u64>,
+    /// Whether files and drives get lost, beside the bits that flip.
+    loses_files: bool,
 }
 
 impl Storage {
     /// Empty storage with tiers and sizes drawn from `random`, for nodes on these hosts.
-    pub fn draw(plan: &Plan, hosts: std::ops::Range<Host>, random: &mut Random) -> Self {
+    pub fn draw(plan: &Plan, hosts: Range<Host>, random: &mut Random) -> Self {
         let layout = &plan.model.layout;
         let format = Format::new(plan.model.fingerprint(), layout.layers, usize::from(layout.block_tokens) * size_of::<u64>());
-        let (records_max, mut config) = (random.pick(&[16, 60, usize::MAX, usize::MAX, usize::MAX]), TierConfig::default());
-        (config.record_bytes, config.forwards) = (format.bytes() as u64, true);
-        let mut limits = |one_in: u64| {
-            let bytes = random.pick(&[24, 200]) * format.bytes() as u64;
-            (random.below(one_in) > 0).then(|| Limits::new(bytes, random.chance(500).then_some(bytes / 4)))
-        };
-        (config.disk, config.shared) = (limits(4), limits(2));
-        config.run_blocks = random.pick(&[0, 1, 3, 8, 128]);
-        config.shared_run_blocks = random.pick(&[0, 1, 2, 2, 3]);
-        config.slice_bytes_min = u64::from(config.run_blocks != 3);
-        config.plain_blocks = random.pick(&[0, config.shared_run_blocks]);
-        config.write_delay_us = random.pick(&[0, 0, 2_000, 100_000]);
-        config.index_share = random.pick(&[None, None, Some(16), Some(64), Some(1000)]);
-        Self {
-            config,
-            damaged: 0,
-            full_writes: 0,
-            cut_runs: 0,
-            repairs: 0,
-            run_disks: vec![runs::Disk::default(); hosts.end],
-            job_us: plan.layer_us,
-            writers: hosts.len() as u32,
+        let mut storage = Self {
+            config: draw_config(format.bytes() as u64, random),
+            counts: Counts::default(),
+            machine: Machine::default(),
+            hosts: Vec::from_iter((0..hosts.end).map(|_| HostStorage::default())),
+            nodes: hosts,
             format,
+            model_formats: ModelFormats::new(format),
             windows: None,
-            disks: vec![Records::new(); hosts.end],
-            shared: Records::new(),
-            packed: BTreeSet::new(),
-            links: BTreeMap::new(),
-            shared_run_reads: 0,
-            births: BTreeMap::new(),
-            serial: 0,
-            records_max,
-            marks: vec![0; hosts.end + 1],
-            health: vec![Health::default(); hosts.end],
+            job_us: plan.layer_us,
+            rates: None,
+            records_max: random.pick(&[Some(16), Some(60), None, None, None]),
+            loses_files: random.chance(400) && LOSES_FILES,
+        };
+        storage.add_volumes(random);
+        // An unpacked record is mostly padding here, and the runs of shared storage are always packed.
+        storage.set_format(if random.chance(250) { format } else { format.packed() });
+        if random.chance(100) {
+            storage.fix_rates(random.pick(&[100, 2_000]), random.pick(&[1_000, 30_000]));
         }
+        storage
     }
 
     /// Packs the records of a model with sliding windows. The tiers keep their size in whole records.
     pub fn pack(&mut self, plan: &Plan) {
-        let mut config = self.config;
-        let (layout, memory) = (&plan.model.layout, Memory::new(plan.model.layout.block_tokens).with_window(plan.window));
-        self.windows = Windows::new(layout, &(0..layout.layers).map(|layer| memory.window(layer)).collect::<Vec<_>>(), usize::MAX);
-        self.format = self.format.packed();
-        for limits in config.disk.iter_mut().chain(&mut config.shared) {
-            let scaled = |bytes: u64| bytes / config.record_bytes * self.record_bytes();
-            *limits = Limits::new(scaled(limits.bytes), Some(scaled(limits.tenant_bytes)));
+        let layout = &plan.model.layout;
+        let memory = Memory::new(layout.block_tokens).with_window(plan.window);
+        self.windows = Windows::new(layout, &Vec::from_iter((0..layout.layers).map(|layer| memory.window(layer))), usize::MAX);
+        self.set_format(self.format.packed());
+        if let Some(windows) = &self.windows {
+            self.config.bare_record_bytes = Some(self.format.bytes_with(windows.full_pages() as u16) as u64);
+            self.config.window_record_bytes = self.format.bytes_with(windows.window_pages() as u16) as u64;
+            self.config.hit_window_blocks = windows.hit_blocks();
         }
-        (config.record_bytes, config.bare_record_bytes) = (self.record_bytes(), self.bare_bytes().map(|bytes| bytes as u64));
-        config.window_record_bytes =
-            self.windows.as_ref().map_or(0, |windows| self.format.bytes_with(windows.window_pages() as u16) as u64);
-        config.hit_window_blocks = self.windows.as_ref().map_or(0, Windows::hit_blocks);
-        self.config = config;
     }
 
-    fn bare_bytes(&self) -> Option<usize> {
-        self.windows.as_ref().map(|windows| self.format.bytes_with(windows.full_pages() as u16))
+    /// Each host reads and writes a block in so many microseconds, and no volume fills. Call it before the first job, and before
+    /// reading [`TierConfig::record_bytes`].
+    pub fn fix_rates(&mut self, read_us: u64, write_us: u64) {
+        self.rates = Some(Rates { read_us, write_us });
+        self.records_max = None;
+        self.set_format(self.format.packed());
     }
 
-    /// See [`Job::ProbeHit`].
-    fn longest_hit(&self, keys: &[Key]) -> usize {
-        let has_window =
-            |block: usize| self.shared.get(&keys[block]).is_some_and(|(bytes, _)| Some(bytes.len()) != self.bare_bytes());
-        let stored = keys.partition_point(|key| self.shared.contains_key(key));
-        self.windows.as_ref().map_or(stored, |windows| windows.longest_hit(stored, has_window))
+    /// Each file of the model's records on a host's disk, or with `None` on shared storage, and the blocks that are intact in it.
+    pub fn files(&self, host: Option<Host>) -> Vec<(Key, Vec<BlockHash>)> {
+        let blocks = |file: RecordFile| Some((file.key, file.intact_blocks(self.model_formats.of(&file)?)));
+        self.record_files(host).into_iter().filter_map(blocks).collect()
     }
 
-    fn without_windows(&self, pages: &[Vec<u64>]) -> Vec<Vec<u64>> {
-        let windowed = self.windows.as_ref().expect("only a model with windows has bare records").layers();
-        pages.iter().zip(windowed).map(|(page, windowed)| if *windowed { Vec::new() } else { page.clone() }).collect()
+    /// Whether a host's tier has an intact record of this block. O(blocks of the tier).
+    pub fn holds(&self, host: Host, medium: Medium, key: &Key) -> bool {
+        let files = self.files((medium == Medium::Disk).then_some(host));
+        files.iter().any(|(file, blocks)| file.owner == key.owner && blocks.contains(&key.name))
     }
 
-    fn record_bytes(&self) -> u64 {
-        self.format.bytes() as u64
+    /// Whether a host's disk has as many records as its node knows of, apart from losses that the node cannot have noticed.
+    pub fn has_records(&self, host: Host, known: u64) -> bool {
+        let files = self.hosts[host].drives.iter().flat_map(|drive| record_files(&self.machine.volume(drive)));
+        let records: u64 = files.filter_map(|file| Some(file.records(self.model_formats.of(&file)?))).sum();
+        records == known || records < known && self.hosts[host].has_silent_losses
     }
 
-    pub fn records(&self, host: Host) -> u64 {
-        (self.disks[host].len() + self.run_disks[host].records()) as u64
-    }
-
+    /// Whether no volume has a record of any kind.
     pub fn is_empty(&self) -> bool {
-        self.shared.is_empty() && self.disks.iter().all(Records::is_empty) && self.run_disks.iter().all(runs::Disk::is_empty)
+        self.volumes().all(|volume| record_files(&self.machine.volume(volume)).is_empty())
     }
 
-    /// Whether all records before this one have been on shared storage since before it was written.
-    fn was_always_whole(&self, key: &Key) -> bool {
-        let birth = |name: &BlockHash| self.births.get(name).filter(|(_, key)| self.shared.contains_key(key));
-        let Some(&(born, _)) = birth(&key.name) else { return false };
-        let earlier = |key: &Key| birth(&key.parent?).filter(|(at, _)| *at < born).map(|(_, key)| *key);
-        std::iter::successors(Some(*key), earlier).any(|key| key.parent.is_none())
-    }
-
-    fn is_full(&mut self, host: Host, medium: Medium, key: &Key) -> bool {
-        let (records_max, records) = (self.records_max, self.of(host, medium));
-        records.len() >= records_max && !records.contains_key(key)
-    }
-
-    /// Flips a bit of a record, or puts another record's bytes in its place.
-    pub fn rot(&mut self, host: Host, random: &mut Random) {
-        let page = self.format.page(random.below(self.format.layers().into()) as u16);
-        let medium = random.pick(&[Medium::Disk, Medium::Shared]);
-        if self.has_runs(medium) {
-            return self.run_disks[host].rot(random, page);
-        }
-        let records = self.of(host, medium);
-        let other = records.values().next().map(|(bytes, _)| bytes.clone()).filter(|_| random.chance(300));
-        let at = random.below(records.len().max(1) as u64) as usize;
-        match (records.values_mut().nth(at), other) {
-            (Some((bytes, _)), Some(other)) if other.len() == bytes.len() => *bytes = other,
-            (Some((bytes, _)), _) => {
-                let (at, len) = (page.start + random.below(page.len() as u64) as usize, bytes.len());
-                bytes[at % len] ^= 1;
+    /// The files on the drives of a host's disk that are there, or with `None` on shared storage.
+    fn record_files(&self, host: Option<Host>) -> Vec<RecordFile> {
+        let now = self.machine.now();
+        let mut files = Vec::new();
+        for volume in self.volumes_of(host) {
+            let volume = self.machine.volume(volume);
+            if volume.outage_at(now).is_none() {
+                files.extend(record_files(&volume));
             }
-            (None, _) => {}
+        }
+        files
+    }
+
+    fn volumes(&self) -> impl Iterator<Item = &str> {
+        self.hosts.iter().flat_map(|host| &host.drives).map(String::as_str).chain([SHARED_VOLUME])
+    }
+
+    fn volumes_of(&self, host: Option<Host>) -> Vec<&str> {
+        host.map_or(vec![SHARED_VOLUME], |host| self.hosts[host].drives.iter().map(String::as_str).collect())
+    }
+
+    fn add_volumes(&mut self, random: &mut Random) {
+        // Only disks with runs have ever had several drives.
+        let drives = if self.loses_files && self.config.run_blocks > 0 { random.between((1, 3)) } else { 1 };
+        for host in self.nodes.clone() {
+            self.hosts[host].drives = (0..drives).map(|drive| format!("/disk-{host}-{drive}")).collect();
+        }
+        for mount_point in self.volumes() {
+            let mut volume = self.machine.add_volume(mount_point);
+            volume.has_direct_io = random.chance(700);
+            volume.writeback_us = random.pick(&[5_000, 100_000, 5_000_000]);
+        }
+        // A writer that the others have not noticed may exceed the size, so all are known from the start.
+        for host in self.nodes.clone() {
+            let mount = Mount::new(&self.machine, host);
+            let writers = Path::new(SHARED_VOLUME).join("kv/shared-v1/writers");
+            mount.make_directory(&writers).expect("a new volume works");
+            mount.open(&writers.join(format!("{host:016x}")), OpenAs::Create, false).expect("a new volume works");
         }
     }
 
-    pub fn break_for_a_while(&mut self, now: Time, host: Host, random: &mut Random) {
-        let (until, health) = (now.after(random.pick(&[10_000, 1_000_000, 12_000_000])), &mut self.health[host]);
-        *if random.chance(500) { &mut health.failing_until } else { &mut health.hanging_until } = until;
-    }
-
-    fn has_runs(&self, medium: Medium) -> bool {
-        medium == Medium::Disk && self.config.run_blocks > 0
-    }
-
-    fn of(&mut self, host: Host, medium: Medium) -> &mut Records {
-        if medium == Medium::Disk { &mut self.disks[host] } else { &mut self.shared }
-    }
-
-    fn mark(&mut self, host: Host, medium: Medium) -> &mut u64 {
-        &mut self.marks[if medium == Medium::Disk { host } else { self.disks.len() }]
-    }
-
-    fn open(&mut self, now: Time, host: Host, medium: Medium) -> Opened {
-        let mut opened = Opened::default();
-        (opened.id, opened.mark) = (u64::from(medium == Medium::Shared), *self.mark(host, medium));
-        if self.has_runs(medium) {
-            self.run_disks[host].open(now, self.config.window_record_bytes, &mut opened);
-        } else if medium == Medium::Disk {
-            opened.found = self.list(now, host, medium);
+    /// The tiers and the volumes keep their size in whole records.
+    fn set_format(&mut self, format: Format) {
+        let old_bytes = self.config.record_bytes;
+        let record_bytes = format.bytes() as u64;
+        for limits in self.config.disk.iter_mut().chain(&mut self.config.shared) {
+            *limits = Limits::new(limits.bytes / old_bytes * record_bytes, Some(limits.tenant_bytes / old_bytes * record_bytes));
         }
-        opened
+        self.config.record_bytes = record_bytes;
+        self.format = format;
+        self.model_formats = ModelFormats::new(format);
+        for volume in self.volumes() {
+            self.machine.volume(volume).capacity_bytes = self.records_max.map(|records| records * record_bytes);
+        }
     }
 
-    fn list(&mut self, now: Time, host: Host, medium: Medium) -> Vec<Found> {
-        let found =
-            |(key, (bytes, stamp)): (&Key, &(Vec<u8>, Time))| Found::new(*key, bytes.len() as u64, stamp.0 as i64 - now.0 as i64);
-        self.of(host, medium).iter().map(found).collect()
-    }
-
-    fn seal(&self, key: &Key, pages: &[Vec<u64>]) -> Vec<u8> {
-        let mut record = vec![0; self.format.bytes_with(pages.iter().filter(|words| !words.is_empty()).count() as u16)];
-        let page = |layer: u16| pages[usize::from(layer)].iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
-        self.format.fill(&key.name, &mut record, |layer| Some(page(layer)).filter(|page| !page.is_empty()));
-        self.format.seal(key, &mut record);
-        record
-    }
-
-    fn cells(&self, key: &Key, record: &[u8], block: u32) -> Vec<Cell> {
-        let words = |page: &[u8]| page.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
-        let cell = |(layer, page)| Cell { layer, block, words: words(&record[page]), digest: self.format.checksum(record, layer) };
-        self.format.pages(&key.name, record).map(cell).collect()
+    fn driver_config(&self, host: Host, medium: Medium, random: &mut Random) -> Config {
+        let volumes = self.volumes_of((medium == Medium::Disk).then_some(host));
+        let paths = volumes.into_iter().map(|volume| Path::new(volume).join("kv")).collect();
+        // All processes of a host have one id, so that those which crashed do not count as writers for a quarter of an hour.
+        let mut config = Config::new(medium, paths, self.format, host as u64);
+        config.windows.clone_from(&self.windows);
+        config.group_blocks = self.config.shared_run_blocks;
+        config.write_bytes_min = 0;
+        let smallest =
+            self.format.packed().bytes_with(self.windows.as_ref().map_or(self.format.layers().into(), Windows::full_pages) as u16);
+        config.copied_at_once_bytes_max = smallest * random.below(pool::COPIED_AT_ONCE_BLOCKS_MAX as u64 + 1) as usize;
+        config.sweep_window = random.chance(250).then(|| random.pick(&[16, 64]));
+        config
     }
 }
 
-impl Storage {
-    /// The time until a job runs, microseconds. Reads wait for the writes before them, and then end in any order.
-    pub fn submit(&mut self, now: Time, host: Host, job: &Job, random: &mut Random) -> u64 {
-        let health = &mut self.health[host];
-        let done = health.ordered.max(health.hanging_until).max(now).after(random.between(self.job_us));
-        if !job.is_read() {
-            health.ordered = done;
-        }
-        done.since(now)
-    }
-
-    pub fn run(&mut self, access: &mut Access<'_>, task: Task) -> Progress {
-        match task {
-            Task::Job(medium, job, pages) => self.run_job(access, medium, job, &pages),
-            Task::Sweep(run) => self.sweep(access, run),
-        }
-    }
-
-    fn run_job(&mut self, access: &mut Access<'_>, medium: Medium, job: Job, pages: &[Vec<u64>]) -> Progress {
-        let (now, host) = (access.now, access.host);
-        let failing = now < self.health[host].failing_until || access.fault(3);
-        let result = if failing { Err("I/O error".to_owned()) } else { Ok(()) };
-        let done = match job {
-            Job::Open => Done::Opened(result.map(|()| self.open(now, host, medium))),
-            Job::Mark(index) => Done::Touched(result.map(|()| *self.mark(host, medium) = index)),
-            Job::WriteShared(_) | Job::ReadShared(..) | Job::TouchShared(..) | Job::RemoveWindows(_)
-                if medium == Medium::Shared =>
-            {
-                return self.run_on_shared(access, job, result);
-            }
-            Job::Probe(load, keys) if self.config.shared_run_blocks > 0 => Done::Probed(load, self.probe(&keys, false)),
-            Job::ProbeHit(load, keys) if self.config.shared_run_blocks > 0 => Done::Probed(load, self.probe(&keys, true)),
-            job if self.has_runs(medium) => return self.run_on_disk(access, job, result),
-            Job::Write { key, .. } | Job::WriteBare { key, .. } if self.is_full(host, medium, &key) => {
-                self.full_writes += 1;
-                Done::Full(key, "no space left".into())
-            }
-            Job::Write { key, .. } | Job::WriteBare { key, .. } if failing => Done::Written(key, result.map(|()| false)),
-            Job::Write { key, keep_us, .. } => {
-                return self.write(access, medium, key, (self.seal(&key, pages), now.after(keep_us)));
-            }
-            Job::WriteBare { key, keep_us, .. } => {
-                return self.write(access, medium, key, (self.seal(&key, &self.without_windows(pages)), now.after(keep_us)));
-            }
-            Job::ProbeHit(load, keys) => Done::Probed(load, self.longest_hit(&keys) as u32),
-            Job::Touch(key, keep_us) => {
-                self.of(host, medium).entry(key).and_modify(|(_, stamp)| *stamp = now.after(keep_us).max(*stamp));
-                Done::Touched(Ok(()))
-            }
-            Job::Remove(keys) => {
-                Done::Removed(keys.clone(), result.map(|()| self.of(host, medium).retain(|key, _| !keys.contains(key))))
-            }
-            Job::Read { key, gate, block, .. } if failing => Done::Read(key, gate, block, Read::Failed("I/O error".into())),
-            Job::Read { key, gate, generation, block } => {
-                let record = self.of(host, medium).get(&key).map(|(bytes, _)| bytes.clone());
-                let read = record.map_or(Read::Missing, |record| self.load(access, &key, (gate, generation, block), &record));
-                if read == Read::Damaged {
-                    self.of(host, medium).remove(&key);
-                }
-                Done::Read(key, gate, block, read)
-            }
-            Job::Probe(load, keys) => Done::Probed(load, keys.partition_point(|key| self.shared.contains_key(key)) as u32),
-            Job::Sweep(..) if failing => Done::Swept(Err("I/O error".into())),
-            Job::Sweep(bytes, quotas, evictions) => {
-                return self.begin_sweep(access, Sweep::new(bytes, quotas, &self.widen(evictions)));
-            }
-            other => panic!("{other:?} is not simulated"),
-        };
-        access.node.push(NodeInput::StorageDone(medium, done));
-        Progress::Done
-    }
-
-    /// Verifies a record, and copies it through a gate.
-    fn load(
-        &mut self,
-        access: &mut Access<'_>,
-        key: &Key,
-        (gate, generation, block): (AttemptId, Generation, u32),
-        record: &[u8],
-    ) -> Read {
-        if !self.format.verify(key, record) {
-            self.damaged += 1;
-            return Read::Damaged;
-        }
-        let cells = self.cells(key, record, block);
-        let intact = cells.iter().all(|cell| digest(&key.name, cell.layer, &cell.words) == cell.digest);
-        assert!(intact, "I2: a damaged record is copied into the pool");
-        access.node.record_arrives(gate, generation, &cells);
-        if Some(record.len()) == self.bare_bytes() { Read::Bare } else { Read::Hit }
-    }
-
-    /// The same for a record of a run, of which only a slice may be needed.
-    fn load_slice(&mut self, access: &mut Access<'_>, read: &RunRead, record: &[u8]) -> Read {
-        if read.slice == Slice::WHOLE {
-            return self.load(access, &read.key, (read.gate, read.generation, read.block), record);
-        }
-        let pages = read.slice.pages(self.format.layers());
-        if !self.format.verify_some(&read.key, record, pages.clone(), |_, _| ()) {
-            self.damaged += 1;
-            return Read::Damaged;
-        }
-        let mut cells = self.cells(&read.key, record, read.block);
-        cells.retain(|cell| pages.contains(&cell.layer));
-        let intact = cells.iter().all(|cell| digest(&read.key.name, cell.layer, &cell.words) == cell.digest);
-        assert!(intact, "I2: a damaged page is copied into the pool");
-        access.node.record_arrives(read.gate, read.generation, &cells);
-        Read::Part(read.slice)
-    }
-
-    /// A file has been written to shared storage.
-    fn note_shared(&mut self, key: Key, is_new: bool, is_packed: bool) {
-        if is_new {
-            self.serial += 1;
-            self.births.insert(key.name, (self.serial, key));
-        }
-        _ = if is_packed { self.packed.insert(key) } else { self.packed.remove(&key) };
-        let (shared_bytes, limits) = (self.shared.values().map(|(bytes, _)| bytes.len() as u64).sum::<u64>(), self.config.shared);
-        // A sweep leaves an eighth free for all writers, but each may write at least one record before its next sweep.
-        let bytes_max = |bytes: u64| bytes.max(bytes - bytes / 8 + u64::from(self.writers) * self.record_bytes());
-        assert!(
-            limits.is_none_or(|limits| shared_bytes <= bytes_max(limits.bytes)),
-            "I7: shared storage holds {shared_bytes} bytes"
-        );
-    }
-
-    /// Now and then the power fails before all of a record is on the disk.
-    fn write(&mut self, access: &mut Access<'_>, medium: Medium, key: Key, (mut record, stamp): (Vec<u8>, Time)) -> Progress {
-        let (host, is_torn) = (access.host, access.fault(2));
-        if is_torn {
-            let intact = access.random.below(self.format.page(0).end.min(record.len()) as u64) as usize;
-            record[intact..].fill(0);
-        }
-        let (before, len) = (self.of(host, medium).get(&key).map(|(bytes, _)| bytes.len()), record.len());
-        if medium == Medium::Disk || before.is_none_or(|before| before <= len) {
-            self.of(host, medium).insert(key, (record, stamp));
-        }
-        let new = before.is_none();
-        if medium == Medium::Shared {
-            self.note_shared(key, new, false);
-        }
-        let done = if before.is_some_and(|before| before < len) { Done::Extended(key) } else { Done::Written(key, Ok(new)) };
-        access.node.push(NodeInput::StorageDone(medium, done));
-        if is_torn { Progress::PowerFailed } else { Progress::Done }
-    }
+fn draw_config(record_bytes: u64, random: &mut Random) -> TierConfig {
+    let mut limits = |one_in: u64| {
+        let bytes = random.pick(&[24, 200]) * record_bytes;
+        (random.below(one_in) > 0).then(|| Limits::new(bytes, random.chance(500).then_some(bytes / 4)))
+    };
+    let mut config = TierConfig::default();
+    config.disk = limits(4);
+    config.shared = limits(2);
+    config.record_bytes = record_bytes;
+    config.forwards = true;
+    config.run_blocks = random.pick(&[0, 1, 3, 8, 128]);
+    config.shared_run_blocks = random.pick(&[0, 1, 2, 2, 3]);
+    config.slice_bytes_min = u64::from(config.run_blocks != 3);
+    config.plain_blocks = random.pick(&[0, config.shared_run_blocks]);
+    config.write_delay_us = random.pick(&[0, 0, 2_000, 100_000]);
+    config.index_share = random.pick(&[None, None, Some(16), Some(64), Some(1000)]);
+    config
 }

@@ -1,6 +1,6 @@
 //! A smaller world for storage tiers and fetches: three real node machines, their disks, shared storage, and a coordinator whose
-//! assignments give any advice, right or wrong. Records are real bytes in the real format. Storage rots, fills, fails and hangs; nodes crash while
-//! they write.
+//! assignments give any advice, right or wrong. The shipped driver stores the records. Files rot and get lost, drives fill, fail
+//! and hang, and the power fails during writes.
 //!
 //! The invariants are those of [`crate::invariants`]: I1 nothing is left, I2 only the undisturbed answer, I5 no write under a reader,
 //! I6 the index lists what a node holds, I7 sizes hold, I8 an eviction reaches every tier. This world adds I13: no
@@ -22,7 +22,7 @@ use crate::memory::digest;
 use crate::node::{Cell, Node};
 use crate::plan::Plan;
 use crate::random::Random;
-use crate::storage::{Access, Progress, Storage, Task};
+use crate::storage::{Access, Storage, Task};
 use crate::wire;
 
 const HOSTS: [(&str, Role); 3] = [("prefill", Role::Prefill), ("decode-1", Role::Decode), ("decode-2", Role::Decode)];
@@ -55,6 +55,12 @@ pub struct Reached {
     pub repairs: u64,
     /// Blocks that were read from a run on shared storage.
     pub shared_run_reads: u64,
+    /// Files that a read or a listing found cut or unreadable.
+    pub broken_files: u64,
+    /// Drives that failed beside others that work.
+    pub lost_drives: u64,
+    /// Writes whose files were complete before those of an earlier write.
+    pub overtaking_writes: u64,
 }
 
 enum Event {
@@ -141,12 +147,16 @@ fn run_world(mut world: World, seed: u64, steps: u64) -> Reached {
     }
     world.rest();
     assert!(world.storage.is_empty(), "I8: records are left after everything was evicted");
+    let counts = world.storage.counts;
     Reached {
-        damaged: world.storage.damaged,
-        full_writes: world.storage.full_writes,
-        cut_runs: world.storage.cut_runs,
-        repairs: world.storage.repairs,
-        shared_run_reads: world.storage.shared_run_reads,
+        damaged: counts.damaged,
+        full_writes: counts.full_writes,
+        cut_runs: counts.cut_runs,
+        repairs: counts.repairs,
+        shared_run_reads: counts.shared_run_reads,
+        broken_files: counts.broken_files,
+        lost_drives: counts.lost_drives,
+        overtaking_writes: counts.overtaking_writes,
         ..world.reached
     }
 }
@@ -225,10 +235,15 @@ impl World {
     fn storage_task(&mut self, host: Host, life: Life, task: Task) {
         let place = &mut self.hosts[host];
         let Some(node) = place.node.as_mut().filter(|_| place.life == life) else { return };
-        match self.storage.run(&mut Access { host, node, now: self.now, random: &mut self.random, is_calm: self.calm }, task) {
-            Progress::Done => self.wake(host, 0),
-            Progress::Paused(after_us, task) => self.after(after_us, Event::Storage(host, life, task)),
-            Progress::PowerFailed => self.crash(host),
+        let mut access = Access { host, life, node, now: self.now, random: &mut self.random, is_calm: self.calm };
+        let progress = self.storage.run(&mut access, task);
+        for (after_us, task) in progress.next {
+            self.after(after_us, Event::Storage(host, life, task));
+        }
+        if progress.has_crashed {
+            self.crash(host);
+        } else if progress.has_reported {
+            self.wake(host, 0);
         }
     }
 
@@ -253,7 +268,7 @@ impl World {
             3 => self.evict_some(host),
             5 if self.random.chance(300) => self.set_quota(),
             4 if self.random.chance(100) => self.storage.break_for_a_while(self.now, host, &mut self.random),
-            _ => self.storage.rot(host, &mut self.random),
+            _ => self.storage.rot(self.now, host, &mut self.random),
         }
         let after_us = self.random.below(self.gateway.gap_us(&self.plan) * 8);
         self.after(after_us, Event::Fault);
@@ -275,10 +290,7 @@ impl World {
     fn act(&mut self, host: Host, life: Life, act: Act) {
         match act {
             Act::Send(link, frame) => self.send(link, Some(host), frame),
-            Act::Tier(TierAct::Storage(medium, job, pages)) => {
-                let after_us = self.storage.submit(self.now, host, &job, &mut self.random);
-                self.after(after_us, Event::Storage(host, life, Task::Job(medium, job, pages)));
-            }
+            Act::Tier(TierAct::Storage(medium, job, pages)) => self.storage_task(host, life, Task::Job(medium, job, pages)),
             Act::Tier(TierAct::Down) => self.reached.outages += 1,
             Act::Dial(millrace_core::message::Source { peer, .. }) => {
                 let to = HOSTS.iter().position(|(name, _)| *name == peer.name).expect("a name of this world");
@@ -434,7 +446,7 @@ impl World {
         let wrong = [
             (load.stores().any(|(_, store)| !store.up), "I3: a tier stays down"),
             (self.queue.values().any(|event| matches!(event, Event::Storage(..))), "I1: storage stays busy"),
-            (on_disk != self.storage.records(host), "I6: the disk holds other records than its node knows of"),
+            (!self.storage.has_records(host, on_disk), "I6: the disk holds other records than its node knows of"),
             (listed != self.indexed(host), "I6: the index has other blocks than the node lists"),
             (listed.iter().any(|name| held.binary_search(name).is_err()), "I6: the node lists a block that it lacks"),
             (listed.len() > share, "I7: the node lists more than its share"),

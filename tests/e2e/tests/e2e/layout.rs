@@ -35,6 +35,7 @@ const EDGES: &[(&str, &[&str])] = &[
         ],
     ),
     ("millrace-log", &[]),
+    ("millrace-storage", &["millrace-core"]),
     ("millrace-files", &[]),
     ("millrace-simulator", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-options", "millrace-timing"]),
     // All but the first are for the program alone: see `the_load_generators_library_uses_no_cluster_code`.
@@ -74,6 +75,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "millrace-kernels",
             "millrace-net",
             "millrace-options",
+            "millrace-storage",
             "millrace-types",
         ],
     ),
@@ -94,7 +96,10 @@ const EDGES: &[(&str, &[&str])] = &[
         ],
     ),
     ("millrace-e2e", TESTED),
-    ("millrace-sim", &["millrace-control", "millrace-core", "millrace-kernels", "millrace-log", "millrace-net"]),
+    (
+        "millrace-sim",
+        &["millrace-control", "millrace-core", "millrace-kernels", "millrace-log", "millrace-net", "millrace-storage"],
+    ),
     ("millrace-load", TESTED),
     (
         "millrace-fuzz",
@@ -104,6 +109,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "millrace-checkpoint",
             "millrace-node",
             "millrace-log",
+            "millrace-storage",
             "coordinator",
             "millrace-load",
         ],

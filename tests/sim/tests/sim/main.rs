@@ -11,6 +11,7 @@ mod slow {
     mod migration;
     mod poison;
     mod quorum;
+    mod storage;
     mod tiers;
     mod windows;
 }

@@ -1,106 +1,185 @@
-//! File operations for directories that several processes and users change at once.
+//! The operating system's files, for the storage driver.
 //!
 //! KV reveals its prompt, so other users get no access. The group gets all, whatever the umask: nodes may run as different users.
 
-use std::fs::{self, DirBuilder, DirEntry, File, OpenOptions, Permissions};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::fs::{self, DirBuilder, DirEntry, FileType, Permissions, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+use std::time::{Duration, SystemTime};
 
-use rustix::fs::{Timespec, Timestamps, UTIME_NOW};
+use millrace_storage::{Access, Entry, File, FileKind, FileSystem, Listing, Metadata, Space};
+use rustix::fs::{OFlags, Timespec, Timestamps, UTIME_NOW};
 
 const FILE_MODE: u32 = 0o660;
 const DIRECTORY_MODE: u32 = 0o770;
-/// What umask 022 leaves of that.
+/// What umask 022 leaves of a directory's mode.
 const MASKED_DIRECTORY_MODE: u32 = 0o750;
 /// Set-group-ID, which a directory inherits and which gives new files the volume's group, and its neighbours.
 const SPECIAL_BITS: u32 = 0o7000;
 
-/// Opens a file, which is made if it is absent.
-pub(super) fn create(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
-    let file = options.create(true).mode(FILE_MODE).open(path)?;
-    if file.metadata()?.mode() & 0o777 != FILE_MODE {
-        // Some file systems have no modes, and the file may be another user's.
-        let _ = file.set_permissions(Permissions::from_mode(FILE_MODE));
+pub(super) struct SystemFiles;
+
+impl FileSystem for SystemFiles {
+    fn open(&self, path: &Path, access: Access, is_direct: bool) -> io::Result<Box<dyn File>> {
+        let creates = matches!(access, Access::Create | Access::Truncate);
+        let mut options = fs::File::options();
+        options.read(true).write(access != Access::Read).create(creates).truncate(access == Access::Truncate).mode(FILE_MODE);
+        if is_direct {
+            options.custom_flags(OFlags::DIRECT.bits() as i32);
+        }
+        let file = options.open(path)?;
+        if creates && file.metadata()?.mode() & 0o777 != FILE_MODE {
+            // Some file systems have no modes, and the file may be another user's.
+            let _ = file.set_permissions(Permissions::from_mode(FILE_MODE));
+        }
+        Ok(Box::new(SystemFile(file)))
     }
-    Ok(file)
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        metadata_of(&fs::metadata(path)?)
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Listing> {
+        Ok(Box::new(fs::read_dir(directory)?.map(|entry| Ok(entry_of(&entry?)))))
+    }
+
+    /// Directories that exist keep their modes.
+    fn make_directory(&self, path: &Path) -> io::Result<()> {
+        let make = || DirBuilder::new().mode(DIRECTORY_MODE).create(path);
+        let mut made = make();
+        if let Some(parent) = path.parent()
+            && made.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        {
+            made = self.make_directory(parent).and_then(|()| make());
+        }
+        match made {
+            Ok(()) => set_directory_mode(path),
+            Err(_) if path.is_dir() => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn repair_mode(&self, directory: &Path) {
+        if fs::symlink_metadata(directory).is_ok_and(|metadata| metadata.mode() & 0o777 == MASKED_DIRECTORY_MODE) {
+            set_directory_mode(directory);
+        }
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path)
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        fs::remove_dir_all(path)
+    }
+
+    fn symlink(&self, target: &str, link: &Path) -> io::Result<()> {
+        std::os::unix::fs::symlink(target, link)
+    }
+
+    fn space(&self, path: &Path) -> Option<Space> {
+        let system = rustix::fs::statvfs(path).ok()?;
+        let bytes = |blocks: u64| system.f_frsize.saturating_mul(blocks);
+        (system.f_blocks > 0).then(|| Space { total_bytes: bytes(system.f_blocks), available_bytes: bytes(system.f_bavail) })
+    }
+
+    fn now(&self) -> SystemTime {
+        SystemTime::now()
+    }
+
+    fn sleep(&self, duration: Duration) {
+        std::thread::sleep(duration);
+    }
+
+    fn run_parallel(&self, parts: usize, work: &(dyn Fn(usize) + Sync)) -> io::Result<()> {
+        std::thread::scope(|scope| {
+            for part in 0..parts {
+                std::thread::Builder::new().name("kv-list".into()).spawn_scoped(scope, move || work(part))?;
+            }
+            Ok(())
+        })
+    }
 }
 
-/// Makes a directory and its parents. Those that exist keep their modes.
-pub(super) fn make_directory(path: &Path) -> io::Result<()> {
-    let make = || DirBuilder::new().mode(DIRECTORY_MODE).create(path);
-    let made = match (make(), path.parent()) {
-        (Err(error), Some(parent)) if error.kind() == ErrorKind::NotFound => make_directory(parent).and_then(|()| make()),
-        (made, _) => made,
-    };
-    made.map(|()| set_directory_mode(path)).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
+struct SystemFile(fs::File);
+
+impl File for SystemFile {
+    fn metadata(&self) -> io::Result<Metadata> {
+        metadata_of(&self.0.metadata()?)
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.0.read_at(buffer, offset)
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all(bytes)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_all_at(bytes, offset)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.0.set_len(bytes)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.0.sync_all()
+    }
+
+    fn set_modified(&self, time: SystemTime) -> io::Result<()> {
+        self.0.set_modified(time)
+    }
+
+    fn touch(&self) -> io::Result<()> {
+        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+        Ok(rustix::fs::futimens(&self.0, &Timestamps { last_access: now, last_modification: now })?)
+    }
+
+    fn try_lock(&self) -> Result<(), TryLockError> {
+        self.0.try_lock()
+    }
 }
 
-pub(super) fn repair_mode(directory: &Path) {
-    if fs::symlink_metadata(directory).is_ok_and(|metadata| metadata.mode() & 0o777 == MASKED_DIRECTORY_MODE) {
-        set_directory_mode(directory);
+fn metadata_of(metadata: &fs::Metadata) -> io::Result<Metadata> {
+    Ok(Metadata {
+        kind: kind_of(metadata.file_type()),
+        bytes: metadata.len(),
+        modified: metadata.modified()?,
+        device: metadata.dev(),
+        inode: metadata.ino(),
+    })
+}
+
+/// An entry whose kind cannot be read counts as a file. The driver meets the error again when it uses the file.
+fn entry_of(entry: &DirEntry) -> Entry {
+    Entry { name: entry.file_name(), kind: entry.file_type().map_or(FileKind::File, kind_of) }
+}
+
+fn kind_of(kind: FileType) -> FileKind {
+    if kind.is_dir() {
+        FileKind::Directory
+    } else if kind.is_symlink() {
+        FileKind::Symlink
+    } else {
+        FileKind::File
     }
 }
 
 fn set_directory_mode(path: &Path) {
-    let mode = fs::metadata(path).map(|metadata| metadata.mode() & SPECIAL_BITS | DIRECTORY_MODE);
-    let _ = mode.and_then(|mode| fs::set_permissions(path, Permissions::from_mode(mode)));
-}
-
-/// Sets a file's times to the present.
-pub(super) fn touch_now(file: &File) -> io::Result<()> {
-    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
-    Ok(rustix::fs::futimens(file, &Timestamps { last_access: now, last_modification: now })?)
-}
-
-/// A directory that does not exist is empty.
-pub(super) fn listing(directory: &Path) -> io::Result<impl Iterator<Item = io::Result<DirEntry>> + use<>> {
-    match fs::read_dir(directory) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None.into_iter().flatten()),
-        listing => Ok(Some(listing?).into_iter().flatten()),
+    if let Ok(metadata) = fs::metadata(path) {
+        // Some file systems have no modes, and the directory may be another user's.
+        let _ = fs::set_permissions(path, Permissions::from_mode(metadata.mode() & SPECIAL_BITS | DIRECTORY_MODE));
     }
-}
-
-/// A whole listing; not for directories of records.
-pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    listing(directory)?.map(|entry| Ok(entry?.path())).collect()
-}
-
-pub(super) fn file_name(path: &Path) -> &str {
-    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
-}
-
-/// Puts an entry `name` into `directory` unless it has one, and returns the names there. Of several processes, only the first succeeds.
-/// `staged` is an unused path on the same file system.
-pub(super) fn name_once(directory: &Path, name: &str, staged: &Path) -> io::Result<Vec<String>> {
-    if entries(directory)?.is_empty() {
-        make_directory(&staged.join(name))?;
-        // Renaming a directory fails if another process was faster.
-        if let Err(error) = fs::rename(staged, directory) {
-            fs::remove_dir_all(staged)?;
-            if entries(directory)?.is_empty() {
-                return Err(error);
-            }
-        }
-    }
-    Ok(entries(directory)?.iter().map(|path| file_name(path).to_owned()).collect())
-}
-
-/// False if another process was faster.
-pub(super) fn remove(path: &Path) -> io::Result<bool> {
-    fs::remove_file(path).map(|()| true).or_else(|error| if is_gone(&error) { Ok(false) } else { Err(error) })
-}
-
-pub(super) fn is_gone(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)
-}
-
-/// `ENOSPC` or `EDQUOT`.
-pub(super) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-}
-
-/// Full storage must still open and be swept: deleting its records may be what makes room.
-pub(super) fn unless_full(written: io::Result<()>) -> io::Result<()> {
-    written.or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) })
 }

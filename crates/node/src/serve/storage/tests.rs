@@ -1,139 +1,300 @@
-//! A tier's files, on a real file system.
+//! A tier's driver on its threads, over a real file system. The fault simulator has the tests with crashes and failing drives.
 
 use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, SystemTime};
 
 use millrace_core::identity::{Fingerprint, Owner};
-use millrace_core::message::Evict;
-use millrace_core::tier::Quotas;
+use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
+use millrace_core::message::{Evict, FaultKind};
+use millrace_core::tier::run::{Location, RunPages, RunRead, RunWrite};
+use millrace_core::tier::{Done, Key, Opened, Quotas, Read, Usage};
+use millrace_storage::{Page, Pool, Record};
+use parking_lot::Mutex;
 
 use super::*;
 
-fn directory(medium: Medium, path: &Path, model: u8) -> Directory {
-    Directory::new(medium, path, Format::new(Fingerprint([model; 32]), 2, 100))
+const PAGE_BYTES: usize = 600;
+const MINUTE_US: u64 = 60_000_000;
+const WAIT_MAX: Duration = Duration::from_secs(120);
+/// The block in this slot lacks its first page.
+const PARTIAL: Slot = Slot(0);
+
+#[derive(Default)]
+struct TestPool {
+    /// The pages that were verified since this was last taken.
+    placed: Mutex<Vec<u16>>,
 }
 
-/// Writes a chain whose hashes begin with `chain`.
-fn write(directory: &Directory, chain: u8, blocks: u8, keep_us: u64) -> Vec<Key> {
-    let name = |at: u8| BlockHash(u128::from(u16::from_le_bytes([chain, at])).to_le_bytes());
-    let keys: Vec<Key> = (0..blocks).map(|at| Key::new(Owner(chain.into()), at.checked_sub(1).map(name), name(at))).collect();
-    for key in &keys {
-        let mut record = Buffer::new(directory.format().bytes());
-        record.fill(key.name.0[1]);
-        directory.format().seal(key, &mut record);
-        directory.write(directory.format(), key, &record, keep_us).unwrap();
+impl Pool for TestPool {
+    fn has_page(&self, slot: Slot, page: u16) -> bool {
+        slot != PARTIAL || page > 0
     }
-    keys
+
+    fn page(&self, slot: Slot, _: u16) -> Page<'_> {
+        Page::new(vec![slot.0 as u8; PAGE_BYTES])
+    }
+
+    fn place(&self, record: &Record<'_>) -> bool {
+        record.format.verify_some(&record.key, record.bytes, record.pages.clone(), |page, _| self.placed.lock().push(page))
+    }
+}
+
+struct Tier {
+    threads: Option<Threads>,
+    reports: Receiver<Done>,
+    pool: Arc<TestPool>,
+}
+
+impl Tier {
+    fn start(config: Config) -> Self {
+        let (sender, reports) = channel();
+        let report = move |done| {
+            if !matches!(done, Done::Progress) {
+                sender.send(done).unwrap();
+            }
+        };
+        let pool = Arc::new(TestPool::default());
+        let driver = Driver::new(config, Arc::new(SystemFiles), Box::new(report));
+        Self { threads: Some(Threads::start(driver, pool.clone()).unwrap()), reports, pool }
+    }
+
+    fn opened(config: Config) -> Self {
+        let tier = Self::start(config);
+        tier.open();
+        tier
+    }
+
+    fn run(&self, job: Job) -> Done {
+        self.threads.as_ref().unwrap().submit(job);
+        self.next_report()
+    }
+
+    fn next_report(&self) -> Done {
+        self.reports.recv_timeout(WAIT_MAX).unwrap()
+    }
+
+    fn open(&self) -> Opened {
+        let Done::Opened(opened) = self.run(Job::Open) else { panic!("an opening ends as one") };
+        opened.unwrap()
+    }
+
+    /// Writes a chain of plain records.
+    fn write(&self, chain: u8, blocks: u32, keep_us: u64) -> Vec<Key> {
+        let keys = Vec::from_iter((0..blocks).map(|at| key(chain, at)));
+        for key in &keys {
+            let done = self.run(Job::Write { key: *key, slot: Slot(1), keep_us });
+            assert!(matches!(done, Done::Written(_, Ok(true))), "{done:?}");
+        }
+        keys
+    }
+
+    fn read(&self, job: Job) -> Read {
+        let Done::Read(_, _, _, read) = self.run(job) else { panic!("a read ends as one") };
+        read
+    }
+
+    fn has(&self, key: &Key) -> bool {
+        self.read(Job::Read { key: *key, gate: AttemptId::default(), generation: Generation(0), block: 0 }) == Read::Hit
+    }
+
+    fn sweep(&self, bytes_max: u64, evictions: &[Evict]) -> Usage {
+        let Done::Swept(usage) = self.run(Job::Sweep(bytes_max, Quotas::default(), evictions.to_vec())) else {
+            panic!("a sweep ends as one")
+        };
+        usage.unwrap()
+    }
+}
+
+impl Drop for Tier {
+    /// Waits until the threads have ended, so that the next tier can lock the disk.
+    fn drop(&mut self) {
+        self.threads = None;
+        let end = std::iter::repeat_with(|| self.reports.recv_timeout(WAIT_MAX)).find_map(Result::err);
+        assert_eq!(end, Some(RecvTimeoutError::Disconnected));
+    }
+}
+
+/// Unpacked records of this format have 4,096 bytes, and packed ones 1,328.
+const fn format(model: u8) -> Format {
+    Format::new(Fingerprint([model; 32]), 2, PAGE_BYTES)
+}
+
+fn config(medium: Medium, path: &Path, format: Format) -> Config {
+    Config::new(medium, vec![path.to_owned()], format, rand::random())
+}
+
+fn key(chain: u8, at: u32) -> Key {
+    let hash = |at: u32| BlockHash(u128::from(millrace_core::sampling::mix(u64::from(chain) << 32 | u64::from(at))).to_le_bytes());
+    Key::new(Owner(chain.into()), at.checked_sub(1).map(hash), hash(at))
+}
+
+fn write_run(chain: u8, blocks: Range<u32>, keep_us: u64) -> Job {
+    let first = key(chain, blocks.start);
+    let blocks = blocks.map(|at| (key(chain, at).name, Slot(at + 1))).collect();
+    Job::WriteRun(Arc::new(RunWrite::new(first, blocks, RunPages::Bare, keep_us)))
+}
+
+/// Reads a record of the run with which a chain begins.
+fn read_run(chain: u8, at: u32, format: &Format) -> Job {
+    let location = Location::new(key(chain, 0), at, format.bytes() as u64);
+    Job::ReadRun(RunRead::new(key(chain, at), location, AttemptId::default(), Generation(0)))
+}
+
+/// All files and directories below `path`.
+fn tree(path: &Path) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(path).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            paths.extend(tree(&path));
+        }
+        paths.push(path);
+    }
+    paths
 }
 
 fn records(path: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
-    entries.flat_map(|path| if path.is_dir() { records(&path) } else { vec![path] }).filter(|p| p.extension().is_some()).collect()
+    tree(path).into_iter().filter(|path| path.extension().is_some()).collect()
+}
+
+fn file_of(path: &Path, key: &Key) -> PathBuf {
+    records(path).into_iter().find(|path| path.to_string_lossy().contains(&format!("/{}-", key.name))).unwrap()
+}
+
+fn is_retained(file: &Path) -> bool {
+    file.metadata().unwrap().modified().unwrap() > SystemTime::now()
 }
 
 #[test]
 fn a_disk_reopens_with_its_whole_records_of_this_model() {
     let scratch = tempfile::tempdir().unwrap();
-    let first = directory(Medium::Disk, scratch.path(), 1);
-    first.open().unwrap();
-    let keys = write(&first, 1, 3, 60_000_000);
-    assert_eq!(directory(Medium::Disk, scratch.path(), 1).claim().unwrap_err().kind(), ErrorKind::WouldBlock);
-    first.mark(7).unwrap();
+    let disk = |model| config(Medium::Disk, scratch.path(), format(model));
+    let first = Tier::opened(disk(1));
+    let keys = first.write(1, 3, 10 * MINUTE_US);
+    let second = Driver::new(disk(1), Arc::new(SystemFiles), Box::new(drop));
+    assert!(claim(&second).unwrap_err().to_string().contains("another process is using it"));
+    assert!(matches!(first.run(Job::Mark(7)), Done::Touched(Ok(()))));
     drop(first);
-    let torn = records(scratch.path()).into_iter().find(|path| path.to_string_lossy().contains("/0102")).unwrap();
-    fs::write(&torn, b"MILLRKV").unwrap();
-    let again = directory(Medium::Disk, scratch.path(), 1);
-    assert_eq!(again.open().unwrap().mark, 7);
-    let mut found = Vec::from_iter(again.list_runs().unwrap().into_iter().filter(|run| !run.is_cut).map(|run| run.first));
-    found.sort_by_key(|found| found.key);
-    assert_eq!(found.iter().map(|found| found.key).collect::<Vec<_>>(), keys[..2]);
-    assert!(found.iter().all(|found| found.stamp_us > 0), "retention is in the stamp");
-    let mut record = Buffer::new(again.format().bytes());
-    assert!(again.read(&keys[1], &mut record).unwrap().unwrap().verify(&keys[1], &record));
+    fs::write(file_of(scratch.path(), &keys[2]), b"MILLRKV").unwrap();
+    let again = Tier::start(disk(1));
+    let opened = again.open();
+    assert_eq!((opened.mark, opened.bytes(), opened.faults.len()), (7, 2 * 4096, 1));
+    assert_eq!(Vec::from_iter(keys.iter().map(|key| again.has(key))), [true, true, false]);
+    assert!(records(scratch.path()).iter().all(|file| is_retained(file)), "retention is in the stamp");
     drop(again);
-    directory(Medium::Disk, scratch.path(), 2).open().unwrap();
+    drop(Tier::opened(disk(2)));
     assert!(records(scratch.path()).is_empty(), "another model's records would exceed the size");
 }
 
 #[test]
 fn a_cut_or_torn_run_keeps_its_whole_records() {
     let scratch = tempfile::tempdir().unwrap();
-    // Records of 1,328 bytes begin within pages, and pass through a buffer that holds only a few.
-    let format = Format::new(Fingerprint([1; 32]), 2, 600).packed();
-    let disk = Directory::new(Medium::Disk, scratch.path(), format);
-    disk.open().unwrap();
-    let names = Vec::from_iter((1..=20).map(|at| BlockHash([at; 16])));
-    let keys =
-        Vec::from_iter((0..20).map(|at: usize| Key::new(Owner(1), at.checked_sub(1).map(|before| names[before]), names[at])));
-    let (mut buffer, bytes) = (Buffer::new(2 * 4096), format.bytes());
-    let mut file = disk.append(&format, 1, &mut buffer).unwrap();
-    for key in &keys {
-        let fill = |record: &mut [u8]| {
-            format.fill(&key.name, record, |_| Some(vec![key.name.0[0]; 600]));
-            format.seal(key, record);
-            true
-        };
-        file.append(bytes, fill).unwrap();
-    }
-    disk.commit(file.finish(60_000_000).unwrap(), &keys[0]).unwrap();
+    // The records begin within pages, and pass through a buffer that holds only a few.
+    let format = format(1).packed();
+    let bytes = format.bytes();
+    let mut config = config(Medium::Disk, scratch.path(), format);
+    config.write_bytes_min = 0;
+    config.copied_at_once_bytes_max = 0;
+    let disk = Tier::opened(config);
+    assert!(matches!(disk.run(write_run(1, 0..20, 10 * MINUTE_US)), Done::WrittenRun(Ok(20))));
     let path = records(scratch.path()).remove(0);
-    let holds = |blocks: usize, buffer: &mut Buffer| {
-        let runs = disk.list_runs().unwrap();
-        assert!(runs[0].names == names[..blocks] && runs[0].first.stamp_us > 0, "{runs:?}");
+    let holds = |blocks: usize| {
+        let opened = disk.open();
+        assert_eq!((opened.bytes() as usize, opened.faults.len()), (blocks * bytes, usize::from(blocks < 20)));
+        assert!(is_retained(&path));
         assert_eq!(path.metadata().unwrap().len() as usize, blocks * bytes + if blocks > 1 { 16 * blocks + 25 } else { 0 });
-        for (at, key) in (0..).zip(&keys) {
-            let record =
-                disk.read_at((&format, &keys[0]), (at, bytes), &[0..format.page(0).start, format.page(0).start..bytes], buffer);
-            assert_eq!(record.is_ok_and(|record| format.verify(key, record)), (at as usize) < blocks, "record {at} of {blocks}");
+        for at in 0..20 {
+            assert_eq!(disk.read(read_run(1, at, &format)) == Read::Hit, (at as usize) < blocks, "record {at} of {blocks}");
         }
     };
     let damage = |change: &dyn Fn(&mut Vec<u8>)| {
-        let (mut content, stamp) = (fs::read(&path).unwrap(), path.metadata().unwrap().modified().unwrap());
+        let mut content = fs::read(&path).unwrap();
+        let stamp = path.metadata().unwrap().modified().unwrap();
         change(&mut content);
         fs::write(&path, content).unwrap();
         fs::File::open(&path).unwrap().set_modified(stamp).unwrap();
     };
-    holds(20, &mut buffer);
+    holds(20);
     damage(&|content| content.truncate(17 * bytes + 900));
-    holds(17, &mut buffer);
+    holds(17);
     damage(&|content| content[9 * bytes..].fill(0));
-    holds(9, &mut buffer);
+    holds(9);
     damage(&|content| content.truncate(bytes + 5));
-    holds(1, &mut buffer);
+    holds(1);
     damage(&|content| content.truncate(bytes - 1));
-    assert!(disk.list_runs().unwrap().iter().all(|run| run.is_cut && run.names.is_empty()) && !path.exists());
+    let opened = disk.open();
+    assert!(opened.bytes() == 0 && opened.faults[0].kind() == FaultKind::Cut && !path.exists());
+}
+
+#[test]
+fn a_run_that_cannot_be_read_is_named_and_replaced() {
+    let scratch = tempfile::tempdir().unwrap();
+    let disk = Tier::opened(config(Medium::Disk, scratch.path(), format(1)));
+    let make_directory = |path: &Path| fs::create_dir(path).unwrap();
+    let make_loop = |path: &Path| std::os::unix::fs::symlink(path, path).unwrap();
+    let spoil = |replace: &dyn Fn(&Path)| {
+        assert!(matches!(disk.run(write_run(1, 0..3, 0)), Done::WrittenRun(Ok(3))));
+        assert_eq!(disk.read(read_run(1, 2, &format(1))), Read::Hit);
+        let path = file_of(scratch.path(), &key(1, 0));
+        fs::remove_file(&path).unwrap();
+        replace(&path);
+        let Read::Lost(fault) = disk.read(read_run(1, 2, &format(1))) else { panic!("the file is lost") };
+        assert_eq!((fault.kind(), Path::new(&fault.path)), (FaultKind::Unreadable, &*path));
+    };
+    spoil(&make_directory);
+    spoil(&make_loop);
+    assert_eq!(disk.open().faults[0].kind(), FaultKind::Unreadable);
+    assert!(records(scratch.path()).is_empty());
+}
+
+#[test]
+fn a_drive_that_a_file_has_replaced_is_lost_until_it_returns() {
+    let scratch = tempfile::tempdir().unwrap();
+    let [first, second, away] = ["first", "second", "away"].map(|name| scratch.path().join(name));
+    let disk = Tier::opened(Config::new(Medium::Disk, vec![first, second.clone()], format(1), 1));
+    for chain in 1..=8 {
+        disk.run(write_run(chain, 0..2, 0));
+    }
+    let hits = || (1..=8).filter(|chain| disk.read(read_run(*chain, 1, &format(1))) == Read::Hit).count();
+    let on_second = records(&second).len();
+    assert!((1..8).contains(&on_second), "{on_second}");
+    fs::rename(&second, &away).unwrap();
+    fs::write(&second, "not a directory").unwrap();
+    let Done::DriveLost(fault) = disk.run(Job::Mark(1)) else { panic!("the drive is lost") };
+    assert_eq!(Path::new(&fault.path), second);
+    assert!(matches!(disk.next_report(), Done::Touched(Ok(()))));
+    assert_eq!(hits(), 8 - on_second);
+    assert!(matches!(disk.run(Job::CheckDrives), Done::DrivesChecked(false)));
+    fs::remove_file(&second).unwrap();
+    fs::rename(&away, &second).unwrap();
+    assert!(matches!(disk.run(Job::CheckDrives), Done::DrivesChecked(true)));
+    assert_eq!((disk.open().mark, hits()), (0, 8));
 }
 
 #[test]
 fn packed_records_continue_a_chain_of_released_ones_which_a_released_node_does_not_read() {
     for medium in [Medium::Disk, Medium::Shared] {
         let scratch = tempfile::tempdir().unwrap();
-        let released = directory(medium, scratch.path(), 1);
-        released.open().unwrap();
-        let (root, format) = (write(&released, 1, 1, 0)[0], released.format().packed());
-        drop(released);
-        let (packed, child) =
-            (Directory::new(medium, scratch.path(), format), Key::new(root.owner, Some(root.name), BlockHash([9; 16])));
-        packed.open().unwrap();
-        let mut record = Buffer::new(format.bytes_with(1));
-        format.fill(&child.name, &mut record, |page| (page == 1).then_some(&[7u8; 100][..]));
-        format.seal(&child, &mut record);
-        packed.write(&format, &child, &record, 0).unwrap();
-        assert_eq!([&root, &child].map(|key| packed.stored_bytes(key)), [Some(4096), Some(228)]);
-        assert_eq!(packed.list_runs().unwrap().len(), 2);
-        let mut read = packed.read_buffer();
-        for (key, pages) in [(child, vec![(1, 128..228)]), (root, vec![(0, 128..228), (1, 228..328)])] {
-            let format = packed.read(&key, &mut read).unwrap().unwrap();
-            assert!(format.verify(&key, &read) && format.pages(&key.name, &read).eq(pages), "{key:?}");
+        let root = Tier::opened(config(medium, scratch.path(), format(1))).write(1, 1, 0)[0];
+        let packed = Tier::opened(config(medium, scratch.path(), format(1).packed()));
+        let child = key(1, 1);
+        packed.run(Job::Write { key: child, slot: PARTIAL, keep_us: 0 });
+        assert_eq!([&root, &child].map(|key| file_of(scratch.path(), key).metadata().unwrap().len()), [4096, 728]);
+        assert_eq!(packed.open().bytes(), if medium == Medium::Disk { 4096 + 728 } else { 0 });
+        for (key, pages) in [(child, vec![1]), (root, vec![0, 1])] {
+            assert!(packed.has(&key));
+            assert_eq!(std::mem::take(&mut *packed.pool.placed.lock()), pages);
         }
         drop(packed);
-        let released = directory(medium, scratch.path(), 1);
-        released.open().unwrap();
-        assert_eq!([&root, &child].map(|key| released.stored_bytes(key).is_some()), [true, false]);
+        let released = Tier::opened(config(medium, scratch.path(), format(1)));
+        assert_eq!([&root, &child].map(|key| released.has(key)), [true, false]);
         if medium == Medium::Shared {
-            assert_eq!(released.sweep(Sweep::new(u64::MAX, Quotas::default(), &[])).unwrap().bytes, 4096 + 228);
-            released.sweep(Sweep::new(u64::MAX, Quotas::default(), &[Evict::Owner(root.owner)])).unwrap();
+            assert_eq!(released.sweep(u64::MAX, &[]).bytes, 4096 + 728);
+            released.sweep(u64::MAX, &[Evict::Owner(root.owner)]);
         }
         assert_eq!(records(scratch.path()).len(), usize::from(medium == Medium::Disk), "none is left that nobody counts");
     }
@@ -142,13 +303,14 @@ fn packed_records_continue_a_chain_of_released_ones_which_a_released_node_does_n
 #[test]
 fn shared_storage_is_trimmed_across_writers_and_models() {
     let scratch = tempfile::tempdir().unwrap();
-    let [one, other] = [1, 2].map(|model| directory(Medium::Shared, scratch.path(), model));
-    assert_eq!(one.open().unwrap().id, other.open().unwrap().id, "both see one id");
-    let (retained, plain) = (write(&one, 1, 4, 60_000_000), write(&other, 2, 4, 0));
-    assert_eq!(one.sweep(Sweep::new(6 * 4096, Quotas::default(), &[])).unwrap().blocks, 6);
-    assert!(retained.iter().all(|key| one.stored_bytes(key).is_some()));
-    assert_eq!(plain.iter().map(|key| other.stored_bytes(key).is_some()).collect::<Vec<_>>(), [true, true, false, false]);
-    let usage = other.sweep(Sweep::new(6 * 4096, Quotas::default(), &[Evict::Owner(Owner(1))])).unwrap();
+    let [one, other] = [1, 2].map(|model| Tier::start(config(Medium::Shared, scratch.path(), format(model))));
+    assert_eq!(one.open().id, other.open().id, "both see one id");
+    let retained = one.write(1, 4, 10 * MINUTE_US);
+    let plain = other.write(2, 4, 0);
+    assert_eq!(one.sweep(6 * 4096, &[]).blocks, 6);
+    assert!(retained.iter().all(|key| one.has(key)));
+    assert_eq!(Vec::from_iter(plain.iter().map(|key| other.has(key))), [true, true, false, false]);
+    let usage = other.sweep(6 * 4096, &[Evict::Owner(Owner(1))]);
     assert_eq!((usage.blocks, usage.writers, records(scratch.path()).len()), (2, 2, 2));
     assert_eq!(usage.deleted.by_cause(), [("space", 0), ("orphan", 0), ("operator", 4)]);
 }
@@ -156,42 +318,43 @@ fn shared_storage_is_trimmed_across_writers_and_models() {
 #[test]
 fn sweeps_beside_a_writer_delete_nothing() {
     let scratch = tempfile::tempdir().unwrap();
-    let [writer, sweeper] = [(); 2].map(|()| directory(Medium::Shared, scratch.path(), 1));
-    writer.open().unwrap();
-    let name = |number: u64| BlockHash(u128::from(millrace_core::sampling::mix(number) | 1).to_le_bytes());
-    let record = Buffer::new(writer.format().bytes());
-    // More names than one system call lists.
-    let key = |at: u64| Key::new(Owner(1), at.checked_sub(1).map(name), name(at));
+    let tier = || Tier::opened(config(Medium::Shared, scratch.path(), format(1)));
+    let sweeper = tier();
     std::thread::scope(|scope| {
-        let writing = scope.spawn(|| (0..1500).for_each(|at| writer.write(writer.format(), &key(at), &record, 0).unwrap()));
+        // One system call does not list so many names.
+        let writing = scope.spawn(|| tier().write(1, 1500, 0));
         while !writing.is_finished() {
-            sweeper.sweep(Sweep::new(u64::MAX, Quotas::default(), &[])).unwrap();
+            sweeper.sweep(u64::MAX, &[]);
         }
     });
-    assert_eq!(sweeper.sweep(Sweep::new(u64::MAX, Quotas::default(), &[])).unwrap().blocks, 1500);
+    assert_eq!(sweeper.sweep(u64::MAX, &[]).blocks, 1500);
 }
 
 #[test]
 fn a_sweep_gives_a_chain_beyond_its_window_the_stamp_of_its_end() {
     let scratch = tempfile::tempdir().unwrap();
-    let shared = directory(Medium::Shared, scratch.path(), 1);
-    shared.open().unwrap();
-    let (retained, plain) = (write(&shared, 1, 4, 0), write(&shared, 2, 3, 1_000_000));
-    shared.touch(&retained[3], 600_000_000).unwrap();
-    assert_eq!(shared.sweep(Sweep::new(4 * 4096, Quotas::default(), &[]).with_window(3)).unwrap().blocks, 4);
-    assert!(retained.iter().all(|key| shared.stored_bytes(key).is_some()) && shared.stored_bytes(&plain[0]).is_none());
-    let stamps: Vec<i64> = records(scratch.path()).iter().map(|path| path.metadata().unwrap().mtime()).collect();
+    let mut config = config(Medium::Shared, scratch.path(), format(1));
+    config.sweep_window = Some(3);
+    let shared = Tier::opened(config);
+    let retained = shared.write(1, 4, 0);
+    let plain = shared.write(2, 3, 1_000_000);
+    shared.run(Job::Touch(retained[3], 10 * MINUTE_US));
+    assert_eq!(shared.sweep(4 * 4096, &[]).blocks, 4);
+    assert!(retained.iter().all(|key| shared.has(key)) && !shared.has(&plain[0]));
+    let stamps = Vec::from_iter(records(scratch.path()).iter().map(|path| path.metadata().unwrap().mtime()));
     assert!(stamps.iter().all(|stamp| stamp.abs_diff(stamps[0]) <= 1), "{stamps:?}");
 }
 
 /// Every file and directory below `path` whose mode is not the group's.
 fn wrong_modes(path: &Path) -> Vec<(PathBuf, u32)> {
-    let entries = fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
-    let wrong = |path: PathBuf| {
-        let (mode, below) = (path.metadata().unwrap().mode() & 0o7777, if path.is_dir() { wrong_modes(&path) } else { Vec::new() });
-        below.into_iter().chain((mode != if path.is_dir() { 0o2770 } else { 0o660 }).then_some((path, mode)))
-    };
-    entries.flat_map(wrong).collect()
+    let mut wrong = Vec::new();
+    for path in tree(path) {
+        let mode = path.metadata().unwrap().mode() & 0o7777;
+        if mode != if path.is_dir() { 0o2770 } else { 0o660 } {
+            wrong.push((path, mode));
+        }
+    }
+    wrong
 }
 
 #[test]
@@ -210,21 +373,18 @@ fn the_group_can_write_under_any_umask() {
     let scratch = tempfile::tempdir().unwrap();
     fs::set_permissions(scratch.path(), fs::Permissions::from_mode(0o2700)).unwrap();
     for medium in [Medium::Disk, Medium::Shared] {
-        let tier = directory(medium, &scratch.path().join("new/kv"), 1);
-        tier.open().unwrap();
-        write(&tier, 1, 2, 0);
-        tier.mark(3).unwrap();
-        tier.sweep(Sweep::new(u64::MAX, Quotas::default(), &[])).unwrap();
+        let tier = Tier::opened(config(medium, &scratch.path().join("new/kv"), format(1)));
+        tier.write(1, 2, 0);
+        assert!(matches!(tier.run(Job::Mark(3)), Done::Touched(Ok(()))));
+        tier.sweep(u64::MAX, &[]);
         assert_eq!(wrong_modes(scratch.path()), []);
-        // As earlier releases left them.
+        // Earlier releases left the directories with this mode.
         for record in records(&scratch.path().join(format!("new/kv/{}-v1", medium.as_str()))) {
-            record
-                .ancestors()
-                .skip(1)
-                .take(3)
-                .for_each(|old| fs::set_permissions(old, fs::Permissions::from_mode(0o2750)).unwrap());
+            for directory in record.ancestors().skip(1).take(3) {
+                fs::set_permissions(directory, fs::Permissions::from_mode(0o2750)).unwrap();
+            }
         }
-        tier.open().unwrap();
+        tier.open();
         assert_eq!(wrong_modes(scratch.path()), []);
     }
     assert_eq!(scratch.path().metadata().unwrap().mode() & 0o7777, 0o2700, "the operator's directory is left alone");
@@ -243,18 +403,18 @@ fn the_first_weight_format_adopts_released_records_and_no_other_reads_them() {
     for medium in [Medium::Disk, Medium::Shared] {
         let scratch = tempfile::tempdir().unwrap();
         let open = |weight_format: Option<&str>| {
-            let opened = directory(medium, scratch.path(), 1).with_weight_format(weight_format.map(str::to_owned));
-            opened.open().unwrap();
-            opened
+            let mut config = config(medium, scratch.path(), format(1));
+            config.weight_format = weight_format.map(str::to_owned);
+            Tier::opened(config)
         };
-        let has = |weight_format: &str, key: &Key| open(Some(weight_format)).stored_bytes(key).is_some();
-        let released = write(&open(None), 1, 1, 0)[0];
+        let has = |weight_format: &str, key: &Key| open(Some(weight_format)).has(key);
+        let released = open(None).write(1, 1, 0)[0];
         assert!(has("bf16-q8_0", &released), "{medium:?}");
-        let first = write(&open(Some("bf16-q8_0")), 2, 1, 0)[0];
-        assert!(open(None).stored_bytes(&first).is_some(), "{medium:?}: a release reads what the first format writes");
+        let first = open(Some("bf16-q8_0")).write(2, 1, 0)[0];
+        assert!(open(None).has(&first), "{medium:?}: a release reads what the first format writes");
 
         assert!(!has("bf16-file", &released) && !has("bf16-file", &first), "{medium:?}");
-        let second = write(&open(Some("bf16-file")), 3, 1, 0)[0];
+        let second = open(Some("bf16-file")).write(3, 1, 0)[0];
         assert!(has("bf16-file", &second), "{medium:?}");
         assert!(!has("f32-file", &second) && !has("bf16-q8_0", &second), "{medium:?}");
         assert_eq!(has("bf16-q8_0", &first), medium == Medium::Shared, "a disk keeps only one format");

@@ -1,0 +1,224 @@
+//! Takes a directory into use, and finds out whether it still works.
+
+use std::fs::TryLockError;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use millrace_core::tier::Medium;
+use millrace_core::tier::record::ALIGN;
+
+use super::Directory;
+use crate::buffer::Buffer;
+use crate::file_system::{is_full, unless_full};
+use crate::{Access, File, Metadata};
+
+/// An opening waits for a slot for a minute. The node serves meanwhile, and opens the tier again after an error.
+const SLOT_POLLS_MAX: u32 = 300;
+const SLOT_POLL: Duration = Duration::from_millis(200);
+
+/// A disk's lock file, which stays open.
+pub(super) struct Lock {
+    file: Box<dyn File>,
+    metadata: Metadata,
+}
+
+impl Lock {
+    fn is_file(&self, other: &Metadata) -> bool {
+        self.metadata.device == other.device && self.metadata.inode == other.inode
+    }
+}
+
+impl Directory {
+    /// Makes the directory and, for a disk, locks it. Fails with [`ErrorKind::WouldBlock`] if another process has it.
+    pub fn claim(&self) -> io::Result<()> {
+        if !self.has_slots || self.slot.get().is_some() {
+            return self.claim_root(self.root());
+        }
+        for (slot, root) in self.roots.iter().enumerate() {
+            match self.claim_root(root) {
+                Ok(()) => {
+                    self.slot.get_or_init(|| slot);
+                    return Ok(());
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let reason = format!("other processes are using all {} of --kv-disk-slots; waiting for one to exit", self.roots.len());
+        Err(io::Error::new(ErrorKind::WouldBlock, reason))
+    }
+
+    /// As [`Self::claim`], but waits for a slot. In a rollout, that is the slot of a node that stops only once this one serves.
+    pub fn claim_when_free(&self) -> io::Result<()> {
+        for _ in 0..SLOT_POLLS_MAX {
+            match self.claim() {
+                Err(error) if self.has_slots && error.kind() == ErrorKind::WouldBlock => self.fs.sleep(SLOT_POLL),
+                claimed => return claimed,
+            }
+        }
+        self.claim()
+    }
+
+    /// As [`Self::claim`], for a drive that was lost. Its empty mount point is refused, or the tier would fill the file system below.
+    pub fn reclaim(&self) -> io::Result<()> {
+        if let Some(Some(mount_point)) = self.mount_point.get()
+            && !self.is_mount_point(mount_point)
+        {
+            return Err(io::Error::other(format!("nothing is mounted at {}", mount_point.display())));
+        }
+        self.claim()
+    }
+
+    /// Fails if a disk's directory is not the one that this process has locked, because it was unmounted, deleted or replaced.
+    pub fn check_claim(&self) -> io::Result<()> {
+        if self.medium == Medium::Shared {
+            return Ok(());
+        }
+        let metadata = self.fs.metadata(&self.root().join("lock"))?;
+        if self.lock.lock().as_ref().is_some_and(|lock| lock.is_file(&metadata)) {
+            Ok(())
+        } else {
+            Err(io::Error::other("the directory has been replaced"))
+        }
+    }
+
+    /// Checks that a new file can be written and read here. A full file system counts as working.
+    pub fn probe(&self) -> io::Result<()> {
+        self.check_claim()?;
+        self.try_file(self.is_direct.load(Relaxed), |file, page| file.read_at(page, 0).map(drop))
+    }
+
+    /// Finds out whether the file system has direct I/O. Fails if no file can be written.
+    pub fn choose_direct_io(&self) -> io::Result<()> {
+        let is_direct = self.try_file(true, |_, _| Ok(())).is_ok();
+        if !is_direct {
+            self.try_file(false, |_, _| Ok(()))?;
+        }
+        self.is_direct.store(is_direct, Relaxed);
+        Ok(())
+    }
+
+    /// Prepares a claimed directory for jobs. A disk's records of other models and weight formats are deleted.
+    pub fn prepare(&self) -> io::Result<()> {
+        self.repair_modes();
+        self.choose_direct_io()?;
+        self.choose_model_directories()?;
+        if self.medium == Medium::Shared {
+            return Ok(());
+        }
+        for path in self.fs.entries(&self.root().join("tmp"))? {
+            self.fs.remove(&path)?;
+        }
+        for model in self.all_models()? {
+            if self.formats.all().all(|kind| self.model(kind) != model) {
+                self.fs.remove_directory(&model)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The number that tells this shared storage from others. The first process to mount the storage chooses it.
+    pub fn storage_id(&self) -> io::Result<u64> {
+        let staged = self.root().join("tmp").join(format!("id-{}", self.writer));
+        let ids = self.fs.name_once(&self.root().join("id"), &self.writer, &staged)?;
+        let id = ids.iter().filter_map(|id| u64::from_str_radix(id, 16).ok()).min();
+        id.ok_or_else(|| io::Error::other("the directory `id` holds no id"))
+    }
+
+    fn claim_root(&self, root: &Path) -> io::Result<()> {
+        self.fs.make_directory(&root.join("tmp"))?;
+        if self.medium == Medium::Shared {
+            return Ok(());
+        }
+        let path = root.join("lock");
+        let file = self.fs.open(&path, Access::Create, false)?;
+        let metadata = self.fs.metadata(&path)?;
+        let mut lock = self.lock.lock();
+        if lock.as_ref().is_some_and(|lock| lock.is_file(&metadata) && lock.file.metadata().is_ok()) {
+            return Ok(());
+        }
+        // The old lock may be on the same file, and would then keep this process out.
+        *lock = None;
+        match file.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(io::Error::new(ErrorKind::WouldBlock, "another process is using it")),
+            Err(TryLockError::Error(error)) if self.roots.len() > 1 => {
+                return Err(io::Error::other(format!("--kv-disk-slots needs a file system with locks: {error}")));
+            }
+            // Every read is verified, so a second process here would cost hits and space, but no answer would be wrong.
+            Err(TryLockError::Error(error)) => {
+                tracing::warn!(path = %path.display(), %error, "cannot lock --kv-disk; make sure that no other node uses it");
+            }
+        }
+        *lock = Some(Lock { file, metadata });
+        self.mount_point.get_or_init(|| self.innermost_mount_point());
+        Ok(())
+    }
+
+    fn innermost_mount_point(&self) -> Option<PathBuf> {
+        self.path.ancestors().find(|path| self.is_mount_point(path)).map(Path::to_owned)
+    }
+
+    fn is_mount_point(&self, path: &Path) -> bool {
+        let device = |path: &Path| Some(self.fs.metadata(path).ok()?.device);
+        match (device(path), path.parent().and_then(device)) {
+            (Some(own), Some(parent)) => own != parent,
+            _ => false,
+        }
+    }
+
+    /// Writes one page to a new file, passes the file to `then`, and deletes it.
+    fn try_file(&self, is_direct: bool, then: impl Fn(&dyn File, &mut [u8]) -> io::Result<()>) -> io::Result<()> {
+        let path = self.temporary_path(&format!("-probe-{}", self.probes.fetch_add(1, Relaxed)));
+        let mut page = Buffer::new(ALIGN);
+        let tried = self.fs.open(&path, Access::Truncate, is_direct).and_then(|mut file| {
+            file.append(&page)?;
+            // The page cache would hide a drive that fails.
+            if !is_direct {
+                file.sync_data()?;
+            }
+            then(&*file, &mut page)
+        });
+        let removed = self.fs.remove(&path);
+        unless_full(tried)?;
+        removed.map(drop)
+    }
+
+    /// Gives the group write access to the directories that earlier releases made under the usual umask.
+    fn repair_modes(&self) {
+        let mut directories = vec![self.root().to_owned()];
+        directories.extend(self.fs.subdirectories(self.root()).unwrap_or_default());
+        for model in self.all_models().unwrap_or_default() {
+            directories.extend(self.fs.subdirectories(&model).unwrap_or_default());
+        }
+        for directory in directories {
+            self.fs.repair_mode(&directory);
+        }
+    }
+
+    /// Keeps apart the records of one model that were computed with different `--dtype` or `--weights`, which its fingerprint omits.
+    ///
+    /// Releases up to 0.4.0 did not note these flags. So the first weight format that opens a directory adopts the model's records
+    /// there, and is noted as `weights/MODEL/FORMAT`. Every other format has directories of its own, which look like another model's.
+    fn choose_model_directories(&self) -> io::Result<()> {
+        let Some(own) = &self.formats.weight_format else { return Ok(()) };
+        let notes = self.root().join("weights");
+        let note = notes.join(&self.formats.models[0].directory);
+        let staged = notes.join(format!("new-{}", self.writer));
+        let first = match self.fs.make_directory(&notes).and_then(|()| self.fs.name_once(&note, own, &staged)) {
+            Ok(names) => names,
+            // A full file system must not cost the records. The next opening writes the note.
+            Err(error) if is_full(&error) => vec![own.clone()],
+            Err(error) => return Err(error),
+        };
+        let has_own_directories = !first.contains(own);
+        if has_own_directories {
+            let tier = self.medium.as_str();
+            tracing::info!(tier, own, other = first.join(","), "KV that was stored with another --dtype or --weights is not used");
+        }
+        self.has_own_directories.store(has_own_directories, Relaxed);
+        Ok(())
+    }
+}

@@ -1,0 +1,184 @@
+//! The jobs of shared storage that concern its groups (`millrace_core::tier::shared`).
+
+use std::io;
+use std::ops::Range;
+
+use millrace_core::identity::Owner;
+use millrace_core::ids::BlockHash;
+use millrace_core::layout::Windows;
+use millrace_core::message::StorageFault;
+use millrace_core::tier::run::{RunPages, RunRead, RunWrite};
+use millrace_core::tier::shared::{self, Added, Files, Group, Plan, window_file};
+use millrace_core::tier::{Key, Read};
+
+use crate::Driver;
+use crate::directory::{Directory, StoredRecord};
+use crate::read::{Failure, Reader, result_of};
+use crate::write::{WrittenRun, contents};
+
+/// Damaged runs that wait for their replacement. A further one is deleted at once.
+const DAMAGED_RUNS_MAX: usize = 1024;
+
+/// The files of shared storage, as a reader or a writer sees them.
+struct View<'a> {
+    driver: &'a Driver,
+    /// A writer takes a damaged run for absent, and so replaces it. A reader still uses the run's other records.
+    hides_damaged: bool,
+}
+
+impl View<'_> {
+    fn is_hidden(&self, is_run: impl Fn(&Key) -> bool) -> bool {
+        self.hides_damaged && self.driver.damaged_runs.lock().iter().any(is_run)
+    }
+}
+
+impl Files for View<'_> {
+    fn has(&self, file: &Key) -> bool {
+        !self.is_hidden(|damaged| damaged == file) && self.driver.shared().has_run(file)
+    }
+
+    fn plain(&self, key: &Key) -> Option<bool> {
+        self.driver.shared().plain_bytes(key).map(|bytes| !self.driver.formats.is_bare(bytes))
+    }
+
+    fn has_window(&self, key: &Key) -> bool {
+        self.driver.shared().has_window(key)
+    }
+
+    fn linked(&self, owner: Owner, hash: &BlockHash) -> Option<Vec<BlockHash>> {
+        let hashes = self.driver.shared().linked(owner, hash)?;
+        let is_hidden = self.is_hidden(|damaged| hashes.last() == Some(&damaged.name));
+        (!is_hidden).then_some(hashes)
+    }
+}
+
+impl Driver {
+    /// The directory of shared storage.
+    pub(crate) fn shared(&self) -> &Directory {
+        &self.drives[0]
+    }
+
+    /// The leading blocks that have a record, and before whose end the records have these `windows`.
+    pub(crate) fn probe(&self, keys: &[Key], windows: Option<&Windows>) -> u32 {
+        shared::probe(&self.reader_view(), keys, self.config.group_blocks.max(1), windows) as u32
+    }
+
+    /// The positions of the blocks of each file that a write has to make.
+    pub(crate) fn missing_on_shared(&self, write: &RunWrite) -> Vec<Range<usize>> {
+        let files = self.writer_view();
+        let all = 0..write.blocks.len();
+        if write.pages == RunPages::Window {
+            let is_stored = files.has_window(&write.key) || files.plain(&write.key) == Some(true);
+            return if is_stored { Vec::new() } else { vec![all] };
+        }
+        match self.group_of(write).plan(&files) {
+            Plan::Singles(positions) => positions.into_iter().map(|at| at..at + 1).collect(),
+            _ => vec![all],
+        }
+    }
+
+    /// Renames the files of a write. A new run gets its link, and replaces its group's single records.
+    pub(crate) fn commit_shared(&self, write: &RunWrite, runs: Vec<WrittenRun>) -> io::Result<Added> {
+        let group = self.group_of(write);
+        let is_window = write.pages == RunPages::Window;
+        let mut added = Added::default();
+        if runs.is_empty() && !is_window {
+            // A file that cannot be stamped is only evicted sooner.
+            let _ = self.touch_in_group(&group, group.names.len() - 1, &[], write.keep_us);
+        }
+        for written in runs {
+            if written.blocks < written.wanted.len() {
+                added.dropped += written.wanted.len();
+                continue;
+            }
+            let run = if written.blocks > 1 { group.run() } else { None };
+            let key = if is_window { window_file(&write.key) } else { run.unwrap_or(group.key(written.wanted.start)) };
+            for (file, content) in written.files.into_iter().zip(contents(&self.formats, write.pages)) {
+                self.shared().commit(file, content.kind, &key)?;
+            }
+            self.damaged_runs.lock().remove(&key);
+            added.records += written.blocks;
+            if run.is_some() {
+                if let Some(hash) = group.link(&self.writer_view()) {
+                    self.shared().link(&hash, &key);
+                }
+                added.replaced += self.shared().remove_singles(&group)?;
+            }
+        }
+        Ok(added)
+    }
+
+    /// Stamps the record at a position of a group, wherever it is, and the window records of some blocks.
+    pub(crate) fn touch_in_group(&self, group: &Group, at: usize, windows: &[Key], keep_us: u64) -> io::Result<()> {
+        if let Some((file, _)) = group.locate(&self.writer_view(), at) {
+            self.shared().touch_run(&file, keep_us)?;
+        }
+        self.shared().touch_windows(windows, keep_us)?;
+        self.shared().touch(&group.key(at), keep_us)
+    }
+
+    fn group_of(&self, write: &RunWrite) -> Group {
+        Group::new(write.key, write.blocks.iter().map(|(hash, _)| *hash).collect(), self.config.group_blocks)
+    }
+
+    const fn reader_view(&self) -> View<'_> {
+        View { driver: self, hides_damaged: false }
+    }
+
+    const fn writer_view(&self) -> View<'_> {
+        View { driver: self, hides_damaged: true }
+    }
+}
+
+impl Reader<'_> {
+    /// Reads a block from its group's run, its single record or its plain record.
+    pub fn read_shared(&mut self, read: &RunRead, group: &Group) -> Read {
+        let files = self.driver.reader_view();
+        let has_whole_record = read.window && files.plain(&read.key) == Some(true);
+        let found = if has_whole_record { None } else { group.locate(&files, read.location.index as usize) };
+        let result = match found {
+            Some((file, index)) => self.read_in_run(read, file, index),
+            None => self.read_plain(),
+        };
+        if !read.window || result != Read::Bare {
+            return result;
+        }
+        match self.load_window() {
+            Ok(()) => Read::Hit,
+            Err(Failure::Damaged(_)) if self.driver.shared().remove_windows(&[read.key]).is_ok() => Read::WindowLost,
+            Err(_) => Read::Bare,
+        }
+    }
+
+    fn read_in_run(&mut self, read: &RunRead, file: Key, index: u32) -> Read {
+        let formats = &*self.driver.formats;
+        let stored = StoredRecord { kind: &formats.run, file, index, bytes: formats.bare_bytes(&formats.run.format) };
+        let slice = match self.load_model(&stored, read) {
+            Ok(slice) => slice,
+            Err(Failure::Damaged(fault)) => return self.give_up(file, &read.key, fault),
+            Err(failure) => return failure.into(),
+        };
+        if !slice.is_last() {
+            return Read::Part(slice);
+        }
+        if let Some(head) = &formats.run_head {
+            self.load_head(head, file, index);
+        }
+        if formats.windows.is_some() { Read::Bare } else { result_of(slice) }
+    }
+
+    /// Has the next write replace a damaged file, in which the record of `key` was looked for.
+    fn give_up(&self, file: Key, key: &Key, fault: Box<StorageFault>) -> Read {
+        let mut damaged_runs = self.driver.damaged_runs.lock();
+        // The other records of a run are still being read, so it stays until it is written again.
+        if file != *key && damaged_runs.len() < DAMAGED_RUNS_MAX {
+            damaged_runs.insert(file);
+            return Read::Lost(fault);
+        }
+        drop(damaged_runs);
+        match self.driver.shared().remove_run(&file) {
+            Ok(_) => Read::Lost(fault),
+            Err(error) => Read::Failed(self.driver.shared().explain(&error)),
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Executes a [`Sweep`] of shared storage, one file at a time. It trims the records of every model that has written there.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use millrace_core::message::Evict;
+use millrace_core::tier::shared::{self, window_file};
+use millrace_core::tier::{Cause, Deleted, Found, Key, Quotas, Step, Sweep, Usage, Want};
+
+use crate::directory::{Directory, RecordFiles, blocks_of, names, remove_blocks, stamp_us};
+use crate::file_system::{is_gone, unless_full};
+use crate::{Access, Driver, FileKind};
+
+/// A writer's file, or a temporary file, belongs to a dead process once it is this old.
+const ABANDONED: Duration = Duration::from_secs(900);
+
+pub(crate) struct Sweeper {
+    pub deleted: Deleted,
+    bytes_max: u64,
+    quotas: Quotas,
+    evictions: Vec<Evict>,
+    /// `None` before the first step.
+    running: Option<Running>,
+}
+
+struct Running {
+    sweep: Sweep,
+    /// The sweep knows a model by its position here.
+    models: Vec<PathBuf>,
+    /// All stamps count from this time.
+    start: SystemTime,
+    /// During a listing: the model that is being listed, and its files.
+    listing: Option<(usize, RecordFiles)>,
+}
+
+impl Sweeper {
+    pub fn new(bytes_max: u64, quotas: Quotas, evictions: Vec<Evict>) -> Self {
+        Self { deleted: Deleted::default(), bytes_max, quotas, evictions, running: None }
+    }
+
+    /// Lists, deletes or stamps one file. Returns the result after the last.
+    pub fn step(&mut self, driver: &Driver) -> Option<Result<Usage, String>> {
+        let result = match &mut self.running {
+            Some(running) => running.step(driver.shared(), &mut self.deleted),
+            None => self.begin(driver).map(|()| None),
+        };
+        result.map_err(|error| driver.shared().explain(&error)).transpose()
+    }
+
+    fn begin(&mut self, driver: &Driver) -> io::Result<()> {
+        let directory = driver.shared();
+        self.widen_evictions(directory)?;
+        unless_full(register_writer(directory))?;
+        let mut sweep = Sweep::new(self.bytes_max, self.quotas.clone(), &self.evictions);
+        if let Some(records) = driver.config.sweep_window {
+            sweep = sweep.with_window(records);
+        }
+        self.running = Some(Running { sweep, models: directory.all_models()?, start: directory.fs.now(), listing: None });
+        Ok(())
+    }
+
+    /// Adds the runs, of any model, inside which an evicted prompt ends.
+    fn widen_evictions(&mut self, directory: &Directory) -> io::Result<()> {
+        if !self.evictions.iter().any(|what| matches!(what, Evict::Prompt(_))) {
+            return Ok(());
+        }
+        let mut more = Vec::new();
+        for model in directory.all_models()? {
+            let mut files = RecordFiles::new(&directory.fs, &model)?;
+            while let Some(key) = files.next_key()? {
+                more.extend(shared::widen(&self.evictions, &key, || blocks_of(&*directory.fs, &names::record_path(&model, &key))));
+            }
+        }
+        self.evictions.append(&mut more);
+        Ok(())
+    }
+}
+
+impl Running {
+    fn step(&mut self, directory: &Directory, deleted: &mut Deleted) -> io::Result<Option<Usage>> {
+        if let Some((model, files)) = &mut self.listing {
+            let model = *model;
+            match files.next_key()? {
+                Some(key) => self.listed(directory, model, &key, deleted)?,
+                None => self.list_model(directory, model + 1)?,
+            }
+            return Ok(None);
+        }
+        match self.sweep.poll() {
+            Step::List => self.list_model(directory, 0)?,
+            Step::Remove(model, key, cause) => deleted.count(cause, self.remove(directory, model as usize, &key, cause)?),
+            Step::Stamp(model, key, stamp_us) => {
+                let distance = Duration::from_micros(stamp_us.unsigned_abs());
+                let time = if stamp_us < 0 { self.start.checked_sub(distance) } else { self.start.checked_add(distance) };
+                // One file that cannot be stamped must not take the tier down.
+                let _ = directory.fs.stamp(&names::record_path(&self.models[model as usize], &key), time.unwrap_or(self.start));
+            }
+            Step::Done(mut usage) => {
+                usage.blocks = directory.tidy(&self.models, usage.blocks)?;
+                remove_abandoned(directory, &directory.root().join("tmp"))?;
+                usage.writers = remove_abandoned(directory, &directory.root().join("writers"))?;
+                usage.deleted = *deleted;
+                return Ok(Some(usage));
+            }
+            other => unreachable!("{other:?} is no step of a sweep"),
+        }
+        Ok(None)
+    }
+
+    /// Begins the listing of a model. After the last model, ends the listing.
+    fn list_model(&mut self, directory: &Directory, model: usize) -> io::Result<()> {
+        self.listing = match self.models.get(model) {
+            Some(path) => Some((model, RecordFiles::new(&directory.fs, path)?)),
+            None => None,
+        };
+        Ok(())
+    }
+
+    fn listed(&mut self, directory: &Directory, model: usize, key: &Key, deleted: &mut Deleted) -> io::Result<()> {
+        match self.sweep.listed(key) {
+            Want::Metadata => {
+                let path = names::record_path(&self.models[model], key);
+                match directory.fs.metadata(&path) {
+                    Ok(metadata) => {
+                        let found = Found::new(*key, metadata.bytes.max(1), stamp_us(metadata.modified, self.start));
+                        self.sweep.found(model as u32, &found);
+                    }
+                    Err(error) if is_gone(&error) => {}
+                    Err(_) => {
+                        // No sweep could ever count or evict this file.
+                        directory.probe()?;
+                        let _ = directory.fs.remove(&path);
+                    }
+                }
+            }
+            Want::Removal => deleted.count(Cause::Operator, remove_blocks(&*directory.fs, &self.models[model], key)?.len() as u64),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Deletes a file, and returns the number of its blocks.
+    fn remove(&self, directory: &Directory, model: usize, key: &Key, cause: Cause) -> io::Result<u64> {
+        let hashes = remove_blocks(&*directory.fs, &self.models[model], key)?;
+        // The blocks may have records in another format too, or of draft heads or windows, and a sweep evicts each hash once.
+        if cause == Cause::Operator && self.models.len() > 1 {
+            let windows = hashes.iter().map(|hash| window_file(&Key::new(key.owner, None, *hash)));
+            for file in windows.chain([*key]) {
+                for model in &self.models {
+                    directory.fs.remove(&names::record_path(model, &file))?;
+                }
+            }
+        }
+        Ok(hashes.len() as u64)
+    }
+}
+
+/// Shows the other writers that this process takes a part of the storage.
+fn register_writer(directory: &Directory) -> io::Result<()> {
+    directory.fs.make_directory(&directory.root().join("writers"))?;
+    directory.fs.open(&directory.writer_file(), Access::Truncate, false)?.append(b"\n")
+}
+
+/// Deletes the files of dead processes in `path`, and returns how many entries are left.
+fn remove_abandoned(directory: &Directory, path: &Path) -> io::Result<u32> {
+    let now = directory.fs.now();
+    let mut left = 0;
+    for file in directory.fs.entries(path)? {
+        let is_abandoned = directory.fs.metadata(&file).is_ok_and(|metadata| {
+            metadata.kind == FileKind::File && now.duration_since(metadata.modified).is_ok_and(|age| age > ABANDONED)
+        });
+        if is_abandoned {
+            directory.fs.remove(&file)?;
+        } else {
+            left += 1;
+        }
+    }
+    Ok(left)
+}

@@ -1,0 +1,82 @@
+//! A simulated node's KV memory and gates, as the storage driver sees them.
+
+use std::cell::RefCell;
+
+use millrace_core::ids::Slot;
+use millrace_core::tier::Job;
+use millrace_storage::{Page, Pool, Record};
+
+use crate::memory::digest;
+use crate::node::{Cell, Node};
+
+/// The driver copies no longer run at once. Longer ones are copied when their write runs, so the pool can evict them first.
+pub const COPIED_AT_ONCE_BLOCKS_MAX: usize = 2;
+
+/// The slots that the driver may copy when it gets this job.
+pub fn copied_slots(job: &Job) -> Vec<Slot> {
+    match job {
+        Job::Write { slot, .. } | Job::WriteBare { slot, .. } => vec![*slot],
+        Job::WriteRun(run) | Job::WriteShared(run) if run.blocks.len() <= COPIED_AT_ONCE_BLOCKS_MAX => {
+            run.blocks.iter().map(|(_, slot)| *slot).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// The pages of the [`copied_slots`], as they were when the node gave out the job. An unmapped page is empty.
+pub struct Snapshot {
+    pub slots: Vec<Slot>,
+    /// All pages of the first slot, then those of the next.
+    pub pages: Vec<Vec<u64>>,
+}
+
+impl Snapshot {
+    fn words(&self, slot: Slot, page: u16) -> &[u64] {
+        let at = self.slots.iter().position(|copied| *copied == slot).expect("only a job's own blocks are copied at once");
+        &self.pages[at * self.pages.len() / self.slots.len() + usize::from(page)]
+    }
+}
+
+impl Pool for Snapshot {
+    fn has_page(&self, slot: Slot, page: u16) -> bool {
+        !self.words(slot, page).is_empty()
+    }
+
+    fn page(&self, slot: Slot, page: u16) -> Page<'_> {
+        page_of(self.words(slot, page))
+    }
+
+    fn place(&self, _: &Record<'_>) -> bool {
+        unreachable!("preparing a job reads no record")
+    }
+}
+
+/// The node as it is now.
+pub struct NodePool<'a>(pub RefCell<&'a mut Node>);
+
+impl Pool for NodePool<'_> {
+    fn has_page(&self, slot: Slot, page: u16) -> bool {
+        !self.0.borrow_mut().memory.page(slot, page).is_empty()
+    }
+
+    fn page(&self, slot: Slot, page: u16) -> Page<'_> {
+        page_of(&self.0.borrow_mut().memory.page(slot, page))
+    }
+
+    fn place(&self, record: &Record<'_>) -> bool {
+        let mut cells = Vec::new();
+        let is_intact = record.format.verify_some(&record.key, record.bytes, record.pages.clone(), |layer, page| {
+            let words = Vec::from_iter(page.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+            let stated = record.format.checksum(record.bytes, layer);
+            assert!(digest(&record.key.name, layer, &words) == stated, "I2: a damaged page is copied into the pool");
+            cells.push(Cell { layer, block: record.block, words, digest: stated });
+        });
+        self.0.borrow_mut().record_arrives(record.gate, record.generation, &cells);
+        is_intact
+    }
+}
+
+fn page_of(words: &[u64]) -> Page<'static> {
+    assert!(!words.is_empty(), "I2: a page that the pool has given up is written");
+    Page::new(Vec::from_iter(words.iter().flat_map(|word| word.to_le_bytes())))
+}

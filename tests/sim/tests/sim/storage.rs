@@ -1,0 +1,71 @@
+//! The storage driver alone, over the simulated file system.
+
+use millrace_core::tier::Medium;
+use millrace_sim::{storage_crashes, storage_losses};
+
+fn survives_crashes(medium: Medium, drives: usize) {
+    // Even seeds have direct I/O.
+    for seed in 1..=2 {
+        let reached = storage_crashes::run(medium, drives, seed);
+        println!("{reached:?}");
+        assert!(reached.operations >= 150 && reached.surviving_blocks >= 1_000, "{reached:?}");
+        assert!(reached.marks >= 10, "{reached:?}");
+        // Shared storage without direct I/O syncs every file.
+        assert!(reached.torn_files >= 10 || medium == Medium::Shared && seed == 1, "{reached:?}");
+    }
+}
+
+#[test]
+fn a_disk_survives_a_crash_at_every_operation() {
+    survives_crashes(Medium::Disk, 1);
+}
+
+#[test]
+fn two_drives_survive_a_crash_at_every_operation() {
+    survives_crashes(Medium::Disk, 2);
+}
+
+#[test]
+fn shared_storage_survives_a_crash_at_every_operation() {
+    survives_crashes(Medium::Shared, 1);
+}
+
+#[test]
+fn a_damaged_run_is_named_and_can_be_replaced_or_deleted() {
+    storage_losses::damaged_run_of_a_disk();
+}
+
+#[test]
+fn a_listing_survives_damaged_files() {
+    storage_losses::damaged_files_in_a_listing();
+}
+
+#[test]
+fn a_failing_disk_costs_no_file() {
+    storage_losses::failing_disk();
+}
+
+#[test]
+fn shared_storage_looks_past_a_damaged_file_and_replaces_it() {
+    storage_losses::damaged_files_on_shared_storage();
+}
+
+#[test]
+fn a_lost_drive_leaves_the_other_serving_and_is_used_again() {
+    storage_losses::lost_drive();
+}
+
+#[test]
+fn writes_move_to_another_drive_in_their_order() {
+    storage_losses::drive_lost_amid_writes();
+}
+
+#[test]
+fn a_slow_write_reports_progress() {
+    storage_losses::slow_write();
+}
+
+#[test]
+fn jobs_on_one_file_keep_their_order() {
+    storage_losses::concurrent_jobs();
+}
