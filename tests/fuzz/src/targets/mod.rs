@@ -1,6 +1,6 @@
 //! The parsers, and what each promises. One file for each kind: `wire` between processes, `state` the replicated state and its files,
 //! `model` model files, `log` the replicated log, `http` what clients send, `gateway` a whole replica at its doors, `files` what
-//! operators write, `record` stored KV.
+//! operators write, `record` and `run` stored KV.
 
 mod files;
 mod gateway;
@@ -8,6 +8,7 @@ mod http;
 mod log;
 mod model;
 mod record;
+mod run;
 mod state;
 mod wire;
 
@@ -50,6 +51,7 @@ pub const TARGETS: &[Target] = &[
     state::SNAPSHOT,
     state::SAVED,
     record::RECORD,
+    run::RUN,
     log::FRAME,
     log::SEGMENT,
     log::STATE,
