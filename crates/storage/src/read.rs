@@ -8,7 +8,7 @@ use std::path::Path;
 use millrace_core::ids::{AttemptId, Generation};
 use millrace_core::message::{FaultKind, StorageFault};
 use millrace_core::tier::run::{RunRead, Slice};
-use millrace_core::tier::{Done, Job, Key, Read};
+use millrace_core::tier::{Done, Job, Key, Medium, Read};
 
 use crate::buffer::Buffer;
 use crate::directory::StoredRecord;
@@ -184,7 +184,9 @@ impl Reader<'_> {
                 let result = directory.open_records(&path).and_then(|file| {
                     let bytes = file.metadata()?.bytes;
                     if !kind.format.allows(bytes) {
-                        return Err(ErrorKind::UnexpectedEof.into());
+                        // A disk's run has the name of its first record and an odd length. It is not damaged.
+                        let is_run = driver.config.medium == Medium::Disk && bytes % 2 == 1;
+                        return Err(if is_run { ErrorKind::NotFound } else { ErrorKind::UnexpectedEof }.into());
                     }
                     let stored = StoredRecord { kind, file: self.key, index: 0, bytes: bytes as usize };
                     Ok(self.place(&*file, &stored, Slice::WHOLE, 0)?.then_some(stored.bytes))

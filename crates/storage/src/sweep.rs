@@ -142,17 +142,27 @@ impl Running {
 
     /// Deletes a file, and returns the number of its blocks.
     fn remove(&self, directory: &Directory, model: usize, key: &Key, cause: Cause) -> io::Result<u64> {
-        let hashes = remove_blocks(&*directory.fs, &self.models[model], key)?;
-        // The blocks may have records in another format too, or of draft heads or windows, and a sweep evicts each hash once.
         if cause == Cause::Operator && self.models.len() > 1 {
-            let windows = hashes.iter().map(|hash| window_file(&Key::new(key.owner, None, *hash)));
-            for file in windows.chain([*key]) {
-                for model in &self.models {
-                    directory.fs.remove(&names::record_path(model, &file))?;
+            self.remove_other_records(directory, model, key)?;
+        }
+        Ok(remove_blocks(&*directory.fs, &self.models[model], key)?.len() as u64)
+    }
+
+    /// A file's blocks may have records in another format too, or of draft heads or windows, and a sweep evicts each hash once.
+    /// These go first, because after a crash only the file itself leads to them.
+    fn remove_other_records(&self, directory: &Directory, model: usize, key: &Key) -> io::Result<()> {
+        let own = names::record_path(&self.models[model], key);
+        let hashes = blocks_of(&*directory.fs, &own).unwrap_or_else(|| vec![key.name]);
+        let windows = hashes.into_iter().map(|hash| window_file(&Key::new(key.owner, None, hash)));
+        for file in windows.chain([*key]) {
+            for model in &self.models {
+                let path = names::record_path(model, &file);
+                if path != own {
+                    directory.fs.remove(&path)?;
                 }
             }
         }
-        Ok(hashes.len() as u64)
+        Ok(())
     }
 }
 
