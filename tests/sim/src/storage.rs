@@ -33,8 +33,6 @@ use crate::node::Node;
 use crate::plan::Plan;
 use crate::random::Random;
 
-/// Whether some worlds lose files and drives.
-const LOSES_FILES: bool = false;
 const SHARED_VOLUME: &str = "/shared";
 
 /// Work of one node's storage.
@@ -155,7 +153,7 @@ impl Storage {
             job_us: plan.layer_us,
             rates: None,
             records_max: random.pick(&[Some(16), Some(60), None, None, None]),
-            loses_files: random.chance(400) && LOSES_FILES,
+            loses_files: random.chance(400),
         };
         storage.add_volumes(random);
         // An unpacked record is mostly padding here, and the runs of shared storage are always packed.

@@ -6,14 +6,15 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use millrace_core::message::Evict;
+use millrace_core::message::{Evict, FaultKind, StorageFault};
 use millrace_core::tier::run::RunPages;
 use millrace_core::tier::{Done, Job, Medium, Quotas, Read};
 
 use super::bench::{Bench, Chain, GROUP_BLOCKS};
 use super::mount::Trouble;
+use crate::random::Random;
 
-/// The chains: one that stays, one whose tenant is deleted, one that loses its end, and one that is written last.
+/// The chains: one that stays, one whose tenant is deleted, one that loses its end or is evicted, and one that is written last.
 const KEPT: Chain = Chain(1);
 const DELETED: Chain = Chain(2);
 const SHORTENED: Chain = Chain(3);
@@ -75,7 +76,7 @@ pub fn run(medium: Medium, drives: usize, seed: u64) -> Reached {
             let finished_phases = scenario.play(&mut bench);
             bench.restart();
             if loses_power {
-                let mut random = crate::random::Random::new(seed << 32 | operation);
+                let mut random = Random::new(seed << 32 | operation);
                 let now = bench.machine.now();
                 for volume in &bench.volumes {
                     bench.machine.volume(volume).cut_power(now, &mut random);
@@ -112,7 +113,9 @@ impl Scenario {
             for at in blocks.positions.clone() {
                 let result = bench.read(blocks.read(bench.medium, at));
                 reached.surviving_blocks += u64::from(result.is_intact());
-                reached.torn_files += u64::from(matches!(&result, Read::Lost(fault) if fault.kind().as_str() != "missing"));
+                // On a disk, the records that the scenario has truncated read as cut.
+                let is_torn = |fault: &StorageFault| fault.is_shared || fault.kind() == FaultKind::Corrupt;
+                reached.torn_files += u64::from(matches!(&result, Read::Lost(fault) if is_torn(fault)));
                 let block = || format!("block {at} of {:?} reads as {result:?} ({context})", blocks.chain);
                 assert!(!matches!(result, Read::Failed(_)), "{}", block());
                 match blocks.fate {
@@ -209,7 +212,7 @@ fn shared_scenario() -> Scenario {
     let window = |chain: Chain, at: u32| Job::WriteShared(Arc::new(chain.write(at..at + 1, RunPages::Window)));
     let plain = |chain: Chain, at: u32| Job::Write { key: chain.key(at), slot: chain.slot(at), keep_us: 0 };
     let bare = |chain: Chain, at: u32| Job::WriteBare { key: chain.key(at), slot: chain.slot(at), keep_us: 1_000_000 };
-    // The prompt ends inside the second run, which goes as a whole.
+    // The prompt ends inside the second run. Both runs go as a whole, since no other prompt continues them.
     let prompt = (0..GROUP_BLOCKS + 2).map(|at| SHORTENED.hash(at)).collect();
     let evictions = vec![Evict::Owner(DELETED.key(0).owner), Evict::Prompt(prompt)];
     let phases = vec![
@@ -228,7 +231,7 @@ fn shared_scenario() -> Scenario {
         Blocks::new(KEPT, 0, 0..4, Fate::WrittenIn(2)),
         Blocks::new(KEPT, 4, 4..6, Fate::WrittenIn(2)),
         Blocks::new(DELETED, 0, 0..1, Fate::DeletedBefore(5)),
-        Blocks::new(SHORTENED, 0, 0..4, Fate::WrittenIn(1)),
+        Blocks::new(SHORTENED, 0, 0..4, Fate::DeletedBefore(5)),
         Blocks::new(SHORTENED, 4, 4..8, Fate::DeletedBefore(5)),
         Blocks::new(LATE, 0, 0..1, Fate::WrittenIn(3)),
     ];

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use millrace_core::ids::{AttemptId, Time};
+use millrace_core::ids::{AttemptId, Generation, Time};
 use millrace_core::message::FaultKind;
 use millrace_core::tier::run::RunPages;
 use millrace_core::tier::{Done, Job, Medium, Quotas, Read};
@@ -22,6 +22,9 @@ pub fn damaged_run_of_a_disk() {
         let mut bench = disk_with_two_runs();
         let path = damage(&bench, &bench.file(&CHAIN.key(0)), kind);
         assert_lost(&read(&mut bench, 0, 3), kind, &path);
+        // The store asks for a plain record of a block that is not in its index. That must not cost a run of this name.
+        let plain = Job::Read { key: CHAIN.key(4), gate: AttemptId::default(), generation: Generation(0), block: 4 };
+        assert_eq!(bench.read(plain), Read::Missing);
         assert_eq!(read(&mut bench, 4, 4), Read::Bare);
         assert!(matches!(bench.run(Job::Touch(CHAIN.key(0), 1_000_000)), Done::Touched(Ok(()))));
         assert!(matches!(bench.run(CHAIN.write_run(0..4)), Done::WrittenRun(Ok(4))));
@@ -183,7 +186,8 @@ pub fn drive_lost_amid_writes() {
 
 /// A long write shows that it makes progress, but no more often than five times a second.
 pub fn slow_write() {
-    for (step_us, notes) in [(1_100_000, 25..50), (20_000, 2..5)] {
+    // The write takes about 60 calls.
+    for (step_us, notes) in [(1_100_000, 50..70), (20_000, 4..7)] {
         let mut bench = Bench::new(Medium::Disk, 1, 0);
         bench.open();
         bench.step_us = step_us;
