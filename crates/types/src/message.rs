@@ -8,6 +8,7 @@
 
 mod adapter;
 mod assignment;
+mod breakpoints;
 mod cached;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
@@ -18,6 +19,7 @@ mod images;
 mod losses;
 mod member;
 mod migration;
+mod numbered;
 mod options;
 mod pooling;
 mod request;
@@ -36,6 +38,7 @@ mod zones;
 
 pub use adapter::*;
 pub use assignment::*;
+pub use breakpoints::*;
 pub use cached::*;
 pub use details::*;
 pub use frame::*;

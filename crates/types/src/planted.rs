@@ -207,6 +207,10 @@ bugs! {
     RenamedOutOfOrder,
     /// A read does not wait for the write of its file.
     ReadOvertakesWrite,
+    /// A node keeps no state at a request's breakpoints.
+    BreakpointIgnored,
+    /// The next turn supersedes the state at the end of a prefix that a client has marked.
+    MarkedStateSuperseded,
 }
 
 bugs! {

@@ -221,6 +221,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(migration_frames(ticket))
         .chain(session_frames(ticket))
         .chain(loss_frames(ticket, token))
+        .chain(breakpoint_frames(ticket, token))
         .collect()
 }
 
@@ -292,6 +293,19 @@ fn loss_frames(ticket: &Ticket, token: &Frame) -> [Frame; 6] {
         Frame::Unwritten(ticket.attempt),
         Frame::WillWrite(block(4), 2),
     ]
+}
+
+fn breakpoint_frames(ticket: &Ticket, token: &Frame) -> [Frame; 3] {
+    use millrace_core::message::{Breakpoint, BreakpointKind};
+    let mut assignment = Assignment::new(ticket.clone());
+    assignment.options.breakpoints = vec![Breakpoint::new(BreakpointKind::System, 3), Breakpoint::new(BreakpointKind::Opening, 9)];
+    assignment.is_background = true;
+    let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("the order of the samples") };
+    scored.retained_tokens = Some(5);
+    let mut details = NodeDetails::default();
+    details.takes_background = true;
+    details.keeps_states = true;
+    [Frame::Assignment(assignment), Frame::ScoredToken(scored), Frame::NodeDetails(details)]
 }
 
 fn migration_frames(ticket: &Ticket) -> [Frame; 6] {

@@ -46,6 +46,9 @@ pub struct Assignment {
     pub suspicion: Suspicion,
     /// The session that the request is a turn of, if every gateway is to know of it.
     pub session: Option<super::SessionTurn>,
+    /// No client waits for it: it only fills the cache, on spare compute and spare blocks. Sent only to a node that has reported
+    /// [`NodeDetails::takes_background`](super::NodeDetails::takes_background).
+    pub is_background: bool,
     pub(super) unsupported: Option<u16>,
 }
 
@@ -67,6 +70,7 @@ impl Assignment {
             light: false,
             suspicion: Suspicion::None,
             session: None,
+            is_background: false,
             unsupported: None,
         }
     }
@@ -151,6 +155,8 @@ pub struct ScoredToken {
     pub draft: Option<DraftOutcome>,
     /// With the first token after a prefill: the blocks that loads were expected to deliver and did not, with the reasons.
     pub short_loads: Vec<super::ShortLoad>,
+    /// With the same token: the leading tokens that the node keeps as the request's `retain` asks, if that is less than it asks.
+    pub retained_tokens: Option<u32>,
     pub(super) unsupported: Option<u16>,
 }
 
@@ -158,6 +164,6 @@ impl ScoredToken {
     /// A token without log probabilities.
     #[must_use]
     pub fn new(token: TokenOut) -> Self {
-        Self { token, scores: Scores::default(), draft: None, short_loads: Vec::new(), unsupported: None }
+        Self { token, scores: Scores::default(), draft: None, short_loads: Vec::new(), retained_tokens: None, unsupported: None }
     }
 }

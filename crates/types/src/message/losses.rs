@@ -1,45 +1,10 @@
 //! What nodes report about stored KV that they could not use: loads that ended early, and damaged files.
-//!
-//! The enums travel as numbers, so that a later release can add a variant. A number that this build does not know reads as `Other`.
 
 use alloc::string::String;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Declares an enum with each variant's number on the wire and its name in logs, metrics and JSON.
-macro_rules! numbered {
-    ($(#[doc = $doc:literal])+ $name:ident { $($(#[doc = $what:literal])+ $variant:ident = $number:literal, $text:literal;)+ }) => {
-        $(#[doc = $doc])+
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        #[non_exhaustive]
-        pub enum $name {
-            /// A variant of a later release.
-            Other = 0,
-            $($(#[doc = $what])+ $variant = $number,)+
-        }
-
-        impl $name {
-            /// The variants that this build reports.
-            pub const ALL: &[Self] = &[$(Self::$variant,)+];
-
-            /// The name in logs, metrics and JSON.
-            #[must_use]
-            pub const fn as_str(self) -> &'static str {
-                match self {
-                    Self::Other => "other",
-                    $(Self::$variant => $text,)+
-                }
-            }
-
-            const fn from_number(number: u8) -> Self {
-                match number {
-                    $($number => Self::$variant,)+
-                    _ => Self::Other,
-                }
-            }
-        }
-    };
-}
+use super::numbered::numbered;
 
 numbered! {
     /// Why a load ended before the blocks that a source was expected to have.
@@ -58,7 +23,7 @@ numbered! {
         HolderBusy = 6, "holder_busy";
         /// The other node could not be reached.
         HolderLost = 7, "holder_lost";
-        /// The source made no progress for as long as computing the blocks takes.
+        /// The source was silent for as long as computing the blocks takes, or a fetch took several times as long.
         Stalled = 8, "stalled";
         /// The KV streams failed, or their pages failed verification.
         TransferFailed = 9, "transfer_failed";

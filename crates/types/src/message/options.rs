@@ -32,6 +32,9 @@ pub struct Options {
     /// Asks for the prompt's embedding, which comes with one token that means nothing. Since protocol 4.
     #[rkyv(with = rkyv::with::Skip)]
     pub pooling: Option<super::Pooling>,
+    /// Where later prompts are likely to resume, in ascending order. A hint, since protocol 4.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub breakpoints: Vec<super::Breakpoint>,
 }
 
 impl Options {

@@ -74,6 +74,7 @@ tables! {
         60 required since V4: images,
         65 required since V4: adapter,
         66 required since V4: pooling,
+        180 optional: breakpoints,
     }
     Assignment includes options, unsupported {
         16 optional: priority,
@@ -87,6 +88,7 @@ tables! {
         82 optional: waited_us,
         83 optional: short_answer_tokens,
         160 optional: session,
+        182 optional: is_background,
     }
     OpenTransfer includes assignment, unsupported {
         17 required since V3: window_from,
@@ -104,6 +106,7 @@ tables! {
         67 required since V4: scores.embedding,
         95 optional: draft,
         170 optional: short_loads,
+        181 optional: retained_tokens,
     }
     NodeDetails {
         40 optional: ranks,
@@ -123,6 +126,8 @@ tables! {
         150 optional: kv_offload,
         151 optional: warnings,
         161 optional: reports_cache_use,
+        183 optional: takes_background,
+        184 optional: keeps_states,
     }
     CacheUse {
         162 optional: load,
