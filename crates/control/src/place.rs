@@ -367,7 +367,8 @@ impl Gateway {
             views.push(view);
             nodes.push(Candidate::new(view));
             if let Some((node, look)) = nodes.last_mut().zip(look) {
-                node.tiers = look.tiers.map(|load| TierView::new(member.node, 0, look.seen.usable(), load.clone()));
+                // A node that was silent for a moment gets no work, but its blocks are still worth asking for.
+                node.tiers = look.tiers.map(|load| TierView::new(member.node, 0, !look.seen.lost(), load.clone()));
                 (node.report, node.group, node.kv_offload) = (look.role.filter(|_| is_elastic), look.group, look.kv_offload);
                 node.cache = look.cache;
                 (node.work, node.work_age_us) = look.work.map_or((None, 0), |(work, age)| (Some(*work), age.as_micros() as u64));

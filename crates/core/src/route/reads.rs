@@ -171,7 +171,9 @@ impl<'a> Store<'a> {
         let send_us = term((speed.transfer_us(bytes) + backlog_us).saturating_add(speed.handover_us));
         let read = holder.disk_read(ask, from, to);
         let (read_us, recompute_us) = (read.total_us(), self.compute_us(ask, from, to));
-        if to > from && is_worth_reading(read.own_us, recompute_us) && send_us <= recompute_us + FETCH_SLACK_US {
+        // Within a zone, a send rate that looks too low is more often a slow moment than a slow link.
+        let send_us_max = if holder.zone.index() == self.zone.index() { 2 * recompute_us } else { recompute_us };
+        if to > from && is_worth_reading(read.own_us, recompute_us) && send_us <= send_us_max + FETCH_SLACK_US {
             let fetch_us = term(read_us + send_us);
             (reach.peer_blocks, reach.holder) = (to - from, Some(holder.node.node));
             (reach.load_us, reach.recompute_us) = (term(reach.load_us + fetch_us), term(reach.recompute_us + recompute_us));
