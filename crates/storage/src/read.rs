@@ -96,8 +96,10 @@ impl Reader<'_> {
 
     /// Reads the pages that `read` needs now of a record of the model. Returns the slice that was read.
     pub fn load_model(&mut self, stored: &StoredRecord, read: &RunRead) -> Result<Slice, Failure> {
-        // The pages of a slice are at known places only in a record that has all pages.
-        let slice = if stored.bytes == stored.kind.format.bytes() && !read.window { read.slice } else { Slice::WHOLE };
+        // The pages of a slice are at known places only in a record that has all pages, or all but those of windows.
+        let format = &stored.kind.format;
+        let has_known_pages = [format.bytes(), self.driver.formats.bare_bytes(format)].contains(&stored.bytes);
+        let slice = if has_known_pages && !read.window { read.slice } else { Slice::WHOLE };
         self.load(stored, slice, 0).map(|()| slice)
     }
 
@@ -143,7 +145,7 @@ impl Reader<'_> {
         if read.window && formats.window.is_some() {
             return if self.load_window().is_ok() { Read::Hit } else { Read::WindowLost };
         }
-        if formats.is_bare(bytes as u64) { Read::Bare } else { result_of(slice) }
+        result_of(slice, formats.is_bare(bytes as u64))
     }
 
     /// A disk may have runs in the format of an earlier release. The format that this node writes is the likeliest.
@@ -224,9 +226,12 @@ impl Reader<'_> {
     ) -> io::Result<bool> {
         let format = &stored.kind.format;
         let pages = slice.pages(format.layers());
-        let end = if slice.is_last() { stored.bytes } else { format.page(pages.end).start };
+        let is_bare = stored.bytes < format.bytes();
+        let is_stored = |page: &u16| !is_bare || !self.driver.formats.is_window_page(*page);
+        let offset = |page: u16| format.page((0..page).filter(is_stored).count() as u16).start;
+        let end = if slice.is_last() { stored.bytes } else { offset(pages.end) };
         // Every slice needs the header, which has the checksums.
-        let parts = if pages.start == 0 { [0..0, 0..end] } else { [0..format.page(0).start, format.page(pages.start).start..end] };
+        let parts = if pages.start == 0 { [0..0, 0..end] } else { [0..format.page(0).start, offset(pages.start)..end] };
         let bytes = stored.read(file, &parts, &mut self.buffer)?;
         Ok(self.pool.place(&Record {
             key: self.key,
@@ -264,7 +269,11 @@ impl Reader<'_> {
     }
 }
 
-/// The result of a read that has brought this slice of a record with all pages.
-pub(crate) fn result_of(slice: Slice) -> Read {
-    if slice == Slice::WHOLE { Read::Hit } else { Read::Part(slice) }
+/// The result of a read that has brought this slice of a record.
+pub(crate) fn result_of(slice: Slice, is_bare: bool) -> Read {
+    match slice {
+        Slice::WHOLE if is_bare => Read::Bare,
+        Slice::WHOLE => Read::Hit,
+        _ => Read::Part(slice),
+    }
 }

@@ -164,7 +164,7 @@ impl Reader<'_> {
         if let Some(head) = &formats.run_head {
             self.load_head(head, file, index);
         }
-        if formats.windows.is_some() { Read::Bare } else { result_of(slice) }
+        result_of(slice, formats.windows.is_some())
     }
 
     /// Has the next write replace a damaged file, in which the record of `key` was looked for.

@@ -98,9 +98,7 @@ impl Batch {
             self.wait_again(rank, blocks);
             self.seat_to_load(rank);
         } else if !self.seat_again(rank, blocks) {
-            self.sequence(rank).found(blocks);
-            self.publish(rank);
-            self.set_phase(rank, Phase::Running);
+            self.run_after_load(rank, blocks);
         }
         if let AfterLoad::ComputeGap { end } = after {
             self.begin_gap(rank, blocks..end, has_loaded);
@@ -146,6 +144,8 @@ impl Batch {
         {
             return None;
         }
+        let tokens = self.take_windows_ahead(rank, start..start + tokens)?;
+        let sequence = &self.sequences[&rank];
         let (end, sample) = (start + tokens, start + tokens == sequence.tokens.len());
         let table = sequence.table[..end.div_ceil(block_tokens)].iter().map(|at| at.slot).collect();
         let mut row = StepRow::new(attempt, sequence.tokens[start..end].to_vec(), start as u32, table);
@@ -158,11 +158,44 @@ impl Batch {
         Some(step)
     }
 
-    /// The load has delivered what the step beside it assumed. That step is an ordinary one from now on.
-    pub(crate) fn adopt_step(&mut self, now: Time, attempt: AttemptId) {
+    /// The load has delivered the `blocks` that the step beside it assumed. That step is an ordinary one from now on.
+    pub(crate) fn adopt_step(&mut self, now: Time, attempt: AttemptId, blocks: usize) {
         let rank = self.ranks[&attempt];
+        if self.loading(attempt).is_some() {
+            self.value_loaded_windows(rank, blocks);
+            self.run_after_load(rank, blocks);
+        }
         self.sequence(rank).first_step.get_or_insert(now);
         self.begin_sending(rank);
+        self.admit();
+    }
+
+    fn run_after_load(&mut self, rank: Rank, blocks: usize) {
+        self.sequence(rank).found(blocks);
+        self.publish(rank);
+        self.set_phase(rank, Phase::Running);
+    }
+
+    /// Gives a loading sequence the windows of these tokens, as far as nobody else needs the room. Returns how many tokens have them.
+    fn take_windows_ahead(&mut self, rank: Rank, tokens: Range<usize>) -> Option<usize> {
+        let Some(windows) = self.pool.windows() else { return Some(tokens.len()) };
+        // A load that falls short does not bring the windows before its end.
+        if self.sequences[&rank].held.blocks.start > windows.first_needed(tokens.start) {
+            return None;
+        }
+        let block_tokens = windows.block_tokens();
+        self.extend_windows(rank, tokens.end.div_ceil(block_tokens), (self.kept(), self.kept_windows()));
+        let end = tokens.end.min(self.sequences[&rank].held.blocks.end * block_tokens);
+        (end > tokens.start).then(|| end - tokens.start)
+    }
+
+    /// The windows that a load has brought end a prefix that somebody asked for, so they are valuable.
+    fn value_loaded_windows(&mut self, rank: Rank, blocks: usize) {
+        let sequence = &self.sequences[&rank];
+        let held = &sequence.held.blocks;
+        for at in &sequence.table[held.start.min(blocks)..held.end.min(blocks)] {
+            self.pool.value_window(*at);
+        }
     }
 
     /// A step that was not adopted has ended. Nothing that it computed counts.

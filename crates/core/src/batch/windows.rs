@@ -299,7 +299,7 @@ impl Batch {
     }
 
     /// Takes windows up to block `end`, as far as that leaves the blocks and windows `kept`. Returns whether it has them all.
-    fn extend_windows(&mut self, rank: Rank, end: usize, kept: (usize, usize)) -> bool {
+    pub(super) fn extend_windows(&mut self, rank: Rank, end: usize, kept: (usize, usize)) -> bool {
         let Sequence { held, table, .. } = self.sequences.get_mut(&rank).expect("ranks in use name sequences");
         while held.blocks.end < end && self.pool.has_room(kept.0, kept.1 + 1) {
             self.pool.take_window(table[held.blocks.end]);

@@ -332,15 +332,15 @@ impl Node {
         }
         let mut plan = self.plan(load);
         let Some(end) = plan.parts.last().map(|part| part.blocks.end) else { return self.go_on_without_parts(id, plan) };
-        if !self.batch.aim_windows(id, end) {
-            let skipped = plan.parts.iter().map(|part| (part.path, Shortfall::new(LoadEnd::NoCapacity, part.blocks.end)));
-            plan.skipped.extend(skipped);
-            return self.finish_load(id, plan);
-        }
         if self.overlaps(id) {
             // These parts would write where the step reads or writes.
             self.tiers.loads.load(id).paused = true;
             return self.stop_overlap(id);
+        }
+        if !self.batch.aim_windows(id, end) {
+            let skipped = plan.parts.iter().map(|part| (part.path, Shortfall::new(LoadEnd::NoCapacity, part.blocks.end)));
+            plan.skipped.extend(skipped);
+            return self.finish_load(id, plan);
         }
         let load = &self.tiers.loads.loads[&id];
         let overlaps = self.tiers.overlaps && load.purpose == Purpose::Sequence && !load.overlapped;
@@ -384,8 +384,12 @@ impl Node {
 
     /// How many slices a record is read in, if its first layers are awaited.
     fn slices(&self) -> u8 {
-        let TierConfig { record_bytes, slice_bytes_min, .. } = self.tiers.config;
-        record_bytes.checked_div(slice_bytes_min).unwrap_or(1).clamp(1, SLICES_MAX.min(self.layout.layers).into()) as u8
+        let TierConfig { record_bytes, bare_record_bytes, slice_bytes_min, .. } = self.tiers.config;
+        bare_record_bytes
+            .unwrap_or(record_bytes)
+            .checked_div(slice_bytes_min)
+            .unwrap_or(1)
+            .clamp(1, SLICES_MAX.min(self.layout.layers).into()) as u8
     }
 
     fn on_probed(&mut self, id: AttemptId, blocks: usize) {
@@ -426,8 +430,15 @@ impl Node {
 
     /// `plan` is the last one, of which no part is begun.
     fn finish_load(&mut self, id: AttemptId, plan: Plan) {
+        let load = &self.tiers.loads.loads[&id];
+        let shortfalls = self.shortfalls(load, plan);
+        let goes_on = self.overlap_holds(id, load.have) && shortfalls.iter().all(|(_, shortfall)| !shortfall.is_gap);
+        if self.overlaps(id) && !goes_on && self.batch.pool().windows().is_some() {
+            // The sequence will give back the blocks and the windows that the step writes.
+            self.tiers.loads.load(id).paused = true;
+            return self.stop_overlap(id);
+        }
         let load = self.tiers.loads.loads.remove(&id).expect("it is finished once");
-        let shortfalls = self.shortfalls(&load, plan);
         self.tiers.step_due = true;
         if load.purpose == Purpose::Sequence {
             let after = self.report_load(id, &load, &shortfalls);

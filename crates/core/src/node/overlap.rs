@@ -29,10 +29,10 @@ impl Overlap {
 }
 
 impl Node {
-    /// Lets steps run beside loads. With sliding windows this has no effect, because a sequence gets the windows of its new tokens only
-    /// after its load.
+    /// Lets steps run beside loads. A device cannot upload windows or states by layer, so with both this has no effect.
     pub(super) fn allow_overlap(&mut self) {
-        self.tiers.overlaps = self.layout.layers > 1 && self.batch.pool().windows().is_none();
+        let has_device_windows = self.batch.pool().windows().is_some() && self.batch.device_report().is_some();
+        self.tiers.overlaps = self.layout.layers > 1 && !has_device_windows;
     }
 
     /// Called in each turn in which no ordinary step begins.
@@ -60,6 +60,12 @@ impl Node {
         self.tiers.overlap.as_ref().is_some_and(|overlap| overlap.load == load)
     }
 
+    /// Whether the step beside this load goes on if the load ends with `blocks` blocks.
+    pub(super) fn overlap_holds(&self, load: AttemptId, blocks: usize) -> bool {
+        let assumes = |overlap: &Overlap| overlap.blocks == blocks || planted_tier(TierBug::FailedLoadComputed);
+        self.tiers.overlap.as_ref().is_some_and(|overlap| overlap.load == load && !overlap.stopped && assumes(overlap))
+    }
+
     pub(super) fn stop_overlap(&mut self, load: AttemptId) {
         if let Some(overlap) = self.tiers.overlap.as_mut().filter(|overlap| overlap.load == load && !overlap.stopped) {
             overlap.stopped = true;
@@ -69,16 +75,12 @@ impl Node {
 
     /// A sequence's load has ended with `blocks` blocks in place.
     pub(super) fn end_overlap(&mut self, load: AttemptId, blocks: usize, after: AfterLoad) {
-        let holds = |overlap: &mut Overlap| {
-            let is_wanted = overlap.load == load && !overlap.stopped && after == AfterLoad::Compute;
-            is_wanted && (overlap.blocks == blocks || planted_tier(TierBug::FailedLoadComputed))
-        };
-        let Some(overlap) = self.tiers.overlap.take_if(holds) else {
+        let holds = after == AfterLoad::Compute && self.overlap_holds(load, blocks);
+        let Some(overlap) = self.tiers.overlap.take_if(|_| holds) else {
             self.stop_overlap(load);
             return self.batch.loaded(load, blocks, after);
         };
-        self.batch.loaded(load, overlap.blocks, after);
-        self.batch.adopt_step(self.now, load);
+        self.batch.adopt_step(self.now, load, overlap.blocks);
         self.effects.push_back(NodeOutput::LimitLayers(u16::MAX));
         self.follow_layers(&overlap.step);
         (0..overlap.computed_layers).for_each(|layer| self.on_layer(layer));
@@ -102,6 +104,7 @@ impl Node {
         let free_tokens = left_us.saturating_mul(1_000) / self.rates.prompt_ns_per_token().max(1);
         let Some(step) = self.batch.step_beside_load(self.now, load, blocks, free_tokens as usize) else { return };
         let allowed_layers = (layers - ahead).min(self.layout.layers - 1);
+        self.map_pages();
         self.effects.push_back(NodeOutput::LimitLayers(allowed_layers));
         self.start_step(step.clone());
         self.tiers.overlap = Some(Overlap { load, blocks, step, allowed_layers, computed_layers: 0, stopped: false });

@@ -16,7 +16,7 @@ use crate::layout::KvLayout;
 use crate::message::{Fetch, FetchRequest, Frame, LoadEnd, LoadSource, STREAM_CELLS_MAX};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::{Hidden, Medium, Store};
-use crate::transfer::{SPAN_BYTES_MAX, Span};
+use crate::transfer::{SPAN_BYTES_MAX, Skip, Span};
 
 /// Fetches served at a time. A further one gets no block.
 const SERVED_MAX: usize = 256;
@@ -247,10 +247,11 @@ impl Node {
     }
 
     /// So many leading `layers` of a fetch's first `blocks` blocks are verified. Sends them if it is by layer, and says whether it is.
-    pub(super) fn send_layers(&mut self, fetch: AttemptId, blocks: usize, layers: u16) -> bool {
+    pub(super) fn send_layers(&mut self, fetch: AttemptId, blocks: usize, layers: u16, skip: &Skip) -> bool {
         let Some(served) = self.tiers.serving.fetches.get_mut(&fetch).filter(|served| served.by_layer) else { return false };
         let Some(piece) = served.pieces.front_mut().filter(|piece| blocks == piece.chain.names.len()) else { return false };
-        piece.spans.extend(spans(&self.layout, piece.early_layers..layers, piece.from..blocks, true));
+        let verified = spans(&self.layout, piece.early_layers..layers, piece.from..blocks, true);
+        piece.spans.extend(verified.into_iter().flat_map(|span| span.without(skip)));
         piece.early_layers = piece.early_layers.max(layers);
         self.send_more(fetch);
         true

@@ -11,6 +11,8 @@ fn twenty_worlds_with_sliding_windows_hold_every_invariant() {
         ("tokens from disk", sum(|r| r.hits.disk), 2_000),
         ("tokens from shared storage", sum(|r| r.hits.shared), 500),
         ("tokens from a peer", sum(|r| r.hits.peer), 1_000),
+        ("layers computed beside a load", sum(|r| r.overlapped_layers), 20),
+        ("steps beside a load that were stopped", sum(|r| r.stopped_steps), 5),
     ];
     println!("{reached:?}");
     for (what, count, least) in reached {

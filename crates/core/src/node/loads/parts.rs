@@ -13,8 +13,8 @@ use crate::node::{LinkNo, Node, NodeOutput};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::run::Slice;
 use crate::tier::{BlockRead, Done, Medium, Read};
-use crate::transfer::Cells;
 use crate::transfer::gate::{Gate, Standing};
+use crate::transfer::{Cells, Grid, Skip};
 
 /// The link of a gate that no stream may write through.
 const NO_LINK: LinkNo = LinkNo(u64::MAX);
@@ -257,7 +257,12 @@ impl Node {
 
     fn look_for_layers(&mut self, gate: AttemptId) {
         let part = &self.tiers.loads.parts[&gate];
-        let may_have_a_layer_more = |layers: u16| part.pages >= (u64::from(layers) + 1) * (part.end - part.asked.start) as u64;
+        let may_have_a_layer_more = |layers: u16| {
+            // Reads count the pages that a bare record lacks too, and streams do not.
+            let skip = if part.holder.is_some() { self.load_skip(part.load) } else { Skip::default() };
+            let grid = Grid { layers: layers + 1, ..self.grid(part.end, false) };
+            part.pages >= skip.moved(grid, part.asked.start as u32)
+        };
         if !part.closing && part.layers.is_some_and(may_have_a_layer_more) {
             self.effects.push_back(NodeOutput::ReadGate(gate));
         }
@@ -265,13 +270,15 @@ impl Node {
 
     /// What a part's gate holds.
     pub(in crate::node) fn on_part_stands(&mut self, gate: AttemptId, stands: &Cells) {
+        let skip = self.load_skip(self.tiers.loads.parts[&gate].load);
         if let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| !part.closing) {
-            let whole = |layer: &u16| (part.asked.start..part.end).all(|block| stands.has(*layer, block as u32));
+            let blocks = |layer: u16| skip.first_block(layer).max(part.asked.start as u32)..part.end as u32;
+            let whole = |layer: &u16| blocks(*layer).all(|block| stands.has(*layer, block));
             part.layers = part.layers.map(|known| known + (known..self.layout.layers).take_while(whole).count() as u16);
             let id = part.load;
             if let Some((blocks, layers @ 1..)) = self.tiers.loads.verified(id, self.layout.layers)
                 && let Purpose::Serve(piece) = self.tiers.loads.loads[&id].purpose
-                && self.send_layers(piece.fetch, blocks, layers)
+                && self.send_layers(piece.fetch, blocks, layers, &skip)
             {
                 self.tiers.loads.load(id).overlapped = true;
             }
@@ -279,7 +286,7 @@ impl Node {
         }
         let Some(part) = self.close_part(gate) else { return };
         let layers = if planted_tier(TierBug::HalfBlockLoaded) { 1 } else { self.layout.layers };
-        let (skip, head) = (self.load_skip(part.load), self.layout.layers..self.grid(0, true).layers);
+        let head = self.layout.layers..self.grid(0, true).layers;
         let whole = |&block: &usize| (0..layers).all(|layer| stands.has(layer, block as u32) || skip.has(layer, block as u32));
         let reached = part.asked.start + part.asked.clone().take_while(whole).count();
         let Some(load) = self.tiers.loads.loads.get(&part.load) else { return };

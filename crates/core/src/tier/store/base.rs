@@ -200,13 +200,7 @@ impl Base {
 
     /// Counts a read that has ended. The caller counts what it has lost.
     pub fn end_read(&mut self, now: Time, read: &Read) {
-        // A bare record counts as a whole one, as it does for all who predict a read from the rate.
-        let rated_bytes = match read {
-            Read::Part(_) => self.sizes.read_bytes(read),
-            _ if read.is_intact() => self.sizes.record_bytes,
-            _ => 0,
-        };
-        self.read_rate.add(rated_bytes, self.jobs.reads.end(now));
+        self.read_rate.add(self.sizes.rated_bytes(read), self.jobs.reads.end(now));
         if read.is_intact() {
             self.jobs.reads.failures = 0;
             self.load.read_bytes += self.sizes.read_bytes(read);

@@ -58,12 +58,24 @@ impl Sizes {
     /// The bytes that an intact read has delivered.
     pub fn read_bytes(&self, read: &Read) -> u64 {
         match *read {
-            Read::Part(Slice { index, of }) => {
-                let start = |index: u8| self.record_bytes * u64::from(index) / u64::from(of);
-                start(index + 1) - start(index)
-            }
+            Read::Part(slice) => part_of(self.bare(), slice),
             Read::Hit => self.record_bytes,
             _ => self.bare(),
         }
     }
+
+    /// The bytes that a read counts for in the read rate. A bare record counts as a whole one, as it does for all who predict a
+    /// read from that rate.
+    pub fn rated_bytes(&self, read: &Read) -> u64 {
+        match *read {
+            Read::Part(slice) => part_of(self.record_bytes, slice),
+            _ if read.is_intact() => self.record_bytes,
+            _ => 0,
+        }
+    }
+}
+
+fn part_of(bytes: u64, Slice { index, of }: Slice) -> u64 {
+    let start = |index: u8| bytes * u64::from(index) / u64::from(of);
+    start(index + 1) - start(index)
 }
