@@ -1,4 +1,4 @@
-//! Neither decoder reads the pages of a sliding-window layer that lie before its window.
+//! Which pages of sliding-window and recurrent layers a step reads, and when.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use millrace_model::sampler::greedy;
@@ -37,5 +37,49 @@ fn pages_before_the_window_may_hold_anything() {
                 assert!(logits(&mut engine, &prompt, true) == intact, "{name} in {dtype:?}");
             }
         }
+    }
+}
+
+/// The logits of a prompt whose first blocks were computed before. If `is_late`, each of their pages holds NaNs until a node
+/// would have to deliver it.
+fn logits_beside_a_load(engine: &mut ModelEngine, is_late: bool) -> Vec<f32> {
+    let (layout, slab) = (engine.layout(), engine.slab().clone());
+    let blocks = layout.blocks(64);
+    let history = blocks * usize::from(layout.block_tokens);
+    let prompt = Vec::from_iter((0..history as TokenId + 36).map(|at| 3 + at * at % 97));
+    let step = |tokens: std::ops::Range<usize>| {
+        let (attempt, table) = (AttemptId::default(), (0..16).map(Slot).collect());
+        let row = Row { attempt, start: tokens.start as u32, tokens: prompt[tokens].to_vec(), table, sample: Some(greedy()) };
+        Step { rows: vec![row] }
+    };
+    engine.logits(&step(0..history), &mut |_| ()).unwrap();
+    let pages = usize::from(layout.layers);
+    let stored = Vec::from_iter((0..pages).map(|page| Vec::from_iter((0..blocks).map(|slot| slab.read(slot, page).to_vec()))));
+    let ahead = usize::from(engine.layer_pages_max());
+    let first_late = if is_late { ahead } else { pages };
+    for page in first_late..pages {
+        for slot in 0..blocks {
+            slab.write(slot, page).fill(0xff);
+        }
+    }
+    let arrive = &mut |reported: u16| {
+        let page = usize::from(reported) + ahead;
+        for (slot, bytes) in stored.get(page).into_iter().flatten().enumerate() {
+            slab.write(slot, page).copy_from_slice(bytes);
+        }
+    };
+    engine.logits(&step(history..prompt.len()), arrive).unwrap()
+}
+
+#[test]
+fn a_layer_with_a_window_or_a_state_reads_its_pages_only_after_those_before_are_reported() {
+    let windowed = ["tiny-gemma3", "tiny-gemma4-edge", "tiny-gpt-oss", "tiny-llama4", "tiny-mistral", "tiny-deepseek-v4"];
+    let recurrent = ["tiny-qwen3-5", "tiny-qwen3-next", "tiny-granite4-hybrid", "tiny-lfm2", "tiny-nemotron-h"];
+    for name in windowed.into_iter().chain(recurrent) {
+        let model = repository().join("tests/data").join(name);
+        let mut engine = load(&model, settings(Dtype::F32, Compute::fixed(2)));
+        assert!(engine.reads_by_layer(), "{name}");
+        let whole = logits_beside_a_load(&mut engine, false);
+        assert!(logits_beside_a_load(&mut engine, true) == whole, "{name}");
     }
 }
