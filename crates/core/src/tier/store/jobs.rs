@@ -73,6 +73,8 @@ pub(super) struct Jobs {
     runs: VecDeque<Arc<RunWrite>>,
     /// When the last write ended, or the first one began.
     write_clock: Time,
+    /// When a write last made progress or ended.
+    pub write_progress: Time,
     buffered_bytes: u64,
 }
 
@@ -111,6 +113,7 @@ impl Jobs {
             None => self.buffered_bytes -= write.bytes,
         }
         self.updates.end(now);
+        self.write_progress = now;
         (write, now.since(core::mem::replace(&mut self.write_clock, now)))
     }
 
@@ -151,7 +154,9 @@ impl Jobs {
     }
 
     pub const fn is_stalled(&self, now: Time) -> bool {
-        self.updates.silent_us(now) > STALL_US || self.reads.silent_us(now) > STALL_US
+        // A read waits for the write of its file, however slow that is.
+        let are_reads_stalled = self.reads.silent_us(now) > STALL_US && now.since(self.write_progress) > STALL_US;
+        self.updates.silent_us(now) > STALL_US || are_reads_stalled
     }
 
     pub fn check(&self, record_bytes: u64) {

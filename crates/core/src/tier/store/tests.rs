@@ -230,3 +230,32 @@ fn a_slow_write_that_makes_progress_keeps_the_tier_up_and_a_silent_one_keeps_no_
     rig.wait(6 * SECOND);
     assert!(!rig.store.is_up());
 }
+
+#[test]
+fn a_read_that_waits_for_a_slow_write_keeps_the_tier_up() {
+    let history = chain(1, RUN_BLOCKS);
+    let mut rig = Rig::new(Vec::new());
+    rig.store.flush();
+    rig.compute(&history);
+    assert!(matches!(rig.jobs.pop_front(), Some(Job::WriteRun(_))));
+    let gate = AttemptId::default();
+    let read = BlockRead {
+        owner: TENANT,
+        chain: &history,
+        block: 0,
+        gate,
+        generation: Generation(0),
+        needs_window: false,
+        slice: Slice::WHOLE,
+    };
+    rig.store.read(rig.now, read);
+    for _ in 0..30 {
+        rig.wait(SECOND);
+        rig.done(Done::Progress);
+    }
+    rig.done(Done::WrittenRun(Ok(RUN_BLOCKS)));
+    rig.wait(9 * SECOND);
+    assert!(rig.store.is_up());
+    rig.wait(2 * SECOND);
+    assert!(!rig.store.is_up());
+}

@@ -131,6 +131,7 @@ impl Base {
         self.jobs.updates.progress = now;
         // A listing or a sweep makes progress too, and the pool must not wait for those.
         if self.jobs.writes() > 0 {
+            self.jobs.write_progress = now;
             self.pace.silent_since = None;
         }
     }
