@@ -137,7 +137,8 @@ test: test-programs ## run the quick tests and a few real clusters
 # The commit chooses 20 simulator seeds beyond the fixed ones of the tests. Each job's name is the command that replays it.
 commit_seeds = --seed $$((1000 + 20 * $(commit_number))) --seeds 20
 long_jobs = '$(unittest) discover -s tests/agents -p test_cases.py' \
-	"$(built)/millrace-sim $(commit_seeds) --steps 15000" "$(built)/millrace-sim $(commit_seeds) --tiers"
+	"$(built)/millrace-sim $(commit_seeds) --steps 15000" "$(built)/millrace-sim $(commit_seeds) --tiers" \
+	"$(built)/millrace-sim $(commit_seeds) --histories"
 
 # ALSO= takes further commands for the pool, each in single quotes.
 test-long: test-programs ## run the slow tests and the other clusters (SLICE=)

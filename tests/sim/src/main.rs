@@ -26,6 +26,9 @@ struct Arguments {
     /// Run the worlds with storage tiers and fetches.
     #[arg(long)]
     tiers: bool,
+    /// Run the worlds with long sessions, in which no hit may be missed.
+    #[arg(long)]
+    histories: bool,
     /// Run the overloaded clusters that check the gateways' queues and sessions.
     #[arg(long)]
     fairness: bool,
@@ -68,11 +71,13 @@ fn main() -> ExitCode {
     if let Some(corruptions) = arguments.corruptions {
         return corrupt(arguments.seed, corruptions);
     }
-    let Arguments { seed, steps, seeds, trace, tiers, fairness, poison, no_quorum, migration, nodes, seconds, .. } = arguments;
+    let Arguments { seed, steps, seeds, trace, tiers, histories, fairness, poison, no_quorum, migration, nodes, seconds, .. } =
+        arguments;
     for seed in seed..seed.saturating_add(seeds) {
         let world = || match nodes {
             Some(nodes) => run_large(seed, nodes.into(), seconds).to_string(),
             None if tiers => format!("seed {seed}: {:?}", millrace_sim::tiers::run(seed, steps)),
+            None if histories => format!("seed {seed}: {:?}", millrace_sim::tiers::histories::run(seed, trace)),
             None if poison => {
                 millrace_sim::poison::run_losses(seed);
                 let outcomes = [millrace_sim::poison::run(seed), millrace_sim::poison::run_without_quorum(seed)];

@@ -79,6 +79,18 @@ const fn breaks(bug: Bug) -> &'static [&'static str] {
     }
 }
 
+/// Whether a bug costs only hits, so that it takes the worlds of [`crate::tiers::histories`] to show it.
+const fn misses_hits(bug: TierBug) -> bool {
+    matches!(
+        bug,
+        TierBug::HolderSendsWhatFits
+            | TierBug::FetchExcusesTooMuch
+            | TierBug::UnwrittenEvicted
+            | TierBug::DeletionEndsLoads
+            | TierBug::LoadEndsAtGap
+    )
+}
+
 /// A planted bug, and with it the kind of world that shows it.
 #[derive(Clone, Copy)]
 enum Mutant {
@@ -118,6 +130,7 @@ impl Mutant {
             Self::Tier(TierBug::ReadOvertakesWrite) => &["I6"],
             Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
             Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],
+            Self::Tier(bug) if misses_hits(bug) => &["I22"],
             Self::Tier(_) => &["I2"],
             Self::Role(_) => &["I17"],
             Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
@@ -131,6 +144,7 @@ impl Mutant {
     const fn world(self) -> (&'static str, Option<fairness::Scenario>) {
         match self {
             Self::Cluster(_) | Self::Role(_) => ("cluster", None),
+            Self::Tier(bug) if misses_hits(bug) => ("histories", None),
             Self::Tier(_) => ("tiers", None),
             Self::Queue(QueueBug::LightWaits) => ("light tenant", Some(fairness::light_tenant)),
             Self::Queue(QueueBug::LongPromptStarves) => ("starvation", Some(fairness::starvation)),
@@ -165,7 +179,11 @@ impl Mutant {
             }
             Self::Tier(bug) => {
                 plant_tier(planted.then_some(bug));
-                _ = crate::tiers::run(seed, steps);
+                if misses_hits(bug) {
+                    _ = crate::tiers::histories::run(seed, false);
+                } else {
+                    _ = crate::tiers::run(seed, steps);
+                }
             }
             Self::Queue(bug) => {
                 plant_queue(planted.then_some(bug));

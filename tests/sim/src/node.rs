@@ -84,6 +84,9 @@ pub struct Node {
     pub ended: Vec<AttemptId>,
     /// What it tells each coordinator about itself; `None` for an older release.
     pub details: Option<NodeDetails>,
+    /// Turns that are left out between two checks of the machine, each of which walks the whole pool and disk index.
+    pub unchecked_turns: u32,
+    turns_since_check: u32,
     /// Its links to coordinators.
     uplinks: BTreeSet<LinkNo>,
 }
@@ -130,6 +133,8 @@ impl Node {
             aborted: BTreeSet::new(),
             ended: Vec::new(),
             details: None,
+            unchecked_turns: 0,
+            turns_since_check: 0,
             uplinks: BTreeSet::new(),
         }
     }
@@ -157,7 +162,11 @@ impl Node {
         }
         self.tell(NodeInput::Turn);
         self.report_paths();
-        self.machine.check();
+        self.turns_since_check += 1;
+        if self.turns_since_check > self.unchecked_turns {
+            self.turns_since_check = 0;
+            self.machine.check();
+        }
         // What arrives waits a while for the sender to come back on another link.
         let over_gone = self.machine.sends().find(|(link, _)| self.downs.contains(link));
         assert!(over_gone.is_none(), "I3: {over_gone:?} goes on over a link that is gone");

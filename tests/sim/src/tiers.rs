@@ -7,10 +7,12 @@
 //! sweep takes a record of a whole chain for an orphan.
 
 mod gateway;
+pub mod histories;
 
 use std::collections::BTreeMap;
 
-use millrace_core::engine::EngineError;
+use millrace_core::device::DeviceReport;
+use millrace_core::engine::{EngineError, StepInput};
 use millrace_core::ids::{Epoch, ReplicaId, Time};
 use millrace_core::message::{Evict, Frame, Hits, Join, Role};
 use millrace_core::node::{LinkNo, NodeInput, NodeSetup, PeerLink, SpanJob};
@@ -96,8 +98,30 @@ struct Link {
     busy: Time,
 }
 
+/// What sets the nodes of a world with long prompts apart.
+#[derive(Clone, Copy, Default)]
+struct Hardware {
+    /// What each token of a step adds to each layer's time.
+    layer_token_us: u64,
+    /// The size of a device that holds fewer blocks than the pool.
+    device_blocks: Option<u32>,
+    /// See [`Node::unchecked_turns`].
+    unchecked_turns: u32,
+}
+
+impl Hardware {
+    /// The device's report after `step`. Its uploads end within a step.
+    fn device_report(&self, step: Option<&StepInput>) -> Option<DeviceReport> {
+        let mut report = DeviceReport::default();
+        report.blocks = self.device_blocks?;
+        report.prefetched = step.iter().flat_map(|step| &step.prefetches).map(|prefetch| prefetch.attempt).collect();
+        Some(report)
+    }
+}
+
 struct World {
     plan: Plan,
+    hardware: Hardware,
     random: Random,
     now: Time,
     queue: BTreeMap<(Time, u64), Event>,
@@ -165,9 +189,14 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let plan = Plan::draw(&mut random);
-        let (storage, gateway) = (Storage::draw(&plan, 0..HOSTS.len(), &mut random), Gateway::new(&plan));
-        let (queue, links, hosts, reached) = Default::default();
-        Self { plan, random, now: Time(1), queue, serial: 0, hosts, links, storage, gateway, calm: false, reached }
+        let storage = Storage::draw(&plan, 0..HOSTS.len(), &mut random);
+        Self::of_plan(plan, storage, random)
+    }
+
+    fn of_plan(plan: Plan, storage: Storage, random: Random) -> Self {
+        let gateway = Gateway::new(&plan);
+        let (hardware, queue, links, hosts, reached) = Default::default();
+        Self { plan, hardware, random, now: Time(1), queue, serial: 0, hosts, links, storage, gateway, calm: false, reached }
     }
 
     fn after(&mut self, us: u64, event: Event) {
@@ -203,6 +232,10 @@ impl World {
     fn step(&mut self) {
         let ((now, _), event) = self.queue.pop_first().expect("nodes always have a next turn");
         self.now = now;
+        self.handle(event);
+    }
+
+    fn handle(&mut self, event: Event) {
         match event {
             Event::Turn(host, life) => self.turn(host, life),
             Event::Layer(host, life, layer) => self.compute(host, life, layer),
@@ -224,7 +257,9 @@ impl World {
         let join = Join { name: name.into(), role, address: name.into(), instance, pid: 0, model, slots };
         let mut setup = NodeSetup::new(join.clone(), self.plan.batch.clone());
         (setup.tiers, setup.reads_by_layer) = (Some(self.storage.config), self.random.chance(750));
-        let node = Node::new(&self.plan, setup);
+        setup.device = self.hardware.device_report(None);
+        let mut node = Node::new(&self.plan, setup);
+        node.unchecked_turns = self.hardware.unchecked_turns;
         let uplink = self.link([Some(host), None]);
         self.hosts[host] = Place { node: Some(node), life: self.hosts[host].life + 1, turn: None, uplink, awaited: None };
         self.tell(host, NodeInput::UplinkUp(ReplicaId(1), uplink));
@@ -305,7 +340,8 @@ impl World {
     }
 
     fn next_layer(&mut self, host: Host, life: Life, layer: u16) {
-        let after_us = self.random.between(self.plan.layer_us);
+        let tokens = self.node(host, life).map_or(0, |node| node.step_tokens()) as u64;
+        let after_us = self.random.between(self.plan.layer_us) + tokens * self.hardware.layer_token_us;
         self.after(after_us, Event::Layer(host, life, layer));
     }
 
@@ -322,7 +358,13 @@ impl World {
             Some(Some(limit)) => self.reached.overlapped_layers += u64::from(limit < u16::MAX),
             _ => {}
         }
-        let Some(sampled) = self.node(host, life).map(|node| node.compute(layer)) else { return };
+        let hardware = self.hardware;
+        let Some(node) = self.node(host, life) else { return };
+        let device = hardware.device_report(node.current_step());
+        let mut sampled = node.compute(layer);
+        if let Some(output) = &mut sampled {
+            output.device = device;
+        }
         self.tell(host, NodeInput::Layer(layer));
         match sampled {
             Some(sampled) => self.tell(host, NodeInput::Stepped { result: Ok(sampled), elapsed_us: 0 }),

@@ -20,7 +20,7 @@ use millrace_core::version::Version;
 
 use super::{Event, HOSTS, World};
 use crate::callers::{Caller, TENANTS, tenant_key};
-use crate::event::Host;
+use crate::event::{Client, Host};
 use crate::gateway::{client, name};
 use crate::logits;
 use crate::memory::{RESERVED_TOKENS, undisturbed};
@@ -59,7 +59,7 @@ impl Gateway {
 }
 
 impl World {
-    fn say(&mut self, host: Host, frame: Frame) {
+    pub(super) fn say(&mut self, host: Host, frame: Frame) {
         self.send(self.hosts[host].uplink, None, frame);
     }
 
@@ -67,7 +67,7 @@ impl World {
         Some(self.gateway.coordinator.gateway().cluster.read().node_named(HOSTS[host].0)?.node)
     }
 
-    fn source(&self, host: Host) -> Option<Source> {
+    pub(super) fn source(&self, host: Host) -> Option<Source> {
         let (name, role) = HOSTS[host];
         Some(Source::new(
             Peer { node: self.number(host)?, epoch: self.epoch(host)?, name: name.into(), address: name.into() },
@@ -119,7 +119,7 @@ impl World {
         self.reached.answers += u64::from(token.finish.is_some());
     }
 
-    fn cancel(&mut self, attempt: AttemptId) {
+    pub(super) fn cancel(&mut self, attempt: AttemptId) {
         (0..HOSTS.len()).for_each(|host| self.say(host, Frame::Message(Message::Cancel(attempt))));
     }
 
@@ -151,7 +151,6 @@ impl World {
     fn next_turn(&mut self, decode: Option<Peer>, logits: &LogitsOptions) -> Ticket {
         self.gateway.requests += 1;
         let (request, layout) = (self.gateway.requests, self.plan.model.layout);
-        let (attempt, caller) = (AttemptId { request: name(request, 0), attempt: 0 }, Caller::of_client(request));
         let (history, block_tokens) = (&mut self.gateway.histories[request as usize % SESSIONS], u32::from(layout.block_tokens));
         if history.is_empty()
             || history.len() as u32 + 3 * block_tokens > self.plan.batch.context_max.min(self.plan.slots * block_tokens)
@@ -160,26 +159,43 @@ impl World {
         }
         history.extend((0..=self.random.below(block_tokens.into())).map(|_| self.random.below(self.plan.vocab.into()) as TokenId));
         let max_new = 1 + self.random.below(block_tokens.into()) as u32;
+        let tokens = history.clone();
+        let mut ticket = self.ticket(request, tokens, max_new, logits);
+        ticket.decode = decode;
+        ticket.budget_us = self.random.pick(&[1, 20, 20, 20]) * self.gateway.gap_us(&self.plan);
+        let answer = self.answer(ticket.attempt);
+        self.gateway.histories[request as usize % SESSIONS].extend(answer);
+        ticket
+    }
+
+    /// A ticket without a decode node and without a budget. From now on its tokens are checked against the right answer.
+    pub(super) fn ticket(&mut self, request: Client, tokens: Vec<TokenId>, max_new: u32, logits: &LogitsOptions) -> Ticket {
+        let attempt = AttemptId { request: name(request, 0), attempt: 0 };
+        let caller = Caller::of_client(request);
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 1, max_new, eos: Vec::new(), ignore_eos: false };
-        let (tokens, answer) = (history.clone(), undisturbed(attempt.request, history, &sampling, logits, &self.plan));
-        history.extend(&answer);
+        let answer = undisturbed(attempt.request, &tokens, &sampling, logits, &self.plan);
         let scored = |(index, token)| (token, logits::scores(request, logits, &tokens, index, token));
         self.gateway.answers.insert(attempt, (0..).zip(answer).map(scored).collect());
         Ticket {
             attempt,
             gateway: ReplicaId(1),
-            decode,
+            decode: None,
             prompt_tokens: tokens.len() as u32,
             tokens,
             sampling,
             tenant_key: tenant_key(caller.tenant),
             cache_salt: caller.salt.to_vec(),
-            budget_us: self.random.pick(&[1, 20, 20, 20]) * self.gateway.gap_us(&self.plan),
+            budget_us: 0,
             trace: [0; 25],
         }
     }
 
-    fn names(&self, ticket: &Ticket) -> Vec<BlockHash> {
+    /// The right answer to a ticket.
+    pub(super) fn answer(&self, attempt: AttemptId) -> Vec<TokenId> {
+        self.gateway.answers[&attempt].iter().map(|(token, _)| *token).collect()
+    }
+
+    pub(super) fn names(&self, ticket: &Ticket) -> Vec<BlockHash> {
         let block_tokens = usize::from(self.plan.model.layout.block_tokens);
         let chain = Chain::new(ticket.tenant_key, &self.plan.batch.fingerprint, &ticket.cache_salt);
         block_names(&chain, &ticket.tokens[..ticket.tokens.len() / block_tokens * block_tokens], block_tokens)

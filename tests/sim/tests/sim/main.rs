@@ -7,6 +7,7 @@ mod seeds;
 #[path = "."]
 mod slow {
     mod corruption;
+    mod histories;
     mod large;
     mod migration;
     mod poison;
