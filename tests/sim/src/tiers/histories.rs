@@ -229,7 +229,6 @@ impl Histories {
                 let was_running = self.world.hosts[host].node.is_some();
                 self.world.handle(event);
                 self.watch_pool(host);
-                self.watch_loads(host);
                 self.aim_incident(host);
                 if was_running && self.world.hosts[host].node.is_none() {
                     self.on_exit(host);

@@ -176,7 +176,7 @@ impl Histories {
             LoadEnd::SlowStorage if shortfall.is_stored() => {
                 // A read waits for the write of its file.
                 let block_us = if self.shape.writes_slowly() { self.shape.write_block_us } else { self.shape.read_block_us };
-                let read_us = self.queued_blocks(shortfall) * block_us + self.lasted_us(request, storage_pause);
+                let read_us = shortfall.blocks as u64 * block_us + self.lasted_us(request, storage_pause);
                 RATE_ERROR * read_us > LOAD_SLACK_US + 2 * compute_us
             }
             LoadEnd::StorageDown => self.lasted_us(request, storage_pause) >= STALL_US,
@@ -198,18 +198,6 @@ impl Histories {
         let now = self.world.now;
         let incidents = self.incidents.all.iter().filter(|incident| incident.touches(request.arrived, now));
         incidents.filter(|incident| is_chosen(incident.trouble)).map(|incident| incident.lasted_us(now)).sum()
-    }
-
-    /// The blocks of a shortfall, and at most so many that other requests have read from the same host's storage meanwhile.
-    fn queued_blocks(&self, shortfall: Shortfall<'_>) -> u64 {
-        let mut blocks = shortfall.blocks;
-        for (client, load) in &self.ledger.loads {
-            let overlaps = load.seen >= Some(shortfall.request.arrived);
-            if *client != shortfall.request.client && overlaps && load.route.reads_on(shortfall.source()) {
-                blocks += load.blocks;
-            }
-        }
-        blocks as u64
     }
 }
 

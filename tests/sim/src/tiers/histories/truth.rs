@@ -40,11 +40,6 @@ impl Route {
     pub const fn runs_on(&self, host: Host) -> bool {
         self.prefill == host || self.decode == host
     }
-
-    /// Whether the request may read from this host's storage.
-    pub fn reads_on(&self, host: Host) -> bool {
-        self.runs_on(host) || self.holder.is_some_and(|holder| holder.host == host)
-    }
 }
 
 /// A tier within the reach of a request.
@@ -158,14 +153,6 @@ struct Block {
     excuse: Option<(Cause, Time)>,
 }
 
-/// The load of a request, which competes with others for storage.
-pub(super) struct Load {
-    pub route: Route,
-    pub blocks: usize,
-    /// When it was last seen under way.
-    pub seen: Option<Time>,
-}
-
 #[derive(Default)]
 pub(super) struct Ledger {
     blocks: BTreeMap<BlockHash, Block>,
@@ -173,7 +160,6 @@ pub(super) struct Ledger {
     damaged: BTreeMap<(Volume, BlockHash), Option<Time>>,
     /// A disk has been nearly full, so its node may have evicted blocks.
     has_full_disk: bool,
-    pub loads: BTreeMap<u64, Load>,
 }
 
 impl Ledger {
@@ -243,7 +229,6 @@ impl Histories {
             request.prompt_tokens / BLOCK_TOKENS,
             request.blocks_to_load,
         ));
-        self.ledger.loads.insert(request.client, Load { route, blocks: request.blocks_to_load, seen: None });
         self.requests.insert(attempt, request);
     }
 
@@ -256,17 +241,6 @@ impl Histories {
             let pooled = &request.blocks[..presence.pooled];
             if !pooled.last().is_none_or(is_pooled) {
                 presence.pooled = pooled.partition_point(is_pooled);
-            }
-        }
-    }
-
-    /// Notes the loads that are under way on a host. A decode node may load at any time before the first token.
-    pub(super) fn watch_loads(&mut self, host: Host) {
-        let Some(node) = &self.world.hosts[host].node else { return };
-        for (attempt, request) in &self.requests {
-            let may_preload = request.route.decode != request.route.prefill && !request.has_first_token;
-            if may_preload || node.machine.loading().any(|loading| loading == *attempt) {
-                self.ledger.loads.entry(request.client).and_modify(|load| load.seen = Some(self.world.now));
             }
         }
     }
