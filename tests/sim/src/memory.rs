@@ -5,7 +5,7 @@
 //! A slot keeps its old words when it is given out again, so whoever reads a cell that was never written for it gets another answer.
 //! With a sliding window, a word of an even layer depends only on the words in its window, and a cell that is unmapped loses its words.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use millrace_core::engine::StepRow;
 use millrace_core::identity::cell_digest;
@@ -32,7 +32,8 @@ struct Cell {
 #[derive(Clone, Debug)]
 pub struct Memory {
     block_tokens: usize,
-    cells: BTreeMap<(Slot, u16), Cell>,
+    /// By layer, then by slot. A list grows when a cell beyond its end is first used.
+    cells: Vec<Vec<Cell>>,
     window: Option<usize>,
     /// With a window: the cells that have a page.
     mapped: BTreeSet<(Slot, u16)>,
@@ -41,7 +42,7 @@ pub struct Memory {
 impl Memory {
     /// Cells of `block_tokens` words.
     pub fn new(block_tokens: u16) -> Self {
-        Self { block_tokens: block_tokens.into(), cells: BTreeMap::new(), window: None, mapped: BTreeSet::new() }
+        Self { block_tokens: block_tokens.into(), cells: Vec::new(), window: None, mapped: BTreeSet::new() }
     }
 
     /// The same, for a model whose even layers have this sliding window.
@@ -80,8 +81,16 @@ impl Memory {
     }
 
     fn cell(&mut self, slot: Slot, layer: u16) -> &mut Cell {
-        let block_tokens = self.block_tokens;
-        self.cells.entry((slot, layer)).or_insert_with(|| Cell { words: vec![0; block_tokens], lent: 0 })
+        let layer = usize::from(layer);
+        let slot = slot.0 as usize;
+        if layer >= self.cells.len() {
+            self.cells.resize(layer + 1, Vec::new());
+        }
+        let cells = &mut self.cells[layer];
+        if slot >= cells.len() {
+            cells.resize(slot + 1, Cell { words: vec![0; self.block_tokens], lent: 0 });
+        }
+        &mut cells[slot]
     }
 
     /// The locks of the real memory make a writer wait for streams that read; here nobody may need them.
@@ -105,7 +114,7 @@ impl Memory {
 
     /// Cells that streams read now.
     pub fn lent(&self) -> usize {
-        self.cells.values().filter(|cell| cell.lent > 0).count()
+        self.cells.iter().flatten().filter(|cell| cell.lent > 0).count()
     }
 
     /// A copy of a block's cells; an unmapped one is empty.

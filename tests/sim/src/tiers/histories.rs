@@ -18,9 +18,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use millrace_core::ids::{AttemptId, Time};
-use millrace_core::message::{Frame, Message};
+use millrace_core::message::{FetchRequest, Frame, Message};
 use millrace_core::node::NodeInput;
 
+use self::causes::describe;
 use self::incidents::{Incidents, Trouble};
 use self::shape::Shape;
 use self::truth::{Ledger, Request};
@@ -245,7 +246,23 @@ impl Histories {
                 self.on_frame(frame);
                 self.world.handle(event);
             }
+            Event::Frame(_, Some(host), ref frame) => {
+                self.trace_fetch(host, frame);
+                self.world.handle(event);
+            }
             _ => self.world.handle(event),
+        }
+    }
+
+    fn trace_fetch(&self, to: Host, frame: &Frame) {
+        let name = HOSTS[to].0;
+        match frame {
+            Frame::FetchRequest(FetchRequest { fetch, .. }) => {
+                self.trace(format_args!("{name} is asked for blocks {} to {}", fetch.from, fetch.names.len() - 1));
+            }
+            Frame::ShortFetch(_, short) => self.trace(format_args!("{name} hears {}", describe(&[*short]))),
+            Frame::WillWrite(_, blocks) => self.trace(format_args!("{name} need not write {blocks} blocks")),
+            _ => {}
         }
     }
 

@@ -119,7 +119,8 @@ impl Histories {
                 let incidents = self.incidents.all.iter().filter(|incident| incident.touches(request.arrived, self.world.now));
                 let troubles: Vec<Trouble> = incidents.map(|incident| incident.trouble).collect();
                 let confirmed = self.confirmed_reasons(request, first.host, tier);
-                panic!("I22: {what}, which {tier:?} held; stated: {stated:?}; confirmed: {confirmed:?}; incidents: {troubles:?}");
+                let stated = stated.map_or("after its first token".to_owned(), describe);
+                panic!("I22: {what}, which {tier:?} held; stated: {stated}; confirmed: {confirmed:?}; incidents: {troubles:?}");
             }
         }
         request.computed.clear();
@@ -130,8 +131,9 @@ impl Histories {
         for short in stated {
             assert!(
                 self.is_true(request, short),
-                "I22: request {} states {short:?}, which the world does not confirm",
-                request.client
+                "I22: request {} states {}, which the world does not confirm",
+                request.client,
+                describe(&[*short])
             );
         }
     }
@@ -203,4 +205,10 @@ impl Histories {
 
 fn positions(short: &ShortLoad) -> std::ops::Range<usize> {
     short.first_block as usize..(short.first_block + short.blocks) as usize
+}
+
+/// Short loads in words, for messages.
+pub(super) fn describe(short_loads: &[ShortLoad]) -> String {
+    let describe = |short: &ShortLoad| format!("{:?} at {:?} for {:?}", short.end(), short.source(), positions(short));
+    format!("[{}]", short_loads.iter().map(describe).collect::<Vec<_>>().join(", "))
 }

@@ -8,7 +8,7 @@ use millrace_core::ids::{AttemptId, BlockHash, Time, TokenId};
 use millrace_core::message::{LoadEnd, LoadSource, ScoredToken, ShortLoad, Ticket};
 
 use super::Histories;
-use super::causes::Cause;
+use super::causes::{Cause, describe};
 use super::files::{Stored, Volume};
 use super::incidents::Trouble;
 use super::shape::BLOCK_TOKENS;
@@ -268,8 +268,9 @@ impl Histories {
         if let Some(stats) = &scored.token.prefill {
             let cached_blocks = stats.cached_tokens as usize / BLOCK_TOKENS;
             self.trace(format_args!(
-                "request {}: first token, {cached_blocks} blocks cached; {:?}",
-                request.client, scored.short_loads
+                "request {}: first token, {cached_blocks} blocks cached; {}",
+                request.client,
+                describe(&scored.short_loads)
             ));
             check_cached_tokens(&request, stats.cached_tokens as usize);
             self.check_short_loads(&request, &scored.short_loads);
