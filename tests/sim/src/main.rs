@@ -50,7 +50,7 @@ struct Arguments {
     /// Damage so many hand-overs and see that none is decoded, hand ten times as many blocks over undamaged, and abort a tenth as many.
     #[arg(long)]
     corruptions: Option<u64>,
-    /// Plant each bug whose name has this in it (all have nothing), and see whether the seeds find it.
+    /// Plant each bug whose name has one of these comma-separated words in it (all have nothing), and see whether the seeds find it.
     #[cfg(millrace_planted)]
     #[arg(long)]
     mutants: Option<String>,

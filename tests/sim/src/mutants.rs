@@ -15,6 +15,8 @@ use crate::{Options, fairness, run};
 
 /// Seeds for a bug of the queue. Their scenarios are long, and the first few cover every variant.
 const QUEUE_SEEDS: u64 = 6;
+/// Seeds for a bug that costs only hits, once it is found. They take over a second each, and ten cover every kind of world.
+const HISTORY_SEEDS: u64 = 10;
 
 thread_local! {
     static LAST: RefCell<String> = const { RefCell::new(String::new()) };
@@ -198,13 +200,13 @@ impl Mutant {
     }
 }
 
-/// Plants each bug (those of which the name has `only` in it), and prints what was found. True when there are some and all were found.
+/// Plants each bug (those of which the name has in it one of the words that commas divide `only` into), and prints what was found. True when there are some and all were found.
 pub fn search(what: &Search, only: &str) -> bool {
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|info| LAST.with(|last| *last.borrow_mut() = reason(info))));
     println!("{:<20} {:<75} {:<22} {:>9}  first seed", "bug", "what is done wrong", "found by", "of seeds");
     let mut clean = BTreeMap::new();
-    let chosen: Vec<Mutant> = Mutant::all().filter(|bug| bug.describe().0.contains(only)).collect();
+    let chosen: Vec<Mutant> = Mutant::all().filter(|bug| only.split(',').any(|word| bug.describe().0.contains(word))).collect();
     let missed = chosen.iter().filter(|bug| !report(**bug, &find(**bug, what, &mut clean))).count();
     panic::set_hook(hook);
     plant(None);
@@ -214,7 +216,8 @@ pub fn search(what: &Search, only: &str) -> bool {
 
 fn find(bug: Mutant, what: &Search, clean: &mut BTreeMap<(&'static str, u64), bool>) -> Finding {
     let mut finding = Finding::default();
-    let enough = |finding: &Finding| finding.seeds >= if finding.first.is_some() { what.seeds } else { what.seeds_max };
+    let seeds = if matches!(bug, Mutant::Tier(bug) if misses_hits(bug)) { what.seeds.min(HISTORY_SEEDS) } else { what.seeds };
+    let enough = |finding: &Finding| finding.seeds >= if finding.first.is_some() { seeds } else { what.seeds_max };
     let seeds_max = if matches!(bug, Mutant::Queue(_) | Mutant::Schedule(_)) { QUEUE_SEEDS } else { u64::MAX };
     while !enough(&finding) && finding.seeds < seeds_max {
         let seed = what.seed + finding.seeds;

@@ -176,15 +176,14 @@ impl Histories {
         let holder_end = |trouble| matches!(trouble, Trouble::Stop(host) | Trouble::Kill(host) if host != shortfall.host && host == shortfall.source());
         match end {
             LoadEnd::SlowStorage if shortfall.is_stored() => {
-                // A read waits for the write of its file.
-                let block_us = if self.shape.writes_slowly() { self.shape.write_block_us } else { self.shape.read_block_us };
-                let read_us = shortfall.blocks as u64 * block_us + self.lasted_us(request, storage_pause);
+                let read_us = shortfall.blocks as u64 * self.shape.read_block_us + self.lasted_us(request, storage_pause);
                 RATE_ERROR * read_us > LOAD_SLACK_US + 2 * compute_us
             }
             LoadEnd::StorageDown => self.lasted_us(request, storage_pause) >= STALL_US,
             LoadEnd::Stalled => {
                 let pause_us = self.lasted_us(request, |trouble| storage_pause(trouble) || link_pause(trouble));
-                RATE_ERROR * pause_us >= compute_us.max(1)
+                // A read waits for the write of its file, and that for the writes before it.
+                RATE_ERROR * pause_us >= compute_us.max(1) || shortfall.is_stored() && self.shape.writes_slowly()
             }
             LoadEnd::HolderLost | LoadEnd::TransferFailed => {
                 self.lasted_us(request, holder_end) > 0 || self.lasted_us(request, link_cut) >= LONG_CUT_US
