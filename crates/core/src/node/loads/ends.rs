@@ -240,7 +240,10 @@ impl Node {
             report.retries += 1;
             return AfterLoad::Retry;
         }
-        let gap_end = shortfalls.first().filter(|(_, first)| first.is_gap).map(|(_, gap)| gap.to);
+        let stated_gap_end = shortfalls.first().filter(|(_, first)| first.is_gap).map(|(_, gap)| gap.to);
+        // A source that has delivered later blocks can deliver them again.
+        let delivered_from = load.finished.first().map(|ahead| ahead.asked.start);
+        let gap_end = stated_gap_end.into_iter().chain(delivered_from).min();
         for (path, shortfall) in shortfalls {
             let source = match path {
                 Path::Storage(Medium::Disk) => LoadSource::Disk,
@@ -248,7 +251,8 @@ impl Node {
                 Path::Peer => LoadSource::Peer,
             };
             let to = gap_end.map_or(shortfall.to, |end| end.min(shortfall.to));
-            report.push(Shortfall { to, ..*shortfall }.report(source, load.have));
+            let is_gap = shortfall.is_gap || delivered_from == Some(to);
+            report.push(Shortfall { to, is_gap, ..*shortfall }.report(source, load.have));
         }
         gap_end.map_or(AfterLoad::Compute, |end| AfterLoad::ComputeGap { end })
     }

@@ -96,7 +96,9 @@ impl Sources {
 
     /// Whether a load may ask a source for the blocks from `from` on.
     pub(super) fn may_use(&self, path: Path, now: Time, from: usize) -> bool {
-        let Some(Setback { shortfall, retry, .. }) = self.setbacks.get(&path) else { return true };
-        retry.is_some_and(|retry| retry <= now) || shortfall.is_gap && from >= shortfall.to
+        let Some(Setback { shortfall, at, retry, .. }) = self.setbacks.get(&path) else { return true };
+        // A source that answers may have the blocks before its own part, which another source was to deliver.
+        let answers = !matches!(shortfall.reason, LoadEnd::HolderLost | LoadEnd::Stalled | LoadEnd::TransferFailed);
+        retry.is_some_and(|retry| retry <= now) || answers && from < *at || shortfall.is_gap && from >= shortfall.to
     }
 }
