@@ -292,7 +292,7 @@ impl Node {
         let due = loads.loads.iter().filter(|(_, load)| load.retry.is_some_and(|retry| retry <= self.now));
         let due = Vec::from_iter(due.map(|(id, _)| *id));
         for id in unanswered {
-            self.on_probed(id, 0);
+            self.give_up_probe(id);
         }
         for id in due {
             // The end of one load may have ended another.

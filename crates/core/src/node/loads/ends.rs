@@ -147,6 +147,17 @@ impl Node {
         }
     }
 
+    /// Gives up a probe of shared storage that has no answer.
+    pub(super) fn give_up_probe(&mut self, id: AttemptId) {
+        let Some(load) = self.tiers.loads.loads.get(&id).filter(|load| load.sources.shared == Shared::Probing) else { return };
+        if self.tiers.readable(Medium::Shared, &load.chain).is_some() {
+            let shortfall = Shortfall::new(LoadEnd::Stalled, load.chain.names.len());
+            let setback = Setback { shortfall, at: load.have, tries: 1, retry: None };
+            self.tiers.loads.load(id).sources.setbacks.insert(Path::Storage(Medium::Shared), setback);
+        }
+        self.on_probed(id, 0);
+    }
+
     /// Whether a part ends whose source has been silent for so long.
     fn gives_up(&self, load: &Load, part: &Part, silent_us: u64) -> bool {
         let rest = part.asked.start..part.end + load.purpose.later_blocks();
@@ -224,6 +235,14 @@ impl Node {
             }
         }
         shortfalls.retain(|(_, shortfall)| shortfall.to > load.have);
+        // A tier that is down cannot say what it has, so it may have had any of the remaining blocks.
+        let lacks_blocks = load.purpose == Purpose::Sequence && load.have < load.chain.names.len();
+        for store in self.tiers.stores.iter().filter(|store| lacks_blocks && !store.is_up()) {
+            let path = Path::Storage(store.medium());
+            if shortfalls.iter().all(|(other, _)| *other != path) {
+                shortfalls.push((path, Shortfall::new(LoadEnd::StorageDown, load.chain.names.len())));
+            }
+        }
         shortfalls.sort_by_key(|(_, shortfall)| (!shortfall.is_gap, shortfall.to));
         shortfalls
     }
