@@ -31,6 +31,7 @@ def rendering() -> None:
         check_refused(setting, pattern)
     for group in (example, model_options, chat_templates, settings, cpu_memory, tolerance, scale_to_zero):
         group()
+    grace_periods()
 
 
 def example() -> None:
@@ -122,6 +123,19 @@ def scale_to_zero() -> None:
     expect(flags(main_container(specs["Deployment/a-decode"]), "--shutdown"), ["--shutdown-timeout=110"])
     grace = [specs[f"Deployment/a-{role}"]["template"]["spec"]["terminationGracePeriodSeconds"] for role in ROLES]
     expect(grace, [30, 120])
+
+
+def grace_periods() -> None:
+    """A pod outlives its node's shutdown timeout, wherever that is set."""
+    variable = "decode.extraEnv[0].name=MILLRACE_SHUTDOWN_TIMEOUT,decode.extraEnv[0].value=090"
+    for setting, seconds in (
+        ("decode.extraArgs[0]=--shutdown-timeout=300", 310),
+        ("decode.extraArgs[0]=--shutdown_timeout,decode.extraArgs[1]=045", 55),
+        ("decode.extraArgs[0]=--step-timeout=300", 30),
+        (variable, 100),
+    ):
+        pod = specs_of(setting)["Deployment/a-decode"]["template"]["spec"]
+        expect(pod["terminationGracePeriodSeconds"], seconds)
 
 
 def served(specs: dict[str, Any]) -> list[str]:

@@ -156,6 +156,7 @@ prefill:
   # Swap the numbers if there is no spare GPU or memory for one more pod.
   rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   # After SIGTERM: time to migrate requests and to write cached KV to storage. Keep it below the notice of a spot machine.
+  # The pod's grace period is 10 s longer.
   shutdownTimeoutSeconds: 20
   autoscaling:
     enabled: false

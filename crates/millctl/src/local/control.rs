@@ -8,6 +8,7 @@ use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
+use super::stop_time;
 use crate::api_address::ApiAddress;
 use crate::cluster_file::ClusterFile;
 use crate::exit::Exit;
@@ -16,8 +17,8 @@ use crate::servers::{Access, LocalServer};
 use crate::table::{Column, Page, column, wide};
 use crate::{dir_lock, running};
 
-/// Time that a cluster may take to stop.
-const DOWN_WAIT: Duration = Duration::from_secs(60);
+/// Time that a cluster may take to stop, beyond what its nodes take.
+const DOWN_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Args, Clone, Copy, Debug)]
 #[command(after_help = "Example:\n  millctl local status")]
@@ -68,17 +69,20 @@ pub async fn down(args: DownArgs) -> Result<()> {
         let message = format!("the cluster in {} was started on the host {}", dir.display(), holder.host);
         return Err(Exit::Conflict.hinted(message, "run this command there"));
     }
-    let pid = ClusterFile::load(&dir)?.pid;
+    let file = ClusterFile::load(&dir)?;
     // The lock tells for sure that somebody runs it: a number in a file may have gone to another process.
-    let pid =
-        pid.filter(|_| running::runs(&dir)).ok_or_else(|| Exit::NotFound.error(format!("no cluster runs in {}", dir.display())))?;
+    let pid = file
+        .pid
+        .filter(|_| running::runs(&dir))
+        .ok_or_else(|| Exit::NotFound.error(format!("no cluster runs in {}", dir.display())))?;
     if args.dry_run {
         println!("would stop the cluster in {} (process {pid})", dir.display());
         return Ok(());
     }
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw).context("the process number in cluster.json")?;
+    let nodes_wait = stop_time::of_cluster(&file);
     kill_process(process, Signal::TERM).with_context(|| format!("process {pid}"))?;
-    let wait = Wait { wait: true, timeout: DOWN_WAIT.as_secs_f64() };
+    let wait = Wait { wait: true, timeout: (nodes_wait + DOWN_WAIT).as_secs_f64() };
     let stopped = async || Ok(if running::runs(&dir) { Err("its processes are ending".to_owned()) } else { Ok(()) });
     wait.until(&format!("the cluster in {} has not stopped", dir.display()), stopped).await?;
     println!("stopped");

@@ -71,7 +71,7 @@ impl Args for Forwarded {
 impl FromArgMatches for Forwarded {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         check_step(matches)?;
-        let given = forwarded().filter(|arg| is_given(matches, arg.get_id().as_str()));
+        let given = forwarded().filter(|arg| needs_word(matches, arg.get_id().as_str()));
         Ok(Self {
             words: given.flat_map(|arg| words(matches, arg)).collect(),
             expert_parallel: matches.get_flag("enable_expert_parallel"),
@@ -94,6 +94,11 @@ fn long(arg: &Arg) -> &str {
 
 fn is_given(matches: &ArgMatches, id: &str) -> bool {
     matches.value_source(id) == Some(ValueSource::CommandLine)
+}
+
+/// A shutdown timeout from the environment becomes a word too, so that [`super::stop_time`] finds it.
+fn needs_word(matches: &ArgMatches, id: &str) -> bool {
+    is_given(matches, id) || id == "shutdown_timeout" && matches.value_source(id) == Some(ValueSource::EnvVariable)
 }
 
 /// `--flag=value` for each value as it was typed, or `--flag` if there is none.

@@ -26,6 +26,7 @@ mod restored;
 pub mod serve;
 mod specs;
 mod state_dir;
+mod stop_time;
 pub mod summaries;
 mod watcher;
 

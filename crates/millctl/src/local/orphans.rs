@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use millrace_core::node::DRAIN_MAX_US;
 use millrace_net::telemetry::tell;
 
+use super::stop_time;
 use crate::dir_lock::DirLock;
 use crate::exit::Exit;
 use crate::running;
 
-/// Time that the processes of a killed start have to end. A node drains first.
-const WAIT_MAX: Duration = Duration::from_micros(2 * DRAIN_MAX_US);
+/// Time that the processes of a killed start have to end, beyond what a node's stop may take.
+const EXTRA_WAIT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const TEMPORARY_PREFIX: &str = "millrace-";
 /// The file that marks a directory as temporary. Its name cannot, since `--dir` may give any.
@@ -38,9 +38,12 @@ pub fn find(dir: &Path) -> Option<u32> {
 pub async fn wait(dir: &Path, find: impl Fn() -> Option<u32>) -> Result<()> {
     let Some(pid) = find() else { return Ok(()) };
     tell(&format!("waiting for process {pid} of an earlier start in {} to stop", dir.display()));
-    let until = Instant::now() + WAIT_MAX;
+    let began = Instant::now();
+    let mut wait_max = Duration::ZERO;
     while let Some(pid) = find() {
-        if Instant::now() > until {
+        // The process may have ended since it was found.
+        wait_max = wait_max.max(stop_time::of_process(pid) + EXTRA_WAIT);
+        if began.elapsed() > wait_max {
             return Err(Exit::Conflict.error(format!("process {pid} of an earlier start in {} is still running", dir.display())));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::join::TOKEN_VARIABLE;
 use super::keys::Secret;
-use super::{Say, logs, place};
+use super::{Say, logs, place, stop_time};
 
 /// The first wait before a restart; doubles up to [`BACKOFF_MAX`].
 pub const BACKOFF_MIN: Duration = Duration::from_millis(200);
@@ -27,12 +27,10 @@ pub const BACKOFF_MIN: Duration = Duration::from_millis(200);
 pub const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Starts of a process that never served; then there is no sense in another.
 pub const STARTS_MAX: u32 = 3;
-/// Time that a process has to stop when asked; then it is killed.
+/// Time that a coordinator has to stop when asked; then it is killed.
 pub const STOP_WAIT_MAX: Duration = Duration::from_secs(8);
 /// In a large cluster it has this long for each process: all stop at once, and unloading LibTorch takes each 0.1 s of CPU.
 const STOP_WAIT_EACH: Duration = Duration::from_millis(400);
-/// A node has this long to exit after its `--shutdown-timeout`.
-const EXIT_WAIT: Duration = Duration::from_secs(2);
 
 /// The file name of a process's binary.
 pub const fn binary(kind: Role) -> &'static str {
@@ -74,11 +72,9 @@ impl Spec {
         }
     }
 
-    /// The time to stop that a node's `--shutdown-timeout` asks for, if the user has set that.
-    fn shutdown_wait(&self) -> Option<Duration> {
-        let given = self.args.iter().rev().find_map(|arg| arg.strip_prefix("--shutdown-timeout=")).map(str::to_owned);
-        let seconds = given.or_else(|| std::env::var("MILLRACE_SHUTDOWN_TIMEOUT").ok())?.parse::<u32>().ok()?;
-        (self.kind != Role::Coordinator).then(|| Duration::from_secs(seconds.into()) + EXIT_WAIT)
+    /// How long the process may take to stop.
+    fn stop_time(&self) -> Duration {
+        if self.kind == Role::Coordinator { STOP_WAIT_MAX } else { stop_time::of_node(&self.args) }
     }
 }
 
@@ -306,8 +302,7 @@ impl Keeper {
     async fn stop(&self, mut life: Life) {
         if self.state().serves {
             drop(life.stdin.take());
-            let wait = STOP_WAIT_MAX.max(STOP_WAIT_EACH * self.board.borrow().len() as u32);
-            let wait = wait.max(self.spec.shutdown_wait().unwrap_or_default());
+            let wait = self.spec.stop_time().max(STOP_WAIT_EACH * self.board.borrow().len() as u32);
             if timeout(wait, life.child.wait()).await.is_ok() {
                 return;
             }
@@ -389,9 +384,10 @@ mod tests {
 
     #[test]
     fn a_node_is_not_killed_before_its_shutdown_timeout() {
-        let spec =
-            Spec::new((Path::new("bin"), Path::new("dir")), (Role::Decode, "x"), vec!["--shutdown-timeout=110".into()], false);
-        assert_eq!(spec.shutdown_wait(), Some(Duration::from_secs(112)));
+        let stop_s = |kind, flags| Spec::new((Path::new("bin"), Path::new("dir")), (kind, "x"), flags, false).stop_time().as_secs();
+        assert_eq!(stop_s(Role::Decode, vec!["--shutdown-timeout=110".into()]), 120);
+        assert_eq!(stop_s(Role::Prefill, Vec::new()), 30);
+        assert_eq!(stop_s(Role::Coordinator, Vec::new()), 8);
     }
 
     #[tokio::test]

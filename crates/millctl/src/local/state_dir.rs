@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use millrace_net::telemetry::tell;
 
-use super::UpArgs;
+use super::{UpArgs, stop_time};
+use crate::cluster_file::ClusterFile;
 use crate::dir_lock::{self, DirLock};
 use crate::exit::Exit;
 use crate::host::Host;
 use crate::running;
 
-/// How long the previous server at this address has to finish stopping.
+/// How long the previous server at this address has to finish stopping, if none of its nodes is left.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -67,7 +68,7 @@ pub fn of_this_machine(name: &str) -> Option<PathBuf> {
 /// Makes and locks the default directory. `None` if the state is temporary, or `--dir` names its place.
 pub async fn claim(args: &UpArgs) -> Result<Option<Claim>> {
     let takes_any_port = args.address().port() == 0 && args.listen.is_none_or(|listen| listen.port() == 0);
-    let until = Instant::now() + STOP_WAIT_MAX;
+    let mut until = Instant::now() + STOP_WAIT_MAX;
     for attempt in 1u32.. {
         // Another machine may have taken the directory since the last attempt.
         let Some(mut dir) = default_of(args) else { break };
@@ -87,7 +88,10 @@ pub async fn claim(args: &UpArgs) -> Result<Option<Claim>> {
             Ok(lock) => return Ok(Some(Claim { dir, lock })),
             Err(error) if Exit::of(&error) != Exit::Conflict || Instant::now() > until => return Err(error),
             Err(_) if takes_any_port => continue,
-            Err(error) if attempt == 1 => tell(&format!("{error}; waiting for it to stop")),
+            Err(error) if attempt == 1 => {
+                tell(&format!("{error}; waiting for it to stop"));
+                until += ClusterFile::load(&dir).map(|file| stop_time::of_cluster(&file)).unwrap_or_default();
+            }
             Err(_) => {}
         }
         // Two machines that start at once both give up, and must not meet again.

@@ -39,7 +39,7 @@ metadata:
 spec:
   {{- include "millrace.podSpec" $this | nindent 2 }}
   {{- $shutdownTimeout := .values.shutdownTimeoutSeconds | default 20 | int }}
-  terminationGracePeriodSeconds: {{ add $shutdownTimeout 10 }}
+  terminationGracePeriodSeconds: {{ add (include "millrace.longestShutdownTimeout" .values) 10 }}
   {{- if $pulls }}
   initContainers:
     {{- range $models }}
@@ -273,4 +273,16 @@ spec:
 {{/* Whether a pool's extraArgs set --prompt-step-ms. */}}
 {{- define "millrace.hasPromptStepArg" -}}
 {{- range .extraArgs }}{{ if regexMatch "^--prompt.step.ms(=|$)" . }}true{{ end }}{{ end -}}
+{{- end -}}
+
+{{/* The longest shutdown timeout that a pool's shutdownTimeoutSeconds, extraArgs or extraEnv give, in seconds. */}}
+{{- define "millrace.longestShutdownTimeout" -}}
+{{- $seconds := .shutdownTimeoutSeconds | default 20 | int -}}
+{{- range regexFindAll "--shutdown.timeout[= ][0-9]+" (join " " (.extraArgs | default list)) -1 -}}
+  {{- $seconds = max $seconds (regexFind "[0-9]+" . | atoi) -}}
+{{- end -}}
+{{- range .extraEnv -}}
+  {{- if eq .name "MILLRACE_SHUTDOWN_TIMEOUT" }}{{ $seconds = max $seconds (toString .value | atoi) }}{{ end -}}
+{{- end -}}
+{{- $seconds -}}
 {{- end -}}
