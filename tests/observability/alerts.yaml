@@ -299,6 +299,21 @@ tests:
     input_series:
       - {series: 'millrace_node_tier_up{job="millrace", node="decode-1", tier="disk"}', values: 1x40}
     alert_rule_test: [{eval_time: 29m, alertname: MillraceTierDown}]
+  - name: MillraceDriveLost fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_tier_lost_drives{job="millrace", node="decode-1", tier="disk"}', values: 1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceDriveLost
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, node: decode-1}
+            exp_annotations: {summary: "decode-1 has lost a drive of its disk tier."}
+  - name: MillraceDriveLost is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_tier_lost_drives{job="millrace", node="decode-1", tier="disk"}', values: 0x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceDriveLost}]
   - name: MillraceEngineStalled fires
     interval: 1m
     input_series:

@@ -5,7 +5,7 @@ use std::time::Instant;
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::ids::ReplicaId;
-use millrace_core::message::{Hits, StoreLoad};
+use millrace_core::message::{Hits, StorageFault, StoreLoad};
 use serde_json::{Value, json};
 
 use super::{Admin, health};
@@ -39,6 +39,13 @@ fn hits_json(hits: &Hits) -> Value {
 
 fn with_writes(store: &StoreLoad, per_day: Option<f64>) -> Value {
     with(store_json(store), json!({"drive_writes_per_day": per_day.map(|writes| (writes * 100.0).round() / 100.0)}))
+}
+
+fn fault_json(fault: &StorageFault) -> Value {
+    json!({
+        "tier": if fault.is_shared { "shared" } else { "disk" }, "kind": fault.kind().as_str(), "path": fault.path,
+        "error": (!fault.error.is_empty()).then_some(&fault.error), "blocks": fault.blocks, "age_s": fault.age_s,
+    })
 }
 
 fn store_json(store: &StoreLoad) -> Value {
@@ -221,11 +228,12 @@ impl Admin {
                 let tiers = self.proposer.nodes.tiers(&node.name, node.epoch).unwrap_or_default();
                 hits.add(&tiers.hits);
                 let [disk, shared] = self.proposer.nodes.drive_writes_per_day(std::time::Instant::now(), &node.name, node.epoch);
+                let faults: Vec<Value> = self.proposer.nodes.storage_faults(node).iter().map(fault_json).collect();
                 json!({
                     "name": node.name, "model": self.model_of(node), "blocks": tally.blocks, "seq": tally.seq, "digest": digest,
                     "refused": tally.refused, "hits": hits_json(&tiers.hits), "retained_blocks": tiers.retained_blocks,
                     "served_blocks": tiers.served_blocks, "disk": tiers.disk.as_ref().map(|store| with_writes(store, disk)),
-                    "shared": tiers.shared.as_ref().map(|store| with_writes(store, shared)),
+                    "shared": tiers.shared.as_ref().map(|store| with_writes(store, shared)), "storage_faults": faults,
                 })
             })
             .collect();

@@ -123,8 +123,9 @@ struct Process {
     details: NodeDetails,
     role: Option<RoleReport>,
     work: Option<work::Reported>,
-    /// Without its sessions.
+    /// Without its sessions and storage faults.
     cache: Option<millrace_core::message::CacheUse>,
+    storage_faults: Vec<millrace_core::message::StorageFault>,
     loaded: Instant,
     heard: Instant,
     answered: Instant,
@@ -227,6 +228,7 @@ impl Nodes {
                     role: None,
                     work: None,
                     cache: None,
+                    storage_faults: Vec::new(),
                     linked,
                     load,
                     loaded,

@@ -232,7 +232,30 @@ fn stat(index: &Value) -> Page {
     }
     page = super::sessions::add_lines(page, index);
     let tiers: Vec<Value> = list(&index["nodes"]).iter().flat_map(tiers).collect();
-    if tiers.is_empty() { page } else { page.table(TIERS, &tiers) }
+    if !tiers.is_empty() {
+        page = page.table(TIERS, &tiers);
+    }
+    let faults: Vec<Value> = list(&index["nodes"]).iter().flat_map(faults).collect();
+    if faults.is_empty() { page } else { page.table(FAULTS, &faults) }
+}
+
+const FAULTS: &[Column] = &[
+    column("NODE", "name"),
+    column("TIER", "tier"),
+    column("FAULT", "kind").by(warning),
+    column("BLOCKS", "blocks"),
+    column("AGE S", "age_s"),
+    column("PATH", "path"),
+    wide("ERROR", "error"),
+];
+
+/// A row for each of a node's lost drives and damaged files.
+fn faults(node: &Value) -> impl Iterator<Item = Value> {
+    list(&node["storage_faults"]).iter().map(|fault| {
+        let mut row = fault.clone();
+        row["name"] = node["name"].clone();
+        row
+    })
 }
 
 const TIERS: &[Column] = &[

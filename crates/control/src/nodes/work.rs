@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use millrace_core::cluster::Node;
-use millrace_core::message::{CacheUse, Work};
+use millrace_core::message::{CacheUse, StorageFault, Work};
 
 use super::{LinkId, Nodes};
 
@@ -32,8 +32,16 @@ impl Nodes {
     }
 
     /// The process on this link reported its cache.
-    pub(crate) fn reported_cache(&self, name: &str, link: LinkId, cache: CacheUse) {
-        self.with_link(name, link, |process| process.cache = Some(cache));
+    pub(crate) fn reported_cache(&self, name: &str, link: LinkId, mut cache: CacheUse) {
+        self.with_link(name, link, |process| {
+            process.storage_faults = std::mem::take(&mut cache.storage_faults);
+            process.cache = Some(cache);
+        });
+    }
+
+    /// The lost drives and damaged files that a member last reported. Nodes of release 0.4 and older report none.
+    pub fn storage_faults(&self, node: &Node) -> Vec<StorageFault> {
+        self.table.read().process(&node.name, node.epoch).map(|process| process.storage_faults.clone()).unwrap_or_default()
     }
 
     /// What a member last reported of its cache. Nodes of release 0.4 and older report none.

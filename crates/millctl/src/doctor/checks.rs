@@ -461,6 +461,23 @@ mod tests {
     }
 
     #[test]
+    fn a_damaged_file_is_named_for_a_day_and_a_lost_drive_while_it_is_lost() {
+        let found = |kind: &str, age_s: u32| {
+            let fault = json!({"tier": "disk", "kind": kind, "path": "/kv/a", "error": "EIO", "blocks": 128, "age_s": age_s});
+            let mut findings = healthy();
+            findings.cache.as_mut().unwrap()["nodes"] = json!([{"name": "d-1", "disk": {"up": true}, "storage_faults": [fault]}]);
+            sick(&findings)
+        };
+        for (kind, state) in [("cut", "cut short"), ("missing", "missing"), ("unreadable", "unreadable"), ("other", "damaged")] {
+            let named =
+                format!("storage: d-1 found the file /kv/a of its disk tier {state} (EIO) 2 min ago, which cost 128 blocks");
+            assert_eq!(found(kind, 130), [named]);
+            assert!(found(kind, 90_000).is_empty());
+        }
+        assert_eq!(found("lost_drive", 90_000), ["storage: d-1 has lost the drive /kv/a (EIO), which cost 128 blocks"]);
+    }
+
+    #[test]
     fn every_ill_is_found_by_name() {
         assert_sick(|f| f.replicas[2].member = Err("gone".into()), "replicas: c-3 at h:1: gone");
         assert_sick(|f| f.gone.push("c-9".into()), "replicas: c-9 is no longer a replica");

@@ -54,6 +54,8 @@ pub(super) struct Drive {
     pub(super) adapter_failures: super::adapters::Failures,
     pub(super) spans: Spans,
     pub(super) storage: Storage,
+    /// The size of a block in storage, without its window pages.
+    pub(super) record_bytes: u64,
     pub(super) streams: StreamContext,
     pub(super) windows: Option<Windows>,
     pub(super) details: NodeDetails,
@@ -70,6 +72,9 @@ impl Drive {
     pub(super) async fn run(mut self, shutdown: Shutdown) -> Result<()> {
         let result =
             self.run_to_end(shutdown).await.inspect_err(|_| self.status.send_modify(|status| status.phase = Phase::Failed));
+        if result.is_ok() {
+            super::storage::metrics::log_unwritten(&self.node.tier_load(), self.record_bytes);
+        }
         // To close a link drops what waits on it.
         let drain = |link: Link| async move { link.drain(LAST_WORD_WAIT_MAX, "the node has stopped").await };
         self.links.into_values().map(drain).collect::<JoinSet<()>>().join_all().await;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
-use millrace_core::message::{Load, ModelIdentity};
+use millrace_core::message::{Load, LoadEnd, LoadSource, ModelIdentity};
 use millrace_net::lane::{PathStats, Paths};
 use parking_lot::Mutex;
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, exponential_buckets};
@@ -24,6 +24,7 @@ pub(super) struct Metrics {
     pub(super) overlapped_steps: IntCounter,
     pub(super) stopped_steps: IntCounter,
     pub(super) failures: IntCounterVec,
+    pub(super) short_load_tokens: IntCounterVec,
     pub(super) adapters: parking_lot::Mutex<millrace_core::message::AdapterLoad>,
     /// The data connections, once the node has its endpoint.
     pub(super) paths: OnceLock<Arc<Paths>>,
@@ -58,6 +59,7 @@ impl Metrics {
             )?,
             stopped_steps: IntCounter::new("fetch_stopped_steps_total", "Those of them that were discarded")?,
             failures,
+            short_load_tokens: short_load_tokens()?,
             paths: OnceLock::new(),
             adapters: parking_lot::Mutex::default(),
             running: AtomicU32::new(0),
@@ -77,6 +79,7 @@ impl Metrics {
             registry.register(Box::new(counter.clone()))?;
         }
         self.paths.get().into_iter().try_for_each(|paths| register_paths(registry, &paths.stats()))?;
+        registry.register(Box::new(self.short_load_tokens.clone()))?;
         registry.register(Box::new(self.failures.clone()))
     }
 
@@ -86,6 +89,18 @@ impl Metrics {
         crate::telemetry::vllm::register_adapters(registry, &[self.adapters.lock().clone()])?;
         self.vllm.register(registry, &pool)
     }
+}
+
+/// Every series exists from the start, so that its first increase shows.
+fn short_load_tokens() -> prometheus::Result<IntCounterVec> {
+    let help = "Prompt tokens that were computed because a load did not deliver them";
+    let tokens = IntCounterVec::new(Opts::new("cache_short_load_tokens_total", help), &["reason", "source"])?;
+    for end in LoadEnd::ALL {
+        for source in LoadSource::ALL {
+            tokens.with_label_values(&[end.as_str(), source.as_str()]).reset();
+        }
+    }
+    Ok(tokens)
 }
 
 fn register_paths(registry: &Registry, stats: &PathStats) -> prometheus::Result<()> {

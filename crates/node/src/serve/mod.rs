@@ -143,6 +143,7 @@ impl Config {
             name,
             began: Instant::now(),
             node,
+            record_bytes: storage.config.bare_record_bytes.unwrap_or(storage.config.record_bytes),
             storage: storage.start(&streams)?,
             events,
             links: HashMap::new(),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use millrace_core::batch::Batch;
 use millrace_core::engine::StepInput;
 use millrace_core::ids::AttemptId;
-use millrace_core::message::{FailKind, Finish, Frame, HandoverStats, Message, ModelIdentity, Ticket, TokenOut};
+use millrace_core::message::{FailKind, Finish, Frame, HandoverStats, Message, ModelIdentity, ShortLoad, Ticket, TokenOut};
 use millrace_core::node::{NodeInput, NodeOutput, Note};
 use millrace_core::speculate::SpeculationStats;
 
@@ -23,6 +23,7 @@ const SPECULATION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Observer {
     pub(super) metrics: Arc<Metrics>,
     page_bytes: u64,
+    block_tokens: u64,
     /// The attempts that the scheduler knows, and those that it has forgotten since the last [`Self::sweep`].
     attempts: HashMap<AttemptId, Attempt>,
     /// When each cache load began.
@@ -51,6 +52,7 @@ impl Observer {
         Self {
             metrics: Arc::new(Metrics::new(model)),
             page_bytes: model.layout.cell_bytes() as u64,
+            block_tokens: model.layout.block_tokens.into(),
             attempts: HashMap::new(),
             loads: BTreeMap::new(),
             speculation: None,
@@ -83,6 +85,9 @@ impl Observer {
             NodeOutput::Send(_, Frame::Message(message)) => self.sent(message),
             NodeOutput::Send(_, Frame::ScoredToken(scored)) => {
                 scored.draft.into_iter().for_each(|outcome| self.metrics.vllm.verified(outcome));
+                for short in &scored.short_loads {
+                    self.short_load(scored.token.attempt, short);
+                }
                 self.token(&scored.token)
             }
             NodeOutput::Send(_, Frame::OpenTransfer(open)) => Some(open.assignment.ticket.attempt),
@@ -221,6 +226,17 @@ impl Observer {
         vllm.finished(reason, token.index + 1, (now - attempt.arrived, decode));
         attempt.advance("decode", None, |_| {});
         None
+    }
+
+    fn short_load(&self, attempt: AttemptId, short: &ShortLoad) {
+        let reason = short.end().as_str();
+        let source = short.source().as_str();
+        let tokens = u64::from(short.blocks) * self.block_tokens;
+        self.metrics.short_load_tokens.with_label_values(&[reason, source]).inc_by(tokens);
+        let trace = self.attempts.get(&attempt).and_then(|attempt| attempt.trace);
+        let _scope = trace.map(|trace| trace.log_scope().entered());
+        let first_token = u64::from(short.first_block) * self.block_tokens;
+        tracing::info!(%attempt, reason, source, first_token, tokens, "a cache load fell short");
     }
 
     fn transferred(&mut self, stats: &HandoverStats) -> Option<AttemptId> {

@@ -115,6 +115,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.tier }} tier of {{ $labels.node }} is down."
+      - alert: MillraceDriveLost
+        expr: max by (job, node) (millrace_node_tier_lost_drives{job="millrace"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} has lost a drive of its disk tier."
       - alert: MillraceEngineStalled
         expr: max by (job, node) (millrace_node_engine_stalled_seconds{job="millrace"}) > 0
         for: 1m

@@ -3,11 +3,16 @@
 use serde_json::Value;
 
 use super::{Check, Findings, Topic};
+use crate::table::{list, text};
+
+/// A damaged file is a finding for this long after its node noticed it.
+const DAMAGE_AGE_MAX_S: u64 = 24 * 60 * 60;
 
 /// A cluster without storage tiers has no such check.
 pub(super) fn storage(findings: &Findings) -> Vec<Check> {
     let nodes = findings.cache.iter().filter_map(|cache| cache["nodes"].as_array()).flatten();
-    let tiers = nodes.flat_map(|node| ["disk", "shared"].map(|tier| (node["name"].as_str().unwrap_or("?"), tier, &node[tier])));
+    let tiers =
+        nodes.clone().flat_map(|node| ["disk", "shared"].map(|tier| (node["name"].as_str().unwrap_or("?"), tier, &node[tier])));
     let tiers: Vec<(&str, &str, &Value)> = tiers.filter(|(.., store)| store.is_object()).collect();
     if tiers.is_empty() {
         return Vec::new();
@@ -18,11 +23,50 @@ pub(super) fn storage(findings: &Findings) -> Vec<Check> {
             Some(error) => topic.bad(
                 format_args!("the {tier} tier of {node} is down: {error}"),
                 format_args!(
-                    "make --kv-{tier} writable and give it free space; the node serves without it and retries within 5 minutes"
+                    "check that --kv-{tier} is mounted, responds and is writable; the node serves without it and retries within 5 minutes"
                 ),
             ),
             None => topic.warn(format_args!("the {tier} tier of {node} is still opening"), "wait; if this stays, check its mount"),
         }
     }
+    for node in nodes {
+        for fault in list(&node["storage_faults"]) {
+            add_fault(&mut topic, &text(&node["name"]), fault);
+        }
+    }
     topic.or_ok(format_args!("{0} of {0} tiers are up", tiers.len()))
+}
+
+fn add_fault(topic: &mut Topic, node: &str, fault: &Value) {
+    let path = text(&fault["path"]);
+    let error = fault["error"].as_str().map(|error| format!(" ({error})")).unwrap_or_default();
+    let loss = match fault["blocks"].as_u64().unwrap_or(0) {
+        0 => String::new(),
+        1 => ", which cost 1 block".into(),
+        blocks => format!(", which cost {blocks} blocks"),
+    };
+    let kind = fault["kind"].as_str().unwrap_or_default();
+    if kind == "lost_drive" {
+        topic.bad(
+            format_args!("{node} has lost the drive {path}{error}{loss}"),
+            "mount or replace the drive and make it writable; the node uses it again without a restart",
+        );
+        return;
+    }
+    let age_s = fault["age_s"].as_u64().unwrap_or(0);
+    if age_s > DAMAGE_AGE_MAX_S {
+        return;
+    }
+    let (state, advice) = match kind {
+        "cut" => ("cut short", "unless the machine lost power, look for a program that changes these files"),
+        "missing" => ("missing", "look for a program that deletes these files, such as a cleaner of temporary files"),
+        "unreadable" => ("unreadable", "check the file's permissions, and the kernel's log for errors of its drive"),
+        "corrupt" => ("corrupt", "unless the machine lost power, check the health of the drive"),
+        _ => ("damaged", "see the node's log"),
+    };
+    let tier = text(&fault["tier"]);
+    topic.warn(
+        format_args!("{node} found the file {path} of its {tier} tier {state}{error} {} min ago{loss}", age_s / 60),
+        format_args!("{advice}; the node computes and stores the blocks again when they are needed"),
+    );
 }
