@@ -29,6 +29,8 @@ run.data-parallel = $(call script,data_parallel)
 about.disk = a node with up to 30 million blocks on its disk, and its disk rates beside fio's (needs fio; writes 7 GB)
 run.disk = cargo build --release --example fill_disk && \
 	$(call script,disk,--fill "$(release)/examples/fill_disk" --model '$(demo_model)')
+about.dozen = the history that twelve long agent sessions compute again, on real processes with full pools and storage
+run.dozen = $(call script,dozen,--out "$(target_dir)/dozen")
 about.draft-head = decode steps with an MTP head against plain ones, on a random model of 1B parameters (writes 2.6 GB)
 run.draft-head = $(call example,draft_head,$(DRAFT_HEAD_ARGS))
 about.engines = our engine beside vLLM, llama.cpp and OpenVINO on SmolLM2-1.7B (MODEL=; installs 28 GB once)
@@ -120,7 +122,7 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 
 cached: bench-cached
 
-$(addprefix bench-,cache-curve cuda-capacity data-parallel disk engines goodput images isolation memory migration mock-cluster parallel): programs
+$(addprefix bench-,cache-curve cuda-capacity data-parallel disk dozen engines goodput images isolation memory migration mock-cluster parallel): programs
 $(addprefix bench-,mock-sessions responses roles scale shared-host speculation tiers tracing turns wan weights): programs
 $(addprefix bench-,disk draft-head goodput lora matmul sparse sweep turns): setup
 $(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4

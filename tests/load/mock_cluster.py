@@ -39,11 +39,12 @@ def run(*words: object) -> None:
     subprocess.run(list(map(str, words)), stdout=subprocess.DEVNULL, check=True)
 
 
-def write_model(folder: Path) -> None:
+def write_model(folder: Path, context: int = 131072) -> None:
     """The tiny model with smaller heads and a long context. The mock engine never reads its weights."""
     folder.mkdir()
     config = json.loads((TINY / "config.json").read_text())
-    (folder / "config.json").write_text(json.dumps({**config, "head_dim": HEAD_DIM, "max_position_embeddings": 131072}))
+    config.update(head_dim=HEAD_DIM, max_position_embeddings=context)
+    (folder / "config.json").write_text(json.dumps(config))
     weights = (TINY / "model.safetensors").read_bytes()
     tensors = json.loads(weights[8 : 8 + struct.unpack_from("<Q", weights)[0]])
     tensors.pop("__metadata__", None)
