@@ -56,7 +56,8 @@ GROUPS = (
     clusters(
         "KV",
         "handover kv_port migration pressure relay tiers zones",
-        f"{NODE} crates/core/src/tier* crates/core/src/transfer* crates/net crates/control/src/migrate*",
+        f"{NODE} crates/core/src/tier* crates/core/src/transfer* crates/net crates/control/src/migrate* "
+        "crates/storage crates/core/src/route* tests/load/dozen.py tests/load/mock_* tests/harness",
     ),
     clusters(
         "routing",

@@ -3,8 +3,16 @@
 //! The mock engine's tokens depend on every byte of KV, so an answer equal to an uncached one shows that the right bytes were loaded.
 #![allow(clippy::unwrap_used)]
 
+#[path = "tiers/damage.rs"]
+mod damage;
+#[path = "tiers/histories.rs"]
+mod histories;
+#[path = "tiers/rig.rs"]
+pub mod rig;
 #[path = "tiers/runs.rs"]
 mod runs;
+#[path = "tiers/stops.rs"]
+mod stops;
 #[path = "tiers/trouble.rs"]
 mod trouble;
 #[path = "tiers/weights.rs"]

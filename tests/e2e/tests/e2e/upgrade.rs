@@ -11,6 +11,9 @@ use millrace_e2e::{WAIT_MAX, eventually, prompt, repository, tiny_model, turns};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use crate::e2e::tiers::rig::{Rig, history};
+use crate::e2e::tiers::{cached, hits};
+
 /// Runs the check in `tests/data/released/COMMIT`.
 async fn check_release(commit: &str, args: &[&str]) {
     let _turn = turns::shared().await;
@@ -69,6 +72,60 @@ async fn a_cluster_rolls_from_protocol_3() {
 #[ignore = "needs the binaries of a release: make test-upgrade PREVIOUS=directory"]
 async fn a_cluster_rolls_from_the_previous_release() {
     roll_from(released).await;
+}
+
+/// One node is upgraded, and each serves the other's histories: by a fetch from its pool or its disk, and through shared storage.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the binaries of a release: make test-upgrade PREVIOUS=directory"]
+async fn one_shared_store_rolls_from_the_previous_release() {
+    const NODES: [&str; 2] = ["decode-1", "decode-2"];
+    /// Two runs, and some blocks that shared storage keeps as single files.
+    const TOKENS: usize = 4400;
+    let version = released("decode-node").arg("--version").output().await.unwrap();
+    let version = String::from_utf8(version.stdout).unwrap();
+    if [" 0.1.", " 0.2.", " 0.3."].iter().any(|older| version.contains(older)) {
+        return eprintln!("left out: {} reads no runs on shared storage", version.trim());
+    }
+    let flags = |node| format!("--checksum-engine 100 --kv-blocks 2000 --kv-write-delay 30 --kv-disk {node} --kv-shared shared");
+    let mut rig = Rig::mock_with(released).await;
+    for node in NODES {
+        rig.add(node, &flags(node)).await;
+    }
+    let mut histories = vec![history(0, TOKENS)];
+    rig.ask_on(NODES[1], &histories[0]).await;
+    rig.launcher = current;
+    rig.restart(NODES[1]).await;
+    assert_eq!(hits(&rig.ask_on(NODES[1], &histories[0]).await, "disk"), TOKENS as u64);
+
+    for (holder, asker, holders_release) in [(NODES[0], NODES[1], released as fn(&str) -> Command), (NODES[1], NODES[0], current)] {
+        let [in_pool, on_disk, in_store] = [0, 1, 2].map(|number| history(histories.len() + number, TOKENS));
+        rig.launcher = holders_release;
+        rig.ask_on(holder, &in_store).await;
+        rig.stop(holder).await;
+        std::fs::remove_dir_all(rig.path(holder)).unwrap();
+        rig.start(holder).await;
+        assert_eq!(hits(&rig.ask_on(asker, &in_store).await, "shared"), TOKENS as u64, "written by {holder}");
+
+        rig.ask_on(holder, &on_disk).await;
+        rig.restart(holder).await;
+        rig.ask_on(holder, &in_pool).await;
+        for tokens in [&in_pool, &on_disk] {
+            let fetched = rig.ask_on(asker, tokens).await;
+            assert!(cached(&fetched) == TOKENS as u64 && hits(&fetched, "peer") > 0, "from {holder}: {}", fetched.timings);
+        }
+        histories.extend([in_pool, on_disk, in_store]);
+    }
+
+    rig.launcher = current;
+    rig.restart_coordinator().await;
+    for node in NODES {
+        rig.stop(node).await;
+        std::fs::remove_dir_all(rig.path(node)).unwrap();
+        rig.start(node).await;
+    }
+    for tokens in &histories {
+        assert_eq!(hits(&rig.ask_on(NODES[0], tokens).await, "shared"), TOKENS as u64);
+    }
 }
 
 fn released(program: &str) -> Command {

@@ -8,10 +8,8 @@ const EDQUOT: &str = "122";
 /// Sends twelve prompts of 25 records to a tier that has room for 96.
 async fn a_full_tier_keeps_the_newest(tier: &str, errno: &str) {
     let scratch = tempfile::tempdir().unwrap();
-    let (shim, shared) = (scratch.path().join("small_disk.so"), scratch.path().join("shared"));
-    let source = millrace_e2e::repository().join("tests/e2e/tests/e2e/tiers/small_disk.c");
-    let built = std::process::Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&shim, &source]).arg("-ldl").status();
-    assert!(built.unwrap().success());
+    let shim = rig::build_shim("small_disk", scratch.path());
+    let shared = scratch.path().join("shared");
     let env = [("LD_PRELOAD", shim.to_str().unwrap()), ("TEST_BYTES", "1580000"), ("TEST_ERRNO", errno)];
     let env = env.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
     let size = format!("--kv-{tier}-size");

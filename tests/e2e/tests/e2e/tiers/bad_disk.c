@@ -1,0 +1,47 @@
+// Preloaded into a node: its KV files are written at TEST_WRITE_BYTES_PER_S, if that is set. And every read of the file that the
+// path TEST_UNREADABLE is a hard link to fails with EIO, as a bad sector does. A file that replaces that one is readable.
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+static void delay(int fd, size_t count) {
+    const char *rate = getenv("TEST_WRITE_BYTES_PER_S");
+    if (!rate || count < 4096) return;
+    char link[64], path[4096];
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    ssize_t length = readlink(link, path, sizeof path - 1);
+    path[length < 0 ? 0 : length] = 0;
+    if (strstr(path, "-v1/")) usleep(count * 1000000 / atol(rate));
+}
+
+static int is_unreadable(int fd) {
+    const char *link = getenv("TEST_UNREADABLE");
+    struct stat bad, own;
+    return link && fstat(fd, &own) == 0 && S_ISREG(own.st_mode) && stat(link, &bad) == 0 && bad.st_dev == own.st_dev &&
+           bad.st_ino == own.st_ino;
+}
+
+ssize_t write(int fd, const void *bytes, size_t count) {
+    delay(fd, count);
+    return ((ssize_t(*)(int, const void *, size_t))dlsym(RTLD_NEXT, "write"))(fd, bytes, count);
+}
+
+ssize_t pwrite64(int fd, const void *bytes, size_t count, off64_t offset) {
+    delay(fd, count);
+    return ((ssize_t(*)(int, const void *, size_t, off64_t))dlsym(RTLD_NEXT, "pwrite64"))(fd, bytes, count, offset);
+}
+
+ssize_t read(int fd, void *bytes, size_t count) {
+    if (is_unreadable(fd)) return errno = EIO, -1;
+    return ((ssize_t(*)(int, void *, size_t))dlsym(RTLD_NEXT, "read"))(fd, bytes, count);
+}
+
+ssize_t pread64(int fd, void *bytes, size_t count, off64_t offset) {
+    if (is_unreadable(fd)) return errno = EIO, -1;
+    return ((ssize_t(*)(int, void *, size_t, off64_t))dlsym(RTLD_NEXT, "pread64"))(fd, bytes, count, offset);
+}

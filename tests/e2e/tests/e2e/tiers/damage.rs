@@ -1,0 +1,247 @@
+//! A damaged file costs its own blocks, and a lost drive its own files. The log, the metrics and `doctor` name each.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use super::rig::{Rig, Setup, build_shim, history};
+use super::*;
+use crate::fixtures::files;
+
+const HOLDER: &str = "decode-1";
+const ASKER: &str = "decode-2";
+const RUN_TOKENS: u64 = 128 * 16;
+const HISTORY_TOKENS: u64 = 4 * RUN_TOKENS;
+/// Where a record's header has its parent's hash.
+const PARENT: Range<usize> = 80..96;
+/// A hard link to the file that `bad_disk.c` makes unreadable.
+const UNREADABLE: &str = "unreadable";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Damage {
+    Cut,
+    Deleted,
+    Unreadable,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Moment {
+    Running,
+    Stopped,
+}
+
+impl Damage {
+    fn apply(self, rig: &Rig, file: &Path) {
+        match self {
+            Self::Cut => fs::File::options().write(true).open(file).unwrap().set_len(file.metadata().unwrap().len() / 2).unwrap(),
+            Self::Deleted => fs::remove_file(file).unwrap(),
+            Self::Unreadable => {
+                _ = fs::remove_file(rig.path(UNREADABLE));
+                fs::hard_link(file, rig.path(UNREADABLE)).unwrap();
+            }
+        }
+    }
+
+    /// Its `kind` in the log.
+    fn kind(self) -> &'static str {
+        match self {
+            Self::Cut => "cut",
+            Self::Deleted => "missing",
+            Self::Unreadable => "unreadable",
+        }
+    }
+}
+
+/// The second run of the one chain that these files hold.
+fn second_run(chain: impl IntoIterator<Item = PathBuf>) -> PathBuf {
+    let mut runs = Vec::new();
+    for path in chain.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "kv")) {
+        let bytes = fs::read(&path).unwrap();
+        if bytes[bytes.len() - 17..].starts_with(b"MILLRUN") {
+            runs.push((path, bytes));
+        }
+    }
+    let (_, first) = runs.iter().find(|(_, bytes)| bytes[PARENT] == [0; 16]).unwrap();
+    // The trailer's last hash is followed by 25 bytes.
+    let last_hash = &first[first.len() - 41..][..16];
+    runs.iter().find(|(_, bytes)| bytes[PARENT] == *last_hash).unwrap().0.clone()
+}
+
+/// Waits until the node's log, its counter and `doctor` have the file.
+async fn assert_named(rig: &Rig, node: &str, file: &Path, damage: Damage) {
+    let name = file.file_name().unwrap().to_str().unwrap();
+    let log = rig.log(node);
+    let lines: Vec<&str> = log.lines().filter(|line| line.contains("KV records are lost")).collect();
+    assert!(lines.len() == 1 && lines[0].contains(name) && lines[0].contains(damage.kind()), "{name} is {damage:?}: {log}");
+    rig.until_metric(node, "tier_damaged_files_total", |count| count == 1).await;
+    rig.until_doctor(|findings| findings.lines().any(|line| line.starts_with(node) && line.contains(name))).await;
+}
+
+/// Stores a history on the holder for each case, damages its second run, and asks `asker` for it.
+async fn each_damage_costs_one_file(storage: &str, asker: &str) {
+    let mut rig = Rig::mock().await;
+    rig.env.push(("LD_PRELOAD", build_shim("bad_disk", &rig.path("")).display().to_string()));
+    rig.env.push(("TEST_UNREADABLE", UNREADABLE.into()));
+    let flags = "--checksum-engine 100 --kv-blocks 2000 --kv-write-delay 30";
+    rig.add(HOLDER, &format!("{flags} {storage} store")).await;
+    if asker != HOLDER {
+        rig.add(asker, flags).await;
+    }
+    let damages = [Damage::Cut, Damage::Deleted, Damage::Unreadable];
+    let cases = [Moment::Running, Moment::Stopped].into_iter().flat_map(|moment| damages.map(|damage| (moment, damage)));
+    for (number, (moment, damage)) in cases.enumerate() {
+        println!("{storage}, {moment:?}, {damage:?}");
+        let tokens = history(number, HISTORY_TOKENS as usize);
+        let earlier = BTreeSet::from_iter(files(&rig.path("store")));
+        rig.ask_on(HOLDER, &tokens).await;
+        rig.stop(HOLDER).await;
+        let file = second_run(files(&rig.path("store")).into_iter().filter(|file| !earlier.contains(file)));
+        if moment == Moment::Stopped {
+            damage.apply(&rig, &file);
+        }
+        rig.start(HOLDER).await;
+        if moment == Moment::Running {
+            damage.apply(&rig, &file);
+        }
+
+        let answer = rig.ask_on(asker, &tokens).await;
+        let computed = HISTORY_TOKENS - cached(&answer);
+        assert!((RUN_TOKENS / 2..=RUN_TOKENS).contains(&computed), "{computed} tokens were computed: {}", answer.timings);
+        assert_named(&rig, HOLDER, &file, damage).await;
+        if moment == Moment::Running {
+            assert_eq!(rig.metric(asker, "cache_short_load_tokens_total", "reason=\"damaged\"").await, computed);
+            assert!(rig.log(asker).contains("a cache load fell short"));
+        }
+
+        // The holder writes the gap again once it has those blocks.
+        rig.ask_on(HOLDER, &tokens).await;
+        if asker != HOLDER {
+            rig.restart(asker).await;
+        }
+        rig.restart(HOLDER).await;
+        assert_eq!(cached(&rig.ask_on(HOLDER, &tokens).await), HISTORY_TOKENS, "after the repair");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_file_on_a_disk_costs_only_its_blocks() {
+    each_damage_costs_one_file("--kv-disk", HOLDER).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_file_on_a_holders_disk_costs_only_its_blocks() {
+    each_damage_costs_one_file("--kv-disk", ASKER).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_file_on_shared_storage_costs_only_its_blocks() {
+    each_damage_costs_one_file("--kv-shared", HOLDER).await;
+}
+
+/// Deletes the second of three runs on each node of a cluster that computes `model`. Returns the tokens that were computed again.
+async fn computed_after_a_gap(model: &'static str, nodes: &[&str]) -> u64 {
+    const TOKENS: u64 = 2 * RUN_TOKENS + 400;
+    let mut rig = Rig::new(Setup { model, dtype: "f32", route: if nodes.len() > 1 { "split" } else { "auto" } }).await;
+    for node in nodes {
+        rig.add(node, &format!("--kv-cache-size 64MiB --kv-write-delay 30 --kv-disk {node}")).await;
+    }
+    let tokens = history(1, TOKENS as usize);
+    assert_eq!(cached(&rig.ask(&tokens).await), 0);
+    for node in nodes {
+        rig.stop(node).await;
+    }
+    let mut deleted = Vec::new();
+    for node in nodes {
+        rig.start(node).await;
+        let file = second_run(files(&rig.path(node)));
+        Damage::Deleted.apply(&rig, &file);
+        deleted.push(file);
+    }
+    let answer = rig.ask(&tokens).await;
+    assert_eq!(answer.timings["handover"].is_object(), nodes.len() > 1, "{}", answer.timings);
+    assert_named(&rig, nodes[0], &deleted[0], Damage::Deleted).await;
+    assert_eq!(cached(&rig.ask(&tokens).await), TOKENS, "{model}");
+    TOKENS - cached(&answer)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_real_engine_computes_a_gap_and_keeps_its_tokens() {
+    for nodes in [&["decode-1"][..], &["prefill-1", "decode-1"]] {
+        assert_eq!(computed_after_a_gap("tiny-llama-gqa-tied", nodes).await, RUN_TOKENS);
+        // These have no window or state at the start of the gap, and compute from the last place that has one.
+        for model in ["tiny-gemma3", "tiny-lfm2"] {
+            assert!(computed_after_a_gap(model, nodes).await >= RUN_TOKENS, "{model}");
+        }
+    }
+}
+
+/// Prompts of one run each, by whether the drive `b` has it.
+#[derive(Default)]
+struct Spread {
+    on_b: Vec<Vec<u32>>,
+    elsewhere: Vec<Vec<u32>>,
+}
+
+impl Spread {
+    /// Stores prompts until each list has three.
+    async fn store(rig: &Rig, key: Option<http::Header>, first_number: usize) -> Self {
+        let mut spread = Self::default();
+        for number in first_number..first_number + 90 {
+            let tokens = history(number, 64);
+            let all = records(&rig.path("drives")).len();
+            let on_b = records(&rig.path("drives/b")).len();
+            rig.ask_as(key.clone(), &tokens).await;
+            stored(&rig.path("drives"), all + 4).await;
+            if records(&rig.path("drives/b")).len() > on_b {
+                spread.on_b.push(tokens);
+            } else {
+                spread.elsewhere.push(tokens);
+            }
+            if spread.on_b.len().min(spread.elsewhere.len()) >= 3 {
+                return spread;
+            }
+        }
+        panic!("{} of 90 runs went to the drive b", spread.on_b.len())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_drive_leaves_the_others_serving_and_is_used_again() {
+    let mut rig = Rig::mock().await;
+    let drives = "--kv-disk drives/a --kv-extra-disk drives/b --kv-extra-disk drives/c";
+    rig.add(HOLDER, &format!("--checksum-engine 1000 --kv-blocks 2000 {drives}")).await;
+    Spread::store(&rig, rig.tenant("acme").await, 0).await;
+    let acmes = files(&rig.path("drives/b")).into_iter().filter(|file| file.extension().is_some_and(|extension| extension == "kv"));
+    let acmes: Vec<PathBuf> = acmes.collect();
+    let spread = Spread::store(&rig, None, 0).await;
+    rig.restart(HOLDER).await;
+
+    fs::rename(rig.path("drives/b"), rig.path("away")).unwrap();
+    fs::write(rig.path("drives/b"), "not a directory").unwrap();
+    for (moment, lost) in [Moment::Running, Moment::Stopped].into_iter().zip(&spread.on_b) {
+        if moment == Moment::Stopped {
+            rig.restart(HOLDER).await;
+        }
+        assert_eq!(cached(&rig.ask(lost).await), 0, "{moment:?}");
+        for tokens in &spread.elsewhere {
+            assert_eq!(hits(&rig.ask(tokens).await, "disk"), 64, "{moment:?}");
+        }
+        rig.until_metric(HOLDER, "tier_lost_drives", |drives| drives == 1).await;
+        rig.until_doctor(|findings| findings.contains("decode-1 has lost the drive") && findings.contains("drives/b")).await;
+        assert!(rig.log(HOLDER).lines().any(|line| line.contains("lost_drive") && line.contains("drives/b")), "{moment:?}");
+        assert_eq!(rig.metric(HOLDER, "tier_up", "").await, 1);
+    }
+
+    rig.ctl("tenants delete acme --yes").await;
+    fs::remove_file(rig.path("drives/b")).unwrap();
+    fs::rename(rig.path("away"), rig.path("drives/b")).unwrap();
+    rig.until_metric(HOLDER, "tier_lost_drives", |drives| drives == 0).await;
+    rig.until_doctor(|findings| findings == "1 of 1 tiers are up").await;
+    eventually("the deleted tenant's files leave the drive", WAIT_MAX, async || {
+        acmes.iter().find(|file| file.exists()).map_or(Ok(()), |file| Err(file.display().to_string()))
+    })
+    .await;
+    assert_eq!(hits(&rig.ask_on(HOLDER, &spread.on_b[2]).await, "disk"), 64);
+    rig.until_metric(HOLDER, "tier_unwritten_blocks", |blocks| blocks == 0).await;
+    Spread::store(&rig, None, 100).await;
+}
