@@ -52,8 +52,19 @@ impl Damage {
     }
 }
 
+struct Run {
+    file: PathBuf,
+    last_block: String,
+}
+
+impl Run {
+    fn file_name(&self) -> &str {
+        self.file.file_name().unwrap().to_str().unwrap()
+    }
+}
+
 /// The second run of the one chain that these files hold.
-fn second_run(chain: impl IntoIterator<Item = PathBuf>) -> PathBuf {
+fn second_run(chain: impl IntoIterator<Item = PathBuf>) -> Run {
     let mut runs = Vec::new();
     for path in chain.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "kv")) {
         let bytes = fs::read(&path).unwrap();
@@ -62,14 +73,17 @@ fn second_run(chain: impl IntoIterator<Item = PathBuf>) -> PathBuf {
         }
     }
     let (_, first) = runs.iter().find(|(_, bytes)| bytes[PARENT] == [0; 16]).unwrap();
-    // The trailer's last hash is followed by 25 bytes.
-    let last_hash = &first[first.len() - 41..][..16];
-    runs.iter().find(|(_, bytes)| bytes[PARENT] == *last_hash).unwrap().0.clone()
+    let (file, second) = runs.iter().find(|(_, bytes)| bytes[PARENT] == last_hash(first)).unwrap();
+    Run { file: file.clone(), last_block: format!("{:032x}", u128::from_le_bytes(last_hash(second))) }
 }
 
-/// Waits until the node's log, its counter and `doctor` have the file.
-async fn assert_named(rig: &Rig, node: &str, file: &Path, damage: Damage) {
-    let name = file.file_name().unwrap().to_str().unwrap();
+/// The last hash in a run's trailer, which 25 bytes follow.
+fn last_hash(run: &[u8]) -> [u8; 16] {
+    run[run.len() - 41..][..16].try_into().unwrap()
+}
+
+/// Waits until the node's log, its counter and `doctor` have the file, whose description contains `name`.
+async fn assert_named(rig: &Rig, node: &str, name: &str, damage: Damage) {
     let log = rig.log(node);
     let lines: Vec<&str> = log.lines().filter(|line| line.contains("KV records are lost")).collect();
     assert!(lines.len() == 1 && lines[0].contains(name) && lines[0].contains(damage.kind()), "{name} is {damage:?}: {log}");
@@ -82,8 +96,8 @@ async fn each_damage_costs_one_file(storage: &str, asker: &str) {
     let mut rig = Rig::mock().await;
     rig.env.push(("LD_PRELOAD", build_shim("bad_disk", &rig.path("")).display().to_string()));
     rig.env.push(("TEST_UNREADABLE", UNREADABLE.into()));
-    let flags = "--checksum-engine 100 --kv-blocks 2000 --kv-write-delay 30";
-    rig.add(HOLDER, &format!("{flags} {storage} store")).await;
+    let flags = "--checksum-engine 100 --kv-blocks 2000";
+    rig.add(HOLDER, &format!("{flags} --kv-write-delay 30 {storage} store")).await;
     if asker != HOLDER {
         rig.add(asker, flags).await;
     }
@@ -95,19 +109,21 @@ async fn each_damage_costs_one_file(storage: &str, asker: &str) {
         let earlier = BTreeSet::from_iter(files(&rig.path("store")));
         rig.ask_on(HOLDER, &tokens).await;
         rig.stop(HOLDER).await;
-        let file = second_run(files(&rig.path("store")).into_iter().filter(|file| !earlier.contains(file)));
+        let run = second_run(files(&rig.path("store")).into_iter().filter(|file| !earlier.contains(file)));
         if moment == Moment::Stopped {
-            damage.apply(&rig, &file);
+            damage.apply(&rig, &run.file);
         }
         rig.start(HOLDER).await;
         if moment == Moment::Running {
-            damage.apply(&rig, &file);
+            damage.apply(&rig, &run.file);
         }
 
         let answer = rig.ask_on(asker, &tokens).await;
         let computed = HISTORY_TOKENS - cached(&answer);
         assert!((RUN_TOKENS / 2..=RUN_TOKENS).contains(&computed), "{computed} tokens were computed: {}", answer.timings);
-        assert_named(&rig, HOLDER, &file, damage).await;
+        // A node that has never listed a file knows only the block that the next file continues.
+        let is_unlisted = damage == Damage::Deleted && (moment == Moment::Stopped || storage == "--kv-shared");
+        assert_named(&rig, HOLDER, if is_unlisted { &run.last_block } else { run.file_name() }, damage).await;
         if moment == Moment::Running {
             assert_eq!(rig.metric(asker, "cache_short_load_tokens_total", "reason=\"damaged\"").await, computed);
             assert!(rig.log(asker).contains("a cache load fell short"));
@@ -153,13 +169,13 @@ async fn computed_after_a_gap(model: &'static str, nodes: &[&str]) -> u64 {
     let mut deleted = Vec::new();
     for node in nodes {
         rig.start(node).await;
-        let file = second_run(files(&rig.path(node)));
-        Damage::Deleted.apply(&rig, &file);
-        deleted.push(file);
+        let run = second_run(files(&rig.path(node)));
+        Damage::Deleted.apply(&rig, &run.file);
+        deleted.push(run);
     }
     let answer = rig.ask(&tokens).await;
     assert_eq!(answer.timings["handover"].is_object(), nodes.len() > 1, "{}", answer.timings);
-    assert_named(&rig, nodes[0], &deleted[0], Damage::Deleted).await;
+    assert_named(&rig, nodes[0], deleted[0].file_name(), Damage::Deleted).await;
     assert_eq!(cached(&rig.ask(&tokens).await), TOKENS, "{model}");
     TOKENS - cached(&answer)
 }
