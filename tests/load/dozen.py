@@ -210,11 +210,15 @@ def whole_blocks(tokens: int) -> int:
 
 def describe_loss(turn: Turn) -> str:
     lines = [f"  {turn.name} lost {turn.lost_tokens} of {turn.known_tokens} tokens"]
+    if miss := turn.reply["millrace"].get("cache_miss"):
+        lines.append(f"    the gateway says: {miss['explanation']}")
     for attempt in turn.attempts:
         lines.append(f"    prefill on {attempt['prefill']}, decode on {attempt['decode']}: {attempt['outcome']}")
         lines.append(f"    cached: {json.dumps(attempt['cached'])}")
         plan = {name: value for name, value in attempt["routing"].items() if name != "alternatives"}
         lines.append(f"    plan: {json.dumps(plan)}")
+        others = {(other["prefill"], other["cost"]["prefill_us"]) for other in attempt["routing"]["alternatives"]}
+        lines.append(f"    other prefill nodes, with their predicted microseconds: {sorted(others)}")
     return "\n".join(lines)
 
 
