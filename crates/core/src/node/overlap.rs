@@ -35,12 +35,6 @@ impl Node {
         self.tiers.overlaps = self.layout.layers > 1 && !has_device_windows;
     }
 
-    /// The steps that began beside a load and went on after it, since the start.
-    #[must_use]
-    pub const fn overlapped_steps(&self) -> u64 {
-        self.tiers.overlapped_steps
-    }
-
     /// Called in each turn in which no ordinary step begins.
     pub(super) fn turn_overlap(&mut self) {
         let Some(overlap) = &mut self.tiers.overlap else { return self.begin_overlap() };
@@ -86,7 +80,6 @@ impl Node {
             self.stop_overlap(load);
             return self.batch.loaded(load, blocks, after);
         };
-        self.tiers.overlapped_steps += 1;
         self.batch.adopt_step(self.now, load, overlap.blocks);
         self.effects.push_back(NodeOutput::LimitLayers(u16::MAX));
         self.follow_layers(&overlap.step);

@@ -36,7 +36,6 @@ pub(super) struct Tiers {
     /// The pages that such a step may touch beyond the one that it is allowed.
     pub(super) pages_ahead: u16,
     pub(super) overlap: Option<Overlap>,
-    pub(super) overlapped_steps: u64,
     pub(super) serving: Serving,
     pub(super) succession: Succession,
     /// What each attempt has loaded, until its first token.

@@ -178,7 +178,6 @@ impl Drive {
             phase,
             load,
             tiers: self.node.tier_load(),
-            overlapped_steps: self.node.overlapped_steps(),
             pool: self.node.batch().pool_stats(),
             device: self.node.batch().device_stats().map(|(report, active_blocks)| (report.clone(), active_blocks)),
             speculation: self.node.batch().speculation_stats(),

@@ -61,7 +61,6 @@ pub(super) struct Status {
     pub(super) phase: Phase,
     pub(super) load: Load,
     pub(super) tiers: TierLoad,
-    pub(super) overlapped_steps: u64,
     /// On a GPU: its pool, and the blocks that admitted sequences need there.
     pub(super) device: Option<(DeviceReport, u32)>,
     pub(super) tokens_late_by_offload: u64,
@@ -135,9 +134,6 @@ impl NodeProbe {
             blocks.with_label_values(&[state]).set(count.into());
         }
         registry.register(Box::new(blocks))?;
-        let overlapped = IntCounter::new("overlapped_steps_total", "Prefill steps that ran while their history was still loading")?;
-        overlapped.inc_by(self.status.borrow().overlapped_steps);
-        registry.register(Box::new(overlapped))?;
         let tiers = self.status.borrow().tiers.clone();
         super::storage::metrics::register(&registry, &tiers)?;
         Ok(registry.gather())

@@ -273,27 +273,6 @@ async fn a_history_comes_back_from_a_peer_and_from_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_tokens_are_computed_while_a_history_with_windows_or_states_loads() {
-    for (name, tier) in [("tiny-gemma3", "disk"), ("tiny-qwen3-5", "shared")] {
-        let shared = tempfile::tempdir().unwrap();
-        let storage = if tier == "disk" { ["--kv-disk-size", "256MiB"] } else { ["--kv-shared", shared.path().to_str().unwrap()] };
-        // Only large records are read in slices.
-        let large = ["--block-size", "256", "--hf-overrides", r#"{"max_position_embeddings":8192}"#, "--kv-cache-size", "64MiB"];
-        let flags = [&storage[..], &large, &["--kv-read-rate", "2MB"]].concat();
-        let mut cluster = Cluster::start_with(Plan { prefill: 0, route: "auto", ..plan(name, 0) }, &flags).await;
-        let history = other_prompt(1, 4100);
-        ask(&cluster, &history, 4, "").await;
-        cluster.restart().await;
-        cluster.rests().await;
-        let turn = [history, other_prompt(2, 300)].concat();
-        let loaded = ask(&cluster, &turn, 8, "").await;
-        assert_eq!((hits(&loaded, tier), &loaded.ids), (4096, &ask(&cluster, &turn, 8, "uncached").await.ids), "{name}");
-        let node = cluster.file().members.iter().find(|member| member.name == "decode-1").and_then(|member| member.http).unwrap();
-        assert_eq!(http::metric(node, "millrace_node_overlapped_steps_total", "").await, Ok(1.0), "{name}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_peer_of_protocol_2_gets_every_page() {
     let name = "tiny-gemma3";
     let cluster = Cluster::start(Plan { env: vec![("MILLRACE_PROTOCOL_MAX".into(), "2".into())], ..plan(name, 32) }).await;

@@ -157,7 +157,8 @@ async fn a_damaged_file_on_shared_storage_costs_only_its_blocks() {
 /// Deletes the second of three runs on each node of a cluster that computes `model`. Returns the tokens that were computed again.
 async fn computed_after_a_gap(model: &'static str, nodes: &[&str]) -> u64 {
     const TOKENS: u64 = 2 * RUN_TOKENS + 400;
-    let mut rig = Rig::new(Setup { model, dtype: "f32", route: if nodes.len() > 1 { "split" } else { "auto" } }).await;
+    let mut rig =
+        Rig::new(Setup { model, dtype: "f32", route: if nodes.len() > 1 { "split" } else { "auto" }, block_size: "16" }).await;
     for node in nodes {
         rig.add(node, &format!("--kv-cache-size 64MiB --kv-write-delay 30 --kv-disk {node}")).await;
     }

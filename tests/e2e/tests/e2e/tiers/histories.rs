@@ -2,7 +2,7 @@
 
 use millrace_e2e::{repository, turns};
 
-use super::rig::{Rig, history};
+use super::rig::{Rig, Setup, history};
 use super::*;
 
 const FIRST: &str = "decode-1";
@@ -90,6 +90,23 @@ async fn deleting_other_tenants_does_not_end_a_load() {
     let (loaded, ()) = tokio::join!(rig.ask(&tokens), delete);
     assert_eq!(hits(&loaded, "disk"), 8000);
     rig.until("cache stat", |stat| stat["nodes"][0]["disk"]["blocks"] == 500).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_tokens_are_computed_while_a_history_with_windows_or_states_loads() {
+    for (model, tier) in [("tiny-gemma3", "disk"), ("tiny-qwen3-5", "shared")] {
+        // Only large records are read in slices.
+        let mut rig = Rig::new(Setup { model, dtype: "f32", route: "auto", block_size: "256" }).await;
+        rig.add(FIRST, &format!("--kv-cache-size 64MiB --kv-{tier} kv --kv-read-rate 2MB")).await;
+        let stored = history(1, 4096);
+        rig.ask(&stored).await;
+        rig.restart(FIRST).await;
+        let turn = [stored, prompt(2, 300)].concat();
+        let loaded = rig.ask(&turn).await;
+        assert_eq!((hits(&loaded, tier), &loaded.ids), (4096, &rig.ask_uncached(&turn).await.ids), "{model}");
+        assert_eq!(rig.metric(FIRST, "fetch_overlapped_steps_total", "").await, 1, "{model}");
+        assert_eq!(rig.metric(FIRST, "fetch_stopped_steps_total", "").await, 0, "{model}");
+    }
 }
 
 /// Runs `tests/load/dozen.py`, at an eighth of its size unless every case was asked for.

@@ -42,6 +42,7 @@ pub struct Setup {
     pub model: &'static str,
     pub dtype: &'static str,
     pub route: &'static str,
+    pub block_size: &'static str,
 }
 
 struct Node {
@@ -57,7 +58,7 @@ impl Rig {
     }
 
     pub async fn mock_with(launcher: fn(&str) -> Command) -> Self {
-        Self::launch(Setup { model: "tiny-llama-mqa", dtype: "bf16", route: "auto" }, launcher).await
+        Self::launch(Setup { model: "tiny-llama-mqa", dtype: "bf16", route: "auto", block_size: "16" }, launcher).await
     }
 
     pub async fn new(setup: Setup) -> Self {
@@ -214,6 +215,7 @@ impl Rig {
     fn with_model(&self, role: Role) -> Launch {
         let launch = Launch::from((self.launcher)(&program(role))).env([("MILLRACE_LOG", "info")]);
         let launch = launch.flag("--model", data(self.setup.model)).flag("--dtype", self.setup.dtype);
+        let launch = launch.flag("--block-size", self.setup.block_size);
         launch.words(r#"--model-name m --hf-overrides {"max_position_embeddings":65536}"#)
     }
 }
