@@ -26,6 +26,9 @@ struct Arguments {
     /// Run the worlds with storage tiers and fetches.
     #[arg(long)]
     tiers: bool,
+    /// Give those worlds a model with sliding windows.
+    #[arg(long, requires = "tiers")]
+    windows: bool,
     /// Run the worlds with long sessions, in which no hit may be missed.
     #[arg(long)]
     histories: bool,
@@ -76,6 +79,7 @@ fn main() -> ExitCode {
     for seed in seed..seed.saturating_add(seeds) {
         let world = || match nodes {
             Some(nodes) => run_large(seed, nodes.into(), seconds).to_string(),
+            None if arguments.windows => format!("seed {seed}: {:?}", millrace_sim::tiers::run_with_windows(seed, steps)),
             None if tiers => format!("seed {seed}: {:?}", millrace_sim::tiers::run(seed, steps)),
             None if histories => format!("seed {seed}: {:?}", millrace_sim::tiers::histories::run(seed, trace)),
             None if poison => {
