@@ -128,7 +128,9 @@ impl Mutant {
             Self::Tier(TierBug::ServedFreedEarly) => &["I5"],
             Self::Tier(TierBug::DiskLossUnsaid | TierBug::WithdrawalUnsaid) => &["I6"],
             Self::Tier(TierBug::EvictionMissesDisk | TierBug::MissedEvictionIgnored) => &["I8"],
-            Self::Tier(TierBug::RemovalOvertakesWrite | TierBug::RenamedOutOfOrder) => &["I6", "I8"],
+            Self::Tier(TierBug::RemovalOvertakesWrite) => &["I6", "I8"],
+            // The store takes each result for that of its oldest write, so its counts of blocks go wrong.
+            Self::Tier(TierBug::RenamedOutOfOrder) => &["I2", "I6", "I8", "writes.rs", "groups.rs"],
             Self::Tier(TierBug::ReadOvertakesWrite) => &["I6"],
             Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
             Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],
@@ -147,6 +149,7 @@ impl Mutant {
         match self {
             Self::Cluster(_) | Self::Role(_) => ("cluster", None),
             Self::Tier(bug) if misses_hits(bug) => ("histories", None),
+            Self::Tier(TierBug::ReadOvertakesWrite) => ("storage driver", None),
             Self::Tier(_) => ("tiers", None),
             Self::Queue(QueueBug::LightWaits) => ("light tenant", Some(fairness::light_tenant)),
             Self::Queue(QueueBug::LongPromptStarves) => ("starvation", Some(fairness::starvation)),
@@ -178,6 +181,11 @@ impl Mutant {
             Self::Role(bug) => {
                 plant_role(planted.then_some(bug));
                 _ = run(Options { seed, steps, trace: false });
+            }
+            // The pool keeps blocks until they are written, so a node seldom reads a file that is being written.
+            Self::Tier(bug @ TierBug::ReadOvertakesWrite) => {
+                plant_tier(planted.then_some(bug));
+                crate::storage_losses::concurrent_jobs(seed);
             }
             Self::Tier(bug) => {
                 plant_tier(planted.then_some(bug));

@@ -197,26 +197,27 @@ pub fn slow_write() {
 }
 
 /// In whatever order their steps run, jobs that concern one file take effect in the order in which they were submitted.
-pub fn concurrent_jobs() {
-    for seed in 0..100 {
-        let mut bench = Bench::new(Medium::Disk, 2, seed);
-        bench.open();
-        let mut with_window = CHAIN.read(0, 19);
-        with_window.window = true;
-        let results = bench.run_all(vec![
-            CHAIN.write_run(0..20),
-            Job::WriteRun(Arc::new(CHAIN.write(19..20, RunPages::Window))),
-            Job::ReadRun(with_window),
-            Chain(2).write_run(0..9),
-            Chain(3).write_run(0..6),
-            Job::Remove(vec![Chain(2).key(0)]),
-            Job::Truncate(Chain(3).key(2), Chain(3).location(0, 2)),
-        ]);
-        let written = results.iter().filter_map(|done| if let Done::WrittenRun(Ok(blocks)) = done { Some(*blocks) } else { None });
-        assert!(written.eq([20, 1, 9, 6]), "seed {seed}: {results:?}");
-        assert!(results.iter().any(|done| matches!(done, Done::Read(_, _, _, Read::Hit))), "seed {seed}: {results:?}");
-        assert_eq!(bench.intact_blocks().len(), 20 + 2, "seed {seed}");
-    }
+pub fn concurrent_jobs(seed: u64) {
+    let mut bench = Bench::new(Medium::Disk, 2, seed);
+    bench.open();
+    let mut with_window = CHAIN.read(0, 19);
+    with_window.window = true;
+    let results = bench.run_all(vec![
+        CHAIN.write_run(0..20),
+        Job::WriteRun(Arc::new(CHAIN.write(19..20, RunPages::Window))),
+        Job::ReadRun(with_window),
+        Chain(2).write_run(0..9),
+        Chain(3).write_run(0..6),
+        Job::Remove(vec![Chain(2).key(0)]),
+        Job::Truncate(Chain(3).key(2), Chain(3).location(0, 2)),
+    ]);
+    let written = results.iter().filter_map(|done| if let Done::WrittenRun(Ok(blocks)) = done { Some(*blocks) } else { None });
+    assert!(written.eq([20, 1, 9, 6]), "I6: writes end out of order: {results:?}");
+    assert!(
+        results.iter().any(|done| matches!(done, Done::Read(_, _, _, Read::Hit))),
+        "I6: a read misses an earlier write: {results:?}"
+    );
+    assert_eq!(bench.intact_blocks().len(), 20 + 2, "I6: a deleted record is there");
 }
 
 fn disk_with_two_runs() -> Bench {

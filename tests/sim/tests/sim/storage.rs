@@ -67,5 +67,7 @@ fn a_slow_write_reports_progress() {
 
 #[test]
 fn jobs_on_one_file_keep_their_order() {
-    storage_losses::concurrent_jobs();
+    for seed in 0..100 {
+        storage_losses::concurrent_jobs(seed);
+    }
 }
