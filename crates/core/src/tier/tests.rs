@@ -127,7 +127,9 @@ fn opening_drops_orphans_and_restores_retention_from_the_last_block() {
     let found = |chain: &[BlockHash], at, stamp_us| Found::new(Key::of(Owner(1), chain, at), 1, stamp_us);
     let mut listing = vec![found(&kept, 0, -900), found(&kept, 1, -900), found(&kept, 2, 50), found(&broken, 2, -1)];
     listing.extend((0..3).map(|at| found(&recent, at, -5)));
-    let Listed { mut index, kept: retained, .. } = Listed::of_records(listing);
+    let mut listed = Listed::of_records(listing);
+    listed.drop_strays();
+    let Listed { mut index, kept: retained, .. } = listed;
     index.set_bytes_max(5);
     index.reap(usize::MAX);
     index.check();

@@ -35,11 +35,13 @@ impl Listed {
     /// Of single records.
     pub fn of_records(found: Vec<Found>) -> Self {
         let runs = found.into_iter().map(|found| FoundRun::new(found, alloc::vec![found.key.name]));
-        let mut listed = Self::new(runs.collect(), Vec::new(), 0);
-        // Only runs are read after a gap.
-        listed.index.drop_strays(&Evict::All);
-        listed.missing.clear();
-        listed
+        Self::new(runs.collect(), Vec::new(), 0)
+    }
+
+    /// Cuts the records after every gap, for a disk without runs. Only runs are read there.
+    pub fn drop_strays(&mut self) {
+        self.index.drop_strays(&Evict::All);
+        self.missing.clear();
     }
 
     pub fn new(mut found: Vec<FoundRun>, mut windows: Vec<Key>, window_bytes: u64) -> Self {

@@ -131,6 +131,9 @@ impl Disk {
             return;
         }
         let mut listed = listed.map_or_else(|| Listed::of_records(found), |listed| *listed);
+        if !base.sizes.has_runs() {
+            listed.drop_strays();
+        }
         base.load.id = id;
         base.evictions.stored = Some(mark);
         self.opening.note_faults(base, now, faults, &listed);
