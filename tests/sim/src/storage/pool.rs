@@ -64,13 +64,19 @@ impl Pool for NodePool<'_> {
     }
 
     fn place(&self, record: &Record<'_>) -> bool {
+        let mut verified = Vec::new();
+        let is_intact = record.format.verify_some(&record.key, record.bytes, record.pages.clone(), |layer, _| verified.push(layer));
         let mut cells = Vec::new();
-        let is_intact = record.format.verify_some(&record.key, record.bytes, record.pages.clone(), |layer, page| {
-            let words = Vec::from_iter(page.as_chunks().0.iter().copied().map(u64::from_le_bytes));
-            let stated = record.format.checksum(record.bytes, layer);
-            assert!(digest(&record.key.name, layer, &words) == stated, "I2: a damaged page is copied into the pool");
-            cells.push(Cell { layer, block: record.block, words, digest: stated });
-        });
+        for (layer, page) in record.format.pages(&record.key.name, record.bytes) {
+            // Of a damaged record, the pages before the damage are copied.
+            let is_copied = if is_intact { record.pages.contains(&layer) } else { verified.contains(&layer) };
+            if is_copied {
+                let words = Vec::from_iter(record.bytes[page].as_chunks().0.iter().copied().map(u64::from_le_bytes));
+                let stated = record.format.checksum(record.bytes, layer);
+                assert!(digest(&record.key.name, layer, &words) == stated, "I2: a damaged page is copied into the pool");
+                cells.push(Cell { layer, block: record.block, words, digest: stated });
+            }
+        }
         self.0.borrow_mut().record_arrives(record.gate, record.generation, &cells);
         is_intact
     }
