@@ -45,7 +45,7 @@ ENGINE = (
 )
 # The engine's tests and the model families' clusters drive the real scheduler.
 SCHEDULER = "crates/core/src/batch* crates/core/src/pool* crates/core/src/speculate*"
-NODE = f"{SCHEDULER} crates/core/src/node* crates/node crates/types"
+NODE = f"{SCHEDULER} crates/core/src/node* crates/node crates/storage crates/types"
 
 GROUPS = (
     Group("kernel tests", KERNELS, ("kernels ",), rotation=8),
