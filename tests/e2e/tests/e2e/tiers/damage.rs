@@ -74,7 +74,7 @@ fn second_run(chain: impl IntoIterator<Item = PathBuf>) -> Run {
     }
     let (_, first) = runs.iter().find(|(_, bytes)| bytes[PARENT] == [0; 16]).unwrap();
     let (file, second) = runs.iter().find(|(_, bytes)| bytes[PARENT] == last_hash(first)).unwrap();
-    Run { file: file.clone(), last_block: format!("{:032x}", u128::from_le_bytes(last_hash(second))) }
+    Run { file: file.clone(), last_block: format!("{:032x}", u128::from_be_bytes(last_hash(second))) }
 }
 
 /// The last hash in a run's trailer, which 25 bytes follow.
@@ -92,17 +92,18 @@ async fn assert_named(rig: &Rig, node: &str, name: &str, damage: Damage) {
 }
 
 /// Stores a history on the holder for each case, damages its second run, and asks `asker` for it.
-async fn each_damage_costs_one_file(storage: &str, asker: &str) {
+async fn each_damage_costs_one_file(storage: &str, asker: &str, moments: &[Moment]) {
     let mut rig = Rig::mock().await;
     rig.env.push(("LD_PRELOAD", build_shim("bad_disk", &rig.path("")).display().to_string()));
     rig.env.push(("TEST_UNREADABLE", UNREADABLE.into()));
-    let flags = "--checksum-engine 100 --kv-blocks 2000";
+    // The engine is so slow that a load beats it on a busy machine too.
+    let flags = "--checksum-engine 500 --kv-blocks 2000";
     rig.add(HOLDER, &format!("{flags} --kv-write-delay 30 {storage} store")).await;
     if asker != HOLDER {
         rig.add(asker, flags).await;
     }
     let damages = [Damage::Cut, Damage::Deleted, Damage::Unreadable];
-    let cases = [Moment::Running, Moment::Stopped].into_iter().flat_map(|moment| damages.map(|damage| (moment, damage)));
+    let cases = moments.iter().flat_map(|moment| damages.map(|damage| (*moment, damage)));
     for (number, (moment, damage)) in cases.enumerate() {
         println!("{storage}, {moment:?}, {damage:?}");
         let tokens = history(number, HISTORY_TOKENS as usize);
@@ -141,17 +142,22 @@ async fn each_damage_costs_one_file(storage: &str, asker: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_file_on_a_disk_costs_only_its_blocks() {
-    each_damage_costs_one_file("--kv-disk", HOLDER).await;
+    each_damage_costs_one_file("--kv-disk", HOLDER, &[Moment::Running, Moment::Stopped]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_file_on_a_holders_disk_costs_only_its_blocks() {
-    each_damage_costs_one_file("--kv-disk", ASKER).await;
+    each_damage_costs_one_file("--kv-disk", ASKER, &[Moment::Running]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_was_damaged_before_a_holder_started_costs_only_its_blocks() {
+    each_damage_costs_one_file("--kv-disk", ASKER, &[Moment::Stopped]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_file_on_shared_storage_costs_only_its_blocks() {
-    each_damage_costs_one_file("--kv-shared", HOLDER).await;
+    each_damage_costs_one_file("--kv-shared", HOLDER, &[Moment::Running, Moment::Stopped]).await;
 }
 
 /// Deletes the second of three runs on each node of a cluster that computes `model`. Returns the tokens that were computed again.
@@ -186,7 +192,7 @@ async fn the_real_engine_computes_a_gap_and_keeps_its_tokens() {
     for nodes in [&["decode-1"][..], &["prefill-1", "decode-1"]] {
         assert_eq!(computed_after_a_gap("tiny-llama-gqa-tied", nodes).await, RUN_TOKENS);
         // These have no window or state at the start of the gap, and compute from the last place that has one.
-        for model in ["tiny-gemma3", "tiny-lfm2"] {
+        for model in ["tiny-gemma3", "tiny-qwen3-5"] {
             assert!(computed_after_a_gap(model, nodes).await >= RUN_TOKENS, "{model}");
         }
     }
