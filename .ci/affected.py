@@ -57,7 +57,7 @@ GROUPS = (
         "KV",
         "handover kv_port migration pressure relay tiers zones",
         f"{NODE} crates/core/src/tier* crates/core/src/transfer* crates/net crates/control/src/migrate* "
-        "crates/storage crates/core/src/route* tests/load/dozen.py tests/load/mock_* tests/harness",
+        "crates/storage tests/load/dozen.py tests/load/mock_* tests/harness",
     ),
     clusters(
         "routing",
