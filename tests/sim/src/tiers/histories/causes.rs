@@ -188,6 +188,8 @@ impl Histories {
             LoadEnd::HolderLost | LoadEnd::TransferFailed => {
                 self.lasted_us(request, holder_end) > 0 || self.lasted_us(request, link_cut) >= LONG_CUT_US
             }
+            // If the pool evicts a block before its write, the disk gives up the records after it. Their removal waits for the writes.
+            LoadEnd::Evicted => shortfall.is_stored() && self.shape.writes_slowly(),
             LoadEnd::Deleted => self.lasted_us(request, |trouble| trouble == Trouble::Deletion(request.tenant)) > 0,
             // A holder sends through a few blocks, however full its pool is. No model here has windows, and no node is older.
             _ => false,
