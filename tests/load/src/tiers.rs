@@ -123,7 +123,7 @@ async fn from_peer(model: &Path, tokens: usize, runs: usize, out: &dyn Fn(Row)) 
     cluster.stop().await
 }
 
-/// Requests a second whose histories are only on shared storage. Behind a long read queue, nodes compute instead.
+/// Requests a second whose histories are only on shared storage.
 async fn shared(model: &Path, more: &[&str], tokens: usize, runs: usize) -> Result<Vec<f64>> {
     let (storage, blocks) = (tempfile::tempdir()?, ((CLIENTS + 1) * (tokens / BLOCK_TOKENS + 2)).to_string());
     let path = storage.path().to_str().context("a temporary directory's name")?;

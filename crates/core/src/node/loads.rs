@@ -230,6 +230,9 @@ impl Node {
         let mut sources = Sources::default();
         sources.holder = holder.map(|(source, blocks)| (Holder::Unlinked(source), blocks as usize));
         sources.decode = decode.map(|source| (Holder::Unlinked(source), reads.decode_percent.min(100).into()));
+        if self.tiers.loaded.get(&attempt).is_some_and(|report| report.holder_listed.is_some()) {
+            sources.look_behind_listed();
+        }
         self.begin_load(attempt, Purpose::Sequence, chain, sources);
     }
 

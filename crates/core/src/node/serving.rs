@@ -152,6 +152,10 @@ impl Node {
         if has_head {
             self.send(link, Frame::SameHead(id));
         }
+        if wants_reports && shortfall.is_none() && self.tiers.disk().is_some_and(|disk| disk.has_strays()) {
+            let unlisted = Shortfall { is_gap: true, ..Shortfall::new(LoadEnd::Damaged, end) };
+            self.send(link, Frame::ShortFetch(id, unlisted.report(LoadSource::Peer, end)));
+        }
         self.begin_serving(id, served);
     }
 

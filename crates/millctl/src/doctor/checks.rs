@@ -470,11 +470,11 @@ mod tests {
         };
         for (kind, state) in [("cut", "cut short"), ("missing", "missing"), ("unreadable", "unreadable"), ("other", "damaged")] {
             let named =
-                format!("storage: d-1 found the file /kv/a of its disk tier {state} (EIO) 2 min ago, which cost 128 blocks");
+                format!("storage: d-1 found the file /kv/a of its disk tier {state} (EIO) 2 min ago, which cost at least 128 blocks");
             assert_eq!(found(kind, 130), [named]);
             assert!(found(kind, 90_000).is_empty());
         }
-        assert_eq!(found("lost_drive", 90_000), ["storage: d-1 has lost the drive /kv/a (EIO), which cost 128 blocks"]);
+        assert_eq!(found("lost_drive", 90_000), ["storage: d-1 has lost the drive /kv/a (EIO), which cost at least 128 blocks"]);
     }
 
     #[test]

@@ -163,8 +163,8 @@ async fn damaged_records_and_killed_nodes_change_no_answer() {
         fs::write(path, bytes).unwrap();
     }
     let damaged = sessions.round(&cluster).await;
-    assert!(damaged > 0.0 && damaged < 0.9, "{damaged}");
-    sessions.round(&cluster).await;
+    let repaired = sessions.round(&cluster).await;
+    assert!(damaged > 0.0 && damaged < repaired, "{damaged}, then {repaired}");
     // A block that an answer completed is only on the decode node, perhaps behind a damaged record that it has never read.
     for ((prompt, _), cached) in sessions.turns[SESSIONS..].iter().zip(&sessions.cached[2 * SESSIONS..]) {
         assert!(*cached >= prompt.len() / 16 * 16, "{cached} of {}: every recomputed block is stored again", prompt.len());

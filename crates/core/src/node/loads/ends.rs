@@ -33,6 +33,8 @@ pub(in crate::node) struct Report {
     pub short_loads: Vec<ShortLoad>,
     /// The loads that were begun anew because they met damage.
     retries: u32,
+    /// See [`Sources::holder_listed`](super::Sources::holder_listed).
+    pub(super) holder_listed: Option<usize>,
 }
 
 impl Report {
@@ -91,9 +93,14 @@ impl Load {
     }
 
     /// Notes that a part fell short, and when its source may be tried again.
-    pub(super) fn set_back(&mut self, now: Time, part: &Finished, shortfall: Shortfall) {
+    pub(super) fn set_back(&mut self, now: Time, part: &Finished, mut shortfall: Shortfall) {
         let earlier = self.sources.setbacks.get(&part.path).filter(|earlier| earlier.at == part.reached);
         let tries = earlier.map_or(1, |earlier| earlier.tries + 1);
+        // The reason still holds for the later blocks that the source failed to deliver before.
+        let last = self.sources.setbacks.get(&part.path).map(|last| last.shortfall);
+        if let Some(last) = last.filter(|last| last.reason == shortfall.reason && !last.is_gap && !shortfall.is_gap) {
+            shortfall.to = shortfall.to.max(last.to);
+        }
         let is_in_time = now < self.until || matches!(part.path, Path::Storage(_));
         let retry = match shortfall.reason {
             _ if !part.may_pass || !is_in_time || self.purpose.is_background() => None,
@@ -230,7 +237,9 @@ impl Node {
             shortfalls.extend(Shortfall::of_gap(extent).filter(|_| is_next).map(|gap| (disk, gap)));
         }
         for (path, setback) in &load.sources.setbacks {
-            if *path != Path::Forwarded && shortfalls.iter().all(|(other, _)| other != path) {
+            let is_unlisted = *path == Path::Peer && load.sources.holder_listed.is_some_and(|listed| load.have >= listed);
+            let never_had = is_unlisted && matches!(setback.shortfall.reason, LoadEnd::Evicted | LoadEnd::Deleted);
+            if *path != Path::Forwarded && !never_had && shortfalls.iter().all(|(other, _)| other != path) {
                 shortfalls.push((*path, setback.shortfall));
             }
         }
@@ -252,6 +261,7 @@ impl Node {
         self.confirm_shared_gap(id, load);
         let report = self.tiers.loaded.entry(id).or_default();
         report.hits.add(&load.hits);
+        report.holder_listed = load.sources.holder_listed;
         // Blocks without the window at their end save nothing. The disk now knows what it can read, and may have an earlier window.
         let on_disk = load.sources.setbacks.get(&Path::Storage(Medium::Disk));
         let met_damage = on_disk.is_some_and(|setback| setback.shortfall.reason == LoadEnd::Damaged && setback.at == load.have);

@@ -224,9 +224,17 @@ impl Node {
         self.settle(gate);
     }
 
-    /// A holder says why it sends fewer blocks.
+    /// A holder says why it sends fewer blocks, or with no blocks that it may have more than the KV index lists.
     pub(in crate::node) fn on_short_fetch(&mut self, link: LinkNo, gate: AttemptId, short: &ShortLoad) {
         let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| part.is_from(link)) else { return };
+        if short.blocks == 0 {
+            let id = part.load;
+            // A load has one window, which must stay at the end of the listed blocks.
+            if self.batch.pool().windows().is_none() {
+                self.tiers.loads.load(id).sources.look_behind_listed();
+            }
+            return;
+        }
         part.told = Some(Shortfall::of(short));
         if short.end() == LoadEnd::TransferFailed {
             self.end_part(gate, LoadEnd::TransferFailed);

@@ -78,6 +78,8 @@ pub(in crate::node) struct Sources {
     pub shared: Shared,
     /// With the number of its leading blocks.
     pub holder: Option<(Holder, usize)>,
+    /// The holder's blocks in the KV index, if it is asked for more: its disk may have later ones behind a missing file.
+    pub(super) holder_listed: Option<usize>,
     /// With its share of the reads from shared storage, in percent.
     pub decode: Option<(Holder, usize)>,
     pub(super) setbacks: BTreeMap<Path, Setback>,
@@ -92,6 +94,13 @@ impl Sources {
     /// The node's own disk, and so many leading blocks of the node on `link`.
     pub fn linked(link: LinkNo, blocks: usize) -> Self {
         Self { holder: Some((Holder::Linked(link), blocks)), ..Self::storage(0) }
+    }
+
+    /// Asks the holder for all blocks from now on.
+    pub(super) fn look_behind_listed(&mut self) {
+        if let Some((_, end)) = &mut self.holder {
+            self.holder_listed.get_or_insert(core::mem::replace(end, usize::MAX));
+        }
     }
 
     /// Whether a load may ask a source for the blocks from `from` on.

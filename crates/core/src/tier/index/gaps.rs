@@ -162,7 +162,12 @@ impl Index {
         })
     }
 
+    /// Whether it has runs after a missing file, which the KV index does not list.
+    pub(crate) const fn has_strays(&self) -> bool {
+        self.strays.blocks > 0
+    }
+
     const fn has_gaps(&self) -> bool {
-        self.damaged_blocks > 0 || self.strays.blocks > 0
+        self.damaged_blocks > 0 || self.has_strays()
     }
 }

@@ -42,8 +42,8 @@ fn add_fault(topic: &mut Topic, node: &str, fault: &Value) {
     let error = fault["error"].as_str().map(|error| format!(" ({error})")).unwrap_or_default();
     let loss = match fault["blocks"].as_u64().unwrap_or(0) {
         0 => String::new(),
-        1 => ", which cost 1 block".into(),
-        blocks => format!(", which cost {blocks} blocks"),
+        1 => ", which cost at least 1 block".into(),
+        blocks => format!(", which cost at least {blocks} blocks"),
     };
     let kind = fault["kind"].as_str().unwrap_or_default();
     if kind == "lost_drive" {

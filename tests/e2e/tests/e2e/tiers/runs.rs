@@ -59,7 +59,7 @@ async fn a_damaged_block_of_a_system_prompt_costs_no_session_its_history() {
     bytes[record.start + 1000] ^= 1;
     fs::write(path, bytes).unwrap();
     let first = ask(&cluster, &sessions[0]).await;
-    assert_eq!((cached(&first), &first.ids), (32, &right[0]));
+    assert_eq!((cached(&first), &first.ids), (400 - 16, &right[0]));
     cluster.restart().await;
     for (tokens, right) in sessions.iter().zip(&right) {
         let again = ask(&cluster, tokens).await;
@@ -81,7 +81,7 @@ async fn a_cut_run_costs_only_the_blocks_that_it_lost() {
     fs::File::options().write(true).open(path).unwrap().set_len(record.start as u64 + 1000).unwrap();
     cluster.restart().await;
     let first = ask(&cluster, &sessions[0]).await;
-    assert_eq!((cached(&first), &first.ids), (32, &right[0]));
+    assert_eq!((cached(&first), &first.ids), (400 - 3 * 16, &right[0]));
     index_is_current(&cluster).await;
     for (tokens, right) in sessions.iter().zip(&right) {
         let again = ask(&cluster, tokens).await;
@@ -106,7 +106,7 @@ async fn shared_storage_keeps_runs_and_finds_a_prefix_inside_them() {
     let again = ask(&cluster, &long).await;
     assert_eq!((cached(&again), &again.ids), (4080, &right[0]));
 
-    // Damage in a run costs the blocks from there on, once.
+    // A damaged record in a run costs its own block, once.
     cluster.restart().await;
     let in_runs = records(shared.path()).into_iter().filter(|(path, record)| is_first(path) && record.start == 100 * record.len());
     for (path, record) in in_runs {
@@ -114,7 +114,7 @@ async fn shared_storage_keeps_runs_and_finds_a_prefix_inside_them() {
         bytes[record.start + 1000] ^= 1;
         fs::write(path, bytes).unwrap();
     }
-    for blocks in [100, 149] {
+    for blocks in [148, 149] {
         let again = ask(&cluster, &other).await;
         assert_eq!((cached(&again), &again.ids), (blocks * 16, &right[1]));
         cluster.restart().await;
@@ -128,7 +128,7 @@ async fn shared_storage_keeps_runs_and_finds_a_prefix_inside_them() {
         Some(records(shared.path()).len()).filter(|left| left + 150 > before).map_or(Ok(()), |left| Err(left.to_string()))
     })
     .await;
-    assert_eq!(cached(&ask(&cluster, &long).await), 1600);
+    assert_eq!(cached(&ask(&cluster, &long).await), 4080 - 16, "its damaged record costs one block");
 }
 
 /// The disk holds 400 blocks and the pool 320, so both evict while the writers copy.

@@ -88,6 +88,12 @@ impl Histories {
             if confirmed.is_empty() {
                 return Cause::Missed(tier);
             }
+            // The disk's index has given these records up with a block that was dropped, so the node has nothing to state.
+            if confirmed.contains(&LoadEnd::Evicted)
+                && let Some(fate) = dropped_before(request, computed.position)
+            {
+                cause = fate;
+            }
             let is_stated = |end: &LoadEnd| {
                 let states = |short: &ShortLoad| short.end() == *end && positions(short).contains(&computed.position);
                 stated.is_none_or(|stated| stated.iter().any(states))
@@ -202,6 +208,12 @@ impl Histories {
         let incidents = self.incidents.all.iter().filter(|incident| incident.touches(request.arrived, now));
         incidents.filter(|incident| is_chosen(incident.trouble)).map(|incident| incident.lasted_us(now)).sum()
     }
+}
+
+/// Why a block of a request before `position` was dropped before its write, if one was.
+fn dropped_before(request: &Request, position: usize) -> Option<Cause> {
+    let earlier = request.computed.iter().filter(|earlier| earlier.position < position && earlier.held_by.is_empty());
+    earlier.map(|earlier| earlier.fate).find(|fate| matches!(fate, Cause::SlowWrites | Cause::StorageSilent))
 }
 
 fn positions(short: &ShortLoad) -> std::ops::Range<usize> {
