@@ -116,6 +116,12 @@ impl Batch {
         self.in_phase(Phase::Running).any(|(_, sequence)| !sequence.sits_out() && self.tokens_before_image(sequence) > 0)
     }
 
+    /// The positions that running sequences have yet to compute of their prompts.
+    pub(crate) fn running_prompts(&self) -> impl Iterator<Item = core::ops::Range<u64>> {
+        let prompts = self.in_phase(Phase::Running).filter(|(_, sequence)| sequence.pending() > 1);
+        prompts.map(|(_, sequence)| sequence.computed as u64..sequence.tokens.len() as u64)
+    }
+
     /// A step of a loading sequence alone, for the tokens after its first `blocks` blocks. It counts only after [`Self::adopt_step`].
     /// The engine gets no options with it, so it samples only if it needs none.
     /// It may have `free_tokens` more than another step, which it computes before the load ends and while it can still be stopped.

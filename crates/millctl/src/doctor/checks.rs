@@ -469,8 +469,9 @@ mod tests {
             sick(&findings)
         };
         for (kind, state) in [("cut", "cut short"), ("missing", "missing"), ("unreadable", "unreadable"), ("other", "damaged")] {
-            let named =
-                format!("storage: d-1 found the file /kv/a of its disk tier {state} (EIO) 2 min ago, which cost at least 128 blocks");
+            let named = format!(
+                "storage: d-1 found the file /kv/a of its disk tier {state} (EIO) 2 min ago, which cost at least 128 blocks"
+            );
             assert_eq!(found(kind, 130), [named]);
             assert!(found(kind, 90_000).is_empty());
         }

@@ -236,7 +236,8 @@ impl Observer {
         let trace = self.attempts.get(&attempt).and_then(|attempt| attempt.trace);
         let _scope = trace.map(|trace| trace.log_scope().entered());
         let first_token = u64::from(short.first_block) * self.block_tokens;
-        tracing::info!(%attempt, reason, source, first_token, tokens, "a cache load fell short");
+        let read_bytes_per_s = Some(short.read_bytes_per_s).filter(|rate| *rate > 0);
+        tracing::info!(%attempt, reason, source, first_token, tokens, read_bytes_per_s, "a cache load fell short");
     }
 
     fn transferred(&mut self, stats: &HandoverStats) -> Option<AttemptId> {

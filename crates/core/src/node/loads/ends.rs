@@ -187,7 +187,7 @@ impl Node {
         let unread = part.unread_blocks();
         // No block that is read in slices is whole before the last slice.
         let first_unsaved = if part.slice.is_last() { part.end.saturating_sub(unread) } else { part.asked.start };
-        !self.reads_in_time(medium, unread + later, first_unsaved..part.end + later)
+        !self.reads_in_time(load, medium, unread + later, first_unsaved..part.end + later)
     }
 
     /// Why a part has ended with the blocks before `reached`; `None` if those are all.

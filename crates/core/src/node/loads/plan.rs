@@ -50,7 +50,7 @@ impl Node {
         {
             let forwarded = (shared.len() * percent + 50) / 100;
             // The router's share makes both paths end together, so this node's rate speaks for both.
-            if self.reads_in_time(Medium::Shared, shared.len() - forwarded, shared.clone()) {
+            if self.reads_in_time(load, Medium::Shared, shared.len() - forwarded, shared.clone()) {
                 self.plan_fetch(load, &mut plan, (Path::Forwarded, decode), shared.start + forwarded);
             }
         }
@@ -61,10 +61,14 @@ impl Node {
     /// Whether reading `read_blocks` blocks is better than computing those at `saved`. Storage of an unknown rate is tried.
     ///
     /// The reads of other loads do not count. If those loads were given up, their prompts would queue for the engine instead.
-    pub(super) fn reads_in_time(&self, medium: Medium, read_blocks: usize, saved: Range<usize>) -> bool {
+    /// A read loses no time while the engine computes the prompts that it has already.
+    pub(super) fn reads_in_time(&self, load: &Load, medium: Medium, read_blocks: usize, saved: Range<usize>) -> bool {
         let bytes = read_blocks as u64 * self.tiers.config.record_bytes;
         let read_us = bytes.saturating_mul(1_000_000).checked_div(self.read_rate(medium)).unwrap_or(0);
-        reads::is_worth_reading(read_us, self.compute_us(saved))
+        let compute_us = self.compute_us(saved);
+        let busy_us = || self.batch.running_prompts().map(|tokens| self.rates.compute_us(tokens)).sum();
+        reads::is_worth_reading(read_us, compute_us)
+            || load.purpose == Purpose::Sequence && reads::is_worth_reading(read_us.saturating_sub(busy_us()), compute_us)
     }
 
     pub(super) fn read_rate(&self, medium: Medium) -> u64 {
@@ -86,7 +90,7 @@ impl Node {
         } else if hidden.is_some() {
             plan.is_hidden_for_now |= hidden == Some(Hidden::ForNow);
             Shortfall::new(LoadEnd::Deleted, blocks.end)
-        } else if load.purpose.is_awaited() && !self.reads_in_time(medium, with_later.len(), with_later) {
+        } else if load.purpose.is_awaited() && !self.reads_in_time(load, medium, with_later.len(), with_later) {
             Shortfall { read_bytes_per_s: self.read_rate(medium), ..Shortfall::new(LoadEnd::SlowStorage, blocks.end) }
         } else {
             plan.unplanned.start = blocks.end;
