@@ -408,6 +408,7 @@ impl Node {
     }
 
     fn end_round(&mut self, id: AttemptId) {
+        let rewritten_end = self.damaged_run_end(id);
         let Loads { loads, from_shared, .. } = &mut self.tiers.loads;
         let load = loads.get_mut(&id).expect("parts belong to loads");
         load.finished.sort_by_key(|part| part.asked.start);
@@ -420,7 +421,7 @@ impl Node {
                 load.have = arrived.end;
                 load.count(part.path, arrived.len() as u64 * u64::from(self.layout.block_tokens));
                 if matches!(part.path, Path::Forwarded | Path::Storage(Medium::Shared)) {
-                    from_shared.extend(&load.chain.names[arrived.clone()]);
+                    from_shared.extend(load.chain.names[..arrived.end].iter().skip(arrived.start.max(rewritten_end)));
                 }
                 load.unwritten.extend(part.unwritten_at.map(|link| (link, arrived)));
             } else if !arrived.is_empty() {

@@ -286,6 +286,14 @@ impl Node {
         gap_end.map_or(AfterLoad::Compute, |end| AfterLoad::ComputeGap { end })
     }
 
+    /// The end of the last run on shared storage in which an attempt has met damage, or 0. Only a write of all its blocks replaces it.
+    pub(super) fn damaged_run_end(&self, id: AttemptId) -> usize {
+        let group_blocks = self.tiers.store(Medium::Shared).map_or(1, |shared| shared.group_blocks());
+        let short_loads = self.tiers.loaded.get(&id).into_iter().flat_map(|report| &report.short_loads);
+        let damaged = short_loads.filter(|short| short.source() == LoadSource::Shared && short.end() == LoadEnd::Damaged);
+        damaged.map(|short| Shortfall::of(short).to.next_multiple_of(group_blocks)).max().unwrap_or(0)
+    }
+
     /// Sweeps shorten a chain from its end. So a file that was missing has been lost if this load found blocks after it.
     fn confirm_shared_gap(&mut self, id: AttemptId, load: &Load) {
         let Some(report) = self.tiers.loaded.get_mut(&id).filter(|_| load.hits.shared > 0) else { return };
