@@ -22,6 +22,7 @@ mod options;
 mod order;
 mod pace;
 mod pipeline;
+mod places;
 mod priority;
 mod results;
 mod rows;
@@ -418,6 +419,7 @@ impl Batch {
         self.pace.follow(&assignment);
         let mut sequence = Sequence::new(now, assignment, &self.config, receives);
         sequence.held.fixed_from = fixed_from;
+        sequence.held.places = self.find_places(&sequence);
         self.add_grammar(&mut sequence);
         let rank = self.inherit(&mut sequence).unwrap_or(rank);
         self.arrivals += 1;
@@ -457,6 +459,7 @@ impl Batch {
                 self.pool.release(at);
             }
         }
+        self.refresh_places(rank);
         self.blocked = None;
     }
 
@@ -537,6 +540,7 @@ impl Batch {
         sequence.computed = sequence.tokens.len();
         (sequence.receives, sequence.held.fixed_from) = (false, None);
         self.publish(rank);
+        self.keep_marks(rank);
         if finished {
             return self.free(rank);
         }

@@ -15,6 +15,7 @@ mod batching;
 mod cache_use;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
+mod copies;
 mod details;
 mod doubts;
 mod engine_health;

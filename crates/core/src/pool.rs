@@ -7,11 +7,13 @@
 
 mod ends;
 mod left;
+mod shares;
 mod tiers;
 mod unwritten;
 mod upkeep;
 mod windows;
 
+pub(crate) use ends::EndedTurn;
 pub(crate) use millrace_types::internal::largest;
 pub use upkeep::{PIN_PERCENT_MAX, Resident, pins_max};
 pub use windows::PageOp;
@@ -201,6 +203,7 @@ impl Pool {
         self.by_name.remove(&block.name);
         self.evictable -= 1;
         self.vacate(slot);
+        self.forget_window(&block.name);
         if !planted(Bug::EvictionUnsaid) {
             self.ops.push_back(BlockOp::Evicted(block.name));
         }

@@ -115,8 +115,8 @@ impl RequestState {
     pub(crate) fn granted(&mut self, grant: Grant) {
         (self.queued.is_light, self.queued.offer) = (grant.is_light, grant.offer);
         if !std::mem::replace(&mut self.queued.is_granted, true) {
-            let tokens = self.spec.tokens.len() as u32;
-            self.spec.options.retain.extend((grant.keep_s > 0).then(|| Retain::new(tokens, grant.keep_s)));
+            // A length beyond the prompt tells a node that this is no client's mark, whose state it would keep for the whole time.
+            self.spec.options.retain.extend((grant.keep_s > 0).then(|| Retain::new(u32::MAX, grant.keep_s)));
         }
     }
 

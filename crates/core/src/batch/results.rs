@@ -94,6 +94,9 @@ impl Batch {
         let mut token = ScoredToken::new(TokenOut { attempt, index, token: sampled.id, logprob: sampled.logprob, prefill, finish });
         token.scores = sequence.extras.as_mut().map(|extras| extras.scores(sampled.logprobs)).unwrap_or_default();
         token.draft = draft;
+        if token.token.prefill.is_some() {
+            token.retained_tokens = self.keep_marks(rank);
+        }
         if planted(Bug::IndexTwice) {
             self.outputs.push_back(SchedulerOutput::Token(token.clone()));
         }

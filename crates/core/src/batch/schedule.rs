@@ -146,6 +146,7 @@ impl Batch {
             return false;
         }
         self.find_branch(rank);
+        self.resume_places(rank);
         let sequence = &self.sequences[&rank];
         let (blocks, hit) = (sequence.blocks() + self.growth(sequence), self.hit(sequence));
         let (cached, names) = (hit.blocks, &sequence.names[..self.hits_max(sequence)]);

@@ -9,6 +9,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 
+use super::places::Places;
 use super::sequence::{Phase, Sequence};
 use super::{Batch, BatchConfig, Rank};
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time};
@@ -29,6 +30,7 @@ pub(super) struct Held {
     pub fixed_from: Option<usize>,
     /// Its branch point: leading blocks that were cached, but not as the end of a turn. 0 for none.
     pub branch: usize,
+    pub places: Places,
 }
 
 /// What a waiting sequence finds cached.
@@ -76,7 +78,10 @@ impl Batch {
     pub(crate) fn note_branch(&mut self, attempt: AttemptId, blocks: usize) {
         if let Some(&rank) = self.ranks.get(&attempt) {
             let held = &mut self.sequence(rank).held;
-            held.branch = held.branch.max(blocks);
+            // A breakpoint says how long its window is needed, and a branch point would keep it for good.
+            if !held.places.has_breakpoint_near(blocks) {
+                held.branch = held.branch.max(blocks);
+            }
         }
     }
 
@@ -259,29 +264,6 @@ impl Batch {
         self.end_turn(rank);
     }
 
-    /// A sequence that has computed its prompt supersedes the earlier turns of its chain.
-    fn end_turn(&mut self, rank: Rank) {
-        let (Some(windows), sequence) = (self.pool.windows().cloned(), &self.sequences[&rank]) else { return };
-        let Sequence { names, table, prompt_tokens, computed, .. } = sequence;
-        if computed < prompt_tokens || table.is_empty() {
-            return;
-        }
-        let (block_tokens, earlier) = (windows.block_tokens(), end_range(&windows, *prompt_tokens).start);
-        // A breakpoint at the end of the prompt moves on with each turn.
-        for retain in sequence.extras.iter().flat_map(|extras| &extras.options.retain) {
-            let blocks = hit_range(&windows, (retain.tokens as usize).min(*prompt_tokens) / block_tokens);
-            if blocks.start < earlier {
-                let until = self.now.after(u64::from(retain.seconds) * 1_000_000);
-                names[blocks].iter().for_each(|name| self.pool.keep_window(name, until));
-            }
-        }
-        self.pool.supersede(self.now, names, &table[..earlier.min(table.len())]);
-        let (asked, answered) = (prompt_tokens / block_tokens, computed / block_tokens);
-        if asked > 0 && answered > asked && !self.pool.note_answer(&names[asked - 1], names[answered - 1]) {
-            names[hit_range(&windows, asked)].iter().for_each(|name| self.pool.keep_window(name, Time(u64::MAX)));
-        }
-    }
-
     /// Gives back a sequence's windows before block `before`. If it `ends`, its last ones are valuable too.
     fn drop_windows(&mut self, rank: Rank, before: usize, ends: bool) {
         let (Some(windows), Some(sequence)) = (self.pool.windows().cloned(), self.sequences.get_mut(&rank)) else { return };
@@ -291,7 +273,7 @@ impl Batch {
                 sequence.values_window(&windows, block) || ends && end_range(&windows, sequence.computed).contains(&block);
             self.pool.release_window(sequence.table[block], valuable);
             if sequence.branch_range(&windows).contains(&block) {
-                self.pool.keep_window(&sequence.names[block], Time(u64::MAX));
+                self.pool.share_window(&sequence.names[block]);
             }
         }
         sequence.held.blocks = before..held.end.max(before);
@@ -329,12 +311,12 @@ impl Batch {
 }
 
 impl Sequence {
-    /// Whether a block's window is on the grid, or comes before the branch point, the end of the prompt or a cache breakpoint.
+    /// Whether a block's window is on the grid, or comes before the branch point, the end of the prompt or one of its places.
     pub(super) fn values_window(&self, windows: &Windows, block: usize) -> bool {
-        let retained = self.extras.iter().flat_map(|extras| &extras.options.retain).map(|retain| retain.tokens as usize);
         windows.is_on_grid(block)
             || self.branch_range(windows).contains(&block)
-            || retained.chain([self.prompt_tokens]).any(|end| end_range(windows, end).contains(&block))
+            || end_range(windows, self.prompt_tokens).contains(&block)
+            || self.held.places.need(windows, block)
     }
 
     fn branch_range(&self, windows: &Windows) -> Range<usize> {
@@ -343,12 +325,12 @@ impl Sequence {
 }
 
 /// The windows that a hit of so many blocks needs.
-const fn hit_range(windows: &Windows, blocks: usize) -> Range<usize> {
+pub(super) const fn hit_range(windows: &Windows, blocks: usize) -> Range<usize> {
     blocks.saturating_sub(windows.hit_blocks())..blocks
 }
 
 /// Those that a hit on a prefix of `tokens` tokens takes.
-fn end_range(windows: &Windows, tokens: usize) -> Range<usize> {
+pub(super) fn end_range(windows: &Windows, tokens: usize) -> Range<usize> {
     // The same prompt again hits up to its last token.
     let again = tokens.saturating_sub(1) / windows.block_tokens() * windows.block_tokens();
     windows.first_kept(tokens).min(windows.first_needed(again))..tokens.div_ceil(windows.block_tokens())

@@ -135,6 +135,7 @@ impl Node {
                     self.received.pop_front();
                 }
                 self.send(link, Message::Received { attempt });
+                self.copy_places(attempt, link, usize::MAX);
                 self.batch.feed(self.now, SchedulerInput::Arrived { attempt, first_token, finished });
                 if finished {
                     self.gateways.remove(&attempt);

@@ -49,6 +49,8 @@ pub(super) enum Purpose {
     Precopy,
     /// A node that asks for slots for a KV transfer.
     Transfer,
+    /// Nobody: it brings the windows at a breakpoint or a mark of a cached chain.
+    Copy,
 }
 
 /// Some of the blocks of a fetch that this node serves.
@@ -75,7 +77,7 @@ impl Purpose {
 
     /// Whether the load only prepares this node for later, so that no source is waited for or tried twice.
     const fn is_background(self) -> bool {
-        matches!(self, Self::Offer(_) | Self::Precopy)
+        matches!(self, Self::Offer(_) | Self::Precopy | Self::Copy)
     }
 
     const fn first_block(self) -> usize {
@@ -228,7 +230,8 @@ impl Node {
         let holder = reads.holder.filter(|(source, _)| source.peer.name != self.name);
         let decode = self.splitting.get(&attempt).and_then(|assignment| assignment.decode_node());
         let mut sources = Sources::default();
-        sources.holder = holder.map(|(source, blocks)| (Holder::Unlinked(source), blocks as usize));
+        let holder_end = self.tiers.loaded.get(&attempt).and_then(|report| report.holder_end).unwrap_or(usize::MAX);
+        sources.holder = holder.map(|(source, blocks)| (Holder::Unlinked(source), holder_end.min(blocks as usize)));
         sources.decode = decode.map(|source| (Holder::Unlinked(source), reads.decode_percent.min(100).into()));
         if self.tiers.loaded.get(&attempt).is_some_and(|report| report.holder_listed.is_some()) {
             sources.look_behind_listed();
@@ -330,7 +333,7 @@ impl Node {
         let load = &self.tiers.loads.loads[&id];
         // Another round would write what the streams of a fetch by layer read.
         let has_sent = load.overlapped && load.purpose != Purpose::Sequence;
-        if has_sent || load.purpose.is_background() && self.now >= load.until {
+        if has_sent || load.sources.shorter_fetch.is_some() || load.purpose.is_background() && self.now >= load.until {
             return self.finish_load(id, Plan::default());
         }
         let mut plan = self.plan(load);
@@ -445,6 +448,9 @@ impl Node {
         let load = self.tiers.loads.loads.remove(&id).expect("it is finished once");
         self.tiers.step_due = true;
         if load.purpose == Purpose::Sequence {
+            if let Some(link) = load.sources.fetched_from {
+                self.copy_places(id, link, load.have);
+            }
             let after = self.report_load(id, &load, &shortfalls);
             self.end_overlap(id, load.have, after);
             return self.promise_writes(&load);
@@ -455,6 +461,7 @@ impl Node {
         }
         match load.purpose {
             Purpose::Offer(link) => self.on_offer_loaded(id, link),
+            Purpose::Copy => self.on_copied(id),
             Purpose::Precopy => self.on_round_loaded(id, load.have),
             Purpose::Serve(piece) => self.on_piece_loaded(piece.fetch, id, load.have, shortfalls.first().map(|(_, first)| *first)),
             Purpose::Transfer | Purpose::Sequence => self.on_preloaded(id),

@@ -61,6 +61,8 @@ struct Served {
     wants_reports: bool,
     /// The blocks come from shared storage.
     forwards: bool,
+    /// It asks only for the windows at one place, so its session has not moved.
+    is_copy: bool,
     /// The pages of a block that it sends.
     layers: u16,
     /// The blocks that no piece has yet. The fetch ends where they end.
@@ -124,6 +126,7 @@ impl Node {
         let forwards = shared && self.tiers.config.forwards && self.tiers.store(Medium::Shared).is_some_and(is_readable);
         let (end, shortfall) = if forwards { (names.len(), None) } else { self.held_end(owner, &names, from) };
         let has_head = self.shares_head(head);
+        let is_copy = !wants_reports && self.batch.pool().windows().is_some() && from >= self.window_before(names.len());
         let mut served = Served {
             link,
             generation,
@@ -133,6 +136,7 @@ impl Node {
             by_layer,
             wants_reports,
             forwards,
+            is_copy,
             layers: self.grid(0, has_head).layers,
             unheld: from..end,
             shortfall,
@@ -145,6 +149,16 @@ impl Node {
         };
         if !self.tiers.enabled || self.tiers.serving.len() >= SERVED_MAX {
             served.cut(from, Shortfall::new(LoadEnd::HolderBusy, served.hashes.len()));
+        }
+        let is_evicted = served.shortfall.is_none_or(|shortfall| shortfall.reason == LoadEnd::Evicted && !shortfall.is_gap);
+        if wants_reports
+            && is_evicted
+            && let Some(shorter) = self.shorter_fetch(&served.hashes, served.unheld.clone(), served.window_from)
+        {
+            // Blocks without the windows at their end save nothing, so none is sent before the asker has asked for that prefix.
+            let short = Shortfall::new(LoadEnd::Evicted, served.hashes.len()).report(LoadSource::Peer, shorter);
+            self.send(link, Frame::ShortFetch(id, short));
+            return self.send(link, Frame::Fetching(id, Some(from as u32)));
         }
         if served.unheld.is_empty() {
             return answer(id, &served, &mut self.effects);
@@ -375,6 +389,7 @@ impl Node {
         if is_over
             && let Some(served) = self.tiers.serving.fetches.remove(&id)
             && !served.has_failed
+            && !served.is_copy
         {
             self.on_history_fetched(&served.hashes[..served.unheld.end]);
         }

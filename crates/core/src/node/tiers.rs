@@ -3,6 +3,7 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use super::copies::Copies;
 use super::listing::Listing;
 use super::loads::{Loads, Report};
 use super::overlap::Overlap;
@@ -37,6 +38,7 @@ pub(super) struct Tiers {
     pub(super) pages_ahead: u16,
     pub(super) overlap: Option<Overlap>,
     pub(super) serving: Serving,
+    pub(super) copies: Copies,
     pub(super) succession: Succession,
     /// What each attempt has loaded, until its first token.
     pub(super) loaded: BTreeMap<AttemptId, Report>,
@@ -107,6 +109,7 @@ impl Node {
         self.batch.load_misses(!self.tiers.stores.is_empty());
         if !self.tiers.stores.is_empty() {
             self.batch.guard_unwritten_blocks();
+            self.batch.store_windows(self.storable_windows());
         }
         self.drain_stores();
     }
@@ -191,6 +194,7 @@ impl Node {
         let chain = chain.to_vec();
         self.tiers.succession.hit(&chain[..self.batch.pool().prefix(&chain)]);
         self.retain(owner, &chain, &asked);
+        self.note_places(attempt, owner, &chain);
         let due = asked.iter().map(|(_, lifetime_us)| self.now.after(lifetime_us / 8)).min();
         if due.is_some() || self.tiers.listing.as_ref().is_some_and(Listing::is_sparse) {
             self.tiers.renewals.insert(attempt, Renewal { due, owner, chain, asked });
@@ -281,6 +285,7 @@ impl Node {
         }
         self.drain_batch();
         self.tiers.loaded.retain(|attempt, _| self.gateways.contains_key(attempt));
+        self.turn_copies();
         self.turn_loads();
         self.turn_serving();
         self.turn_succession();

@@ -6,9 +6,11 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::ops::Range;
 
 use super::{LinkNo, Node, NodeOutput};
 use crate::batch::{Chain, SchedulerInput};
+use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
 use crate::layout::Windows;
 use crate::message::Assignment;
@@ -41,6 +43,40 @@ impl Node {
         }
         let superseded = self.batch.take_superseded_windows();
         self.tiers.stores.iter_mut().for_each(|store| store.drop_windows(self.now, &superseded));
+    }
+
+    /// The windows that the largest storage tier could hold; at least one.
+    pub(super) fn storable_windows(&self) -> usize {
+        let config = &self.tiers.config;
+        let bytes = [config.disk, config.shared].into_iter().flatten().map(|limits| limits.bytes).max().unwrap_or(0);
+        let window_bytes = config.record_bytes - config.bare_record_bytes.unwrap_or(0);
+        usize::try_from(bytes / window_bytes.max(1)).map_or(usize::MAX / 2, |windows| windows.clamp(1, usize::MAX / 2))
+    }
+
+    /// A request with this chain has arrived, and the tiers have heard what it asks to retain. The windows at its places count as used.
+    pub(super) fn note_places(&mut self, attempt: AttemptId, owner: Owner, chain: &[BlockHash]) {
+        let tiers = &mut self.tiers;
+        let is_leased = |name: &BlockHash| {
+            tiers.retention.left_us(self.now, name) > 0 || tiers.stores.iter().any(|store| store.retains(self.now, name))
+        };
+        self.batch.note_leased(attempt, chain.partition_point(is_leased));
+        for &blocks in self.batch.places(attempt) {
+            for store in &mut tiers.stores {
+                store.on_place_used(self.now, owner, &chain[..blocks]);
+            }
+        }
+        self.drain_stores();
+    }
+
+    /// For a fetch of the blocks `asked` of a chain, with windows from block `window_from` on: `None` if this node has those windows.
+    /// Otherwise the longest prefix at whose end it has windows, which the asker can fetch instead.
+    pub(super) fn shorter_fetch(&self, chain: &[BlockHash], asked: Range<usize>, window_from: usize) -> Option<usize> {
+        let windows = self.batch.pool().windows()?;
+        let has = |block: usize| block < asked.start || self.has_window(chain, block);
+        if asked.end == chain.len() && (window_from..asked.end).all(has) {
+            return None;
+        }
+        Some(windows.longest_hit(asked.end, has)).filter(|blocks| *blocks < chain.len())
     }
 
     /// Tells the scheduler if a prompt leaves a chain of the disk at a branch point.

@@ -11,7 +11,9 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::ends::Ends;
+use super::shares::Shares;
 use super::{Pool, PoolStats};
+use crate::identity::Owner;
 use crate::ids::{BlockHash, Slot, SlotRef};
 use crate::layout::Windows;
 
@@ -43,7 +45,7 @@ pub enum PageOp {
 }
 
 /// An idle window's place in the eviction order: whether it is valuable, its last use, its slot.
-type Turn = (bool, u64, u32);
+pub(super) type Turn = (bool, u64, u32);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Window {
@@ -52,6 +54,8 @@ struct Window {
     valuable: bool,
     used: u64,
     turn: Option<Turn>,
+    /// The tenant in whose share it counts.
+    owner: Option<Owner>,
     /// Its block is complete, but another slot is cached under this hash.
     duplicate: Option<BlockHash>,
 }
@@ -77,6 +81,7 @@ pub(super) struct WindowPages {
     /// Windows that have become valuable after their block was cached, until storage hears of them.
     valued: BTreeSet<u32>,
     ops: VecDeque<PageOp>,
+    shares: Shares,
     pub(super) ends: Ends,
 }
 
@@ -90,8 +95,13 @@ impl WindowPages {
     }
 
     fn dequeue(&mut self, slot: u32) {
-        if let Some(turn) = self.by_slot[slot as usize].as_mut().and_then(|window| window.turn.take()) {
+        if let Some(window) = &mut self.by_slot[slot as usize]
+            && let Some(turn) = window.turn.take()
+        {
             self.evictable.remove(&turn);
+            if let Some(owner) = window.owner.take() {
+                self.shares.remove(owner, &turn);
+            }
         }
         self.guarded.remove(&slot);
         self.pinned.remove(&slot);
@@ -101,18 +111,24 @@ impl WindowPages {
     fn remove(&mut self, slot: u32) {
         self.dequeue(slot);
         self.valued.remove(&slot);
-        self.ends.forget(slot);
         self.present -= usize::from(self.by_slot[slot as usize].take().is_some());
     }
 
-    /// Takes the value from a window that nobody holds. False if it has none to lose.
+    /// Takes the value from a slot's window, if it has one. False if somebody holds that.
     pub(super) fn devalue(&mut self, slot: u32) -> bool {
-        let window = self.by_slot[slot as usize].as_mut().filter(|window| window.valuable && window.refs == 0);
-        window.map(|window| window.valuable = false).is_some()
+        let Some(window) = &mut self.by_slot[slot as usize] else { return true };
+        window.valuable &= window.refs > 0;
+        window.refs == 0
     }
 
-    pub(super) fn is_valuable(&self, slot: u32) -> bool {
-        self.by_slot[slot as usize].is_some_and(|window| window.valuable)
+    /// The windows that the pool's memory could hold.
+    pub(super) fn windows_max(&self) -> usize {
+        self.total / self.per_window
+    }
+
+    /// The idle valuable windows that a tenant may keep at the cost of others, beside its marked ones.
+    fn share(&self, owner: Owner) -> usize {
+        (self.windows_max() / 2).saturating_sub(self.ends.irreplaceable(owner))
     }
 
     fn tell(&mut self, slot: u32, full: bool) {
@@ -140,6 +156,7 @@ impl Pool {
             guarded: BTreeSet::new(),
             valued: BTreeSet::new(),
             ops: VecDeque::new(),
+            shares: Shares::default(),
             ends: Ends::default(),
         };
         (Self { pages: Some(pages), ..Self::new(slots) }, longest)
@@ -265,6 +282,24 @@ impl Pool {
         }
         let window = pages.window(slot);
         (window.valuable, window.used) = (window.valuable || valuable, self.clock);
+        if let Some(block) = self.entries[slot as usize].block.filter(|_| valuable) {
+            pages.ends.name(block.name, block.owner, self.clock);
+        }
+        self.requeue_window(slot);
+    }
+
+    /// If a block is cached with its window, that is valuable and has just been used.
+    pub(crate) fn refresh_window(&mut self, name: &BlockHash) {
+        let Some(&slot) = self.by_name.get(name) else { return };
+        let owner = self.block(slot).owner;
+        let Some(pages) = &mut self.pages else { return };
+        let Some(window) = &mut pages.by_slot[slot as usize] else { return };
+        self.clock += 1;
+        window.used = self.clock;
+        if !core::mem::replace(&mut window.valuable, true) {
+            pages.valued.insert(slot);
+        }
+        pages.ends.name(*name, owner, self.clock);
         self.requeue_window(slot);
     }
 
@@ -308,13 +343,51 @@ impl Pool {
             let Some(pages) = &mut self.pages else { return };
             let is_first = |(valuable, used, _): &&Turn| !*valuable || leaf.is_none_or(|(leaf_used, _)| *used < leaf_used);
             let window = pages.evictable.iter().find(|(.., slot)| !pages.guarded.contains(slot));
-            if let Some(&(.., victim)) = window.filter(is_first) {
-                pages.remove(victim);
-                pages.tell(victim, true);
+            let window = window.filter(is_first).copied();
+            let loser = match window {
+                Some((is_valuable, _, victim)) => is_valuable.then_some(victim),
+                None => leaf.map(|(_, victim)| victim),
+            };
+            let excess = loser.and_then(|loser| self.excess_window(self.block(loser).owner));
+            if let Some(victim) = excess.or(window.map(|(.., victim)| victim)) {
+                self.evict_window(victim);
             } else {
                 let victim = self.evict();
                 self.free.push(victim);
             }
+        }
+    }
+
+    /// The window that goes instead of a block or a window of `loser`, because its tenant has more than its share.
+    fn excess_window(&self, loser: Owner) -> Option<u32> {
+        let pages = self.pages.as_ref()?;
+        let (owner, turns) = pages.shares.largest()?;
+        if owner == loser || turns.len() <= pages.share(owner) {
+            return None;
+        }
+        turns.iter().map(|(.., slot)| *slot).find(|slot| !pages.guarded.contains(slot))
+    }
+
+    fn evict_window(&mut self, slot: u32) {
+        if let Some(pages) = &mut self.pages {
+            pages.remove(slot);
+            pages.tell(slot, true);
+        }
+        let name = self.block(slot).name;
+        self.forget_window(&name);
+    }
+
+    /// A block has lost its window, or has been evicted.
+    pub(super) fn forget_window(&mut self, name: &BlockHash) {
+        if let Some(pages) = &mut self.pages {
+            pages.ends.on_evicted(name);
+        }
+    }
+
+    /// See [`Self::requeue_window`]. The block need not be cached.
+    pub(super) fn requeue_window_of(&mut self, name: &BlockHash) {
+        if let Some(&slot) = self.by_name.get(name) {
+            self.requeue_window(slot);
         }
     }
 
@@ -349,6 +422,10 @@ impl Pool {
             if window.valuable && block.is_some_and(|block| block.is_unwritten) {
                 pages.guarded.insert(slot);
             }
+            if let Some(block) = block.filter(|block| window.valuable && !pages.ends.is_irreplaceable(&block.name)) {
+                pages.window(slot).owner = Some(block.owner);
+                pages.shares.insert(block.owner, turn, pages.share(block.owner));
+            }
         }
     }
 
@@ -368,5 +445,6 @@ impl Pool {
             (evictable, pinned) = (evictable + usize::from(window.turn.is_some()), pinned + usize::from(is_pinned));
         }
         assert_eq!((evictable, pinned), (pages.evictable.len(), pages.pinned.len()));
+        pages.ends.check();
     }
 }

@@ -134,6 +134,16 @@ pub(crate) struct Store {
     kind: Kind,
 }
 
+/// A set of blocks that reaches this size begins anew, which costs only some records.
+const REMEMBERED_MAX: usize = 1 << 17;
+
+fn remember(set: &mut alloc::collections::BTreeSet<BlockHash>, hash: BlockHash) {
+    if set.len() == REMEMBERED_MAX {
+        set.clear();
+    }
+    set.insert(hash);
+}
+
 impl Store {
     /// A tier that is about to open. What it has not written must fit into `shutdown_timeout_us`.
     pub fn new(medium: Medium, limits: Limits, config: &TierConfig, shutdown_timeout_us: u64) -> Self {
@@ -301,6 +311,18 @@ impl Store {
         }
     }
 
+    /// A request names the end of `chain` as a place to resume at. Only on shared storage do windows age apart from their blocks.
+    pub fn on_place_used(&mut self, now: Time, owner: Owner, chain: &[BlockHash]) {
+        if let Kind::Shared(shared) = &self.kind {
+            shared.touch(&mut self.base, now, owner, chain);
+        }
+    }
+
+    /// Whether the tier works and retains a block.
+    pub fn retains(&self, now: Time, hash: &BlockHash) -> bool {
+        !self.base.is_down() && self.base.retention.left_us(now, hash) > 0
+    }
+
     /// A probe has found the first `stored` blocks of a chain on shared storage, and the pool has the first `cached`.
     pub fn on_probed(&mut self, now: Time, usage: ChainUse<'_>, stored: usize) {
         if let Kind::Shared(shared) = &self.kind {
@@ -351,7 +373,7 @@ impl Store {
             return;
         }
         let had_record = |key: &Key| match &mut self.kind {
-            Kind::Disk(disk) => disk.index.remove_window(&key.name),
+            Kind::Disk(disk) => disk.own_windows.remove(&key.name) && disk.index.remove_window(&key.name),
             Kind::Shared(shared) => shared.forget_window(&key.name),
         };
         let stored = Vec::from_iter(keys.iter().copied().filter(had_record));

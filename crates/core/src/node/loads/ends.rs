@@ -31,7 +31,10 @@ const SHORT_LOADS_MAX: usize = 64;
 pub(in crate::node) struct Report {
     pub hits: Hits,
     pub short_loads: Vec<ShortLoad>,
-    /// The loads that were begun anew because they met damage.
+    /// The blocks that its holder can deliver, and those that were expected, if the windows at the end of those are gone.
+    pub holder_end: Option<usize>,
+    holder_expected: usize,
+    /// The loads that were begun anew because they met damage, or a holder without the windows.
     retries: u32,
     /// See [`Sources::holder_listed`](super::Sources::holder_listed).
     pub(super) holder_listed: Option<usize>,
@@ -262,6 +265,13 @@ impl Node {
         let report = self.tiers.loaded.entry(id).or_default();
         report.hits.add(&load.hits);
         report.holder_listed = load.sources.holder_listed;
+        if let Some(end) = load.sources.shorter_fetch {
+            // The load had given up the windows before those that it asked for, so it begins anew.
+            report.retries += 1;
+            report.holder_expected = report.holder_expected.max(load.sources.holder.as_ref().map_or(0, |(_, blocks)| *blocks));
+            report.holder_end = Some(if report.retries < TRIES_MAX { end } else { 0 });
+            return AfterLoad::Retry;
+        }
         // Blocks without the window at their end save nothing. The disk now knows what it can read, and may have an earlier window.
         let on_disk = load.sources.setbacks.get(&Path::Storage(Medium::Disk));
         let met_damage = on_disk.is_some_and(|setback| setback.shortfall.reason == LoadEnd::Damaged && setback.at == load.have);
@@ -282,6 +292,9 @@ impl Node {
             let to = gap_end.map_or(shortfall.to, |end| end.min(shortfall.to));
             let is_gap = shortfall.is_gap || delivered_from == Some(to);
             report.push(Shortfall { to, is_gap, ..*shortfall }.report(source, load.have));
+        }
+        if shortfalls.is_empty() && load.have < report.holder_expected {
+            report.push(Shortfall::new(LoadEnd::Evicted, report.holder_expected).report(LoadSource::Peer, load.have));
         }
         gap_end.map_or(AfterLoad::Compute, |end| AfterLoad::ComputeGap { end })
     }

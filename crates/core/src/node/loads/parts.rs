@@ -236,6 +236,10 @@ impl Node {
             return;
         }
         part.told = Some(Shortfall::of(short));
+        let is_shorter = self.batch.pool().windows().is_some() && short.end() == LoadEnd::Evicted && !short.is_gap;
+        if let Some(load) = self.tiers.loads.loads.get_mut(&part.load).filter(|_| is_shorter) {
+            load.sources.shorter_fetch = Some(short.first_block as usize);
+        }
         if short.end() == LoadEnd::TransferFailed {
             self.end_part(gate, LoadEnd::TransferFailed);
         }
@@ -309,7 +313,11 @@ impl Node {
             may_pass: shortfall.is_some_and(|shortfall| part.may_pass(self.now, reached, shortfall.reason)),
             unwritten_at: part.link().filter(|_| part.is_unwritten),
         };
-        self.tiers.loads.load(part.load).finished.push(finished);
+        let load = self.tiers.loads.load(part.load);
+        load.finished.push(finished);
+        if part.path == Path::Peer && reached > part.asked.start {
+            load.sources.fetched_from = part.link();
+        }
         self.clear_head(headless.into_iter());
         if self.tiers.loads.parts.values().all(|other| other.load != part.load) {
             self.end_round(part.load);

@@ -36,6 +36,7 @@ impl Node {
         let mut plan = Plan { unplanned: load.have..end, ..Plan::default() };
         let on_disk = match load.purpose {
             Purpose::Sequence => self.usable_on_disk(hashes, load.have, self.reach_without_disk(load)),
+            Purpose::Copy => 0,
             _ => self.tiers.disk().map_or(0, |disk| disk.extent(hashes, load.have).end),
         };
         self.plan_read(load, &mut plan, Medium::Disk, on_disk);

@@ -82,6 +82,10 @@ pub(in crate::node) struct Sources {
     pub(super) holder_listed: Option<usize>,
     /// With its share of the reads from shared storage, in percent.
     pub decode: Option<(Holder, usize)>,
+    /// The link of the holder, once it has delivered blocks.
+    pub(super) fetched_from: Option<LinkNo>,
+    /// The holder lacks the windows that were asked for, and has those at the end of so many blocks.
+    pub(super) shorter_fetch: Option<usize>,
     pub(super) setbacks: BTreeMap<Path, Setback>,
 }
 

@@ -31,6 +31,8 @@ const REGROW_US: u64 = 60_000_000;
 #[derive(Debug)]
 pub(super) struct Disk {
     pub index: Index,
+    /// The windows that this process wrote. An earlier one may have kept the others for a client's mark, so it supersedes only these.
+    pub own_windows: BTreeSet<BlockHash>,
     opening: Opening,
     /// The last block that found no room. Its children will not find any either.
     refused: Option<BlockHash>,
@@ -48,6 +50,7 @@ impl Disk {
     pub fn new(base: &Base) -> Self {
         Self {
             index: empty_index(base),
+            own_windows: BTreeSet::new(),
             opening: Opening::default(),
             refused: None,
             reads: BTreeMap::new(),

@@ -13,6 +13,7 @@ use crate::tier::run::{RunPages, RunWrite};
 use crate::tier::store::Conditions;
 use crate::tier::store::base::Base;
 use crate::tier::store::jobs::Write;
+use crate::tier::store::remember;
 
 /// A cached block that is due.
 #[derive(Clone, Copy)]
@@ -99,6 +100,7 @@ impl Disk {
         if !is_admitted {
             return 0;
         }
+        remember(&mut self.own_windows, key.name);
         let bytes = base.sizes.window_bytes;
         base.write_run(now, RunWrite::new(key, alloc::vec![(key.name, slot)], RunPages::Window, keep_us), bytes, false);
         bytes

@@ -17,9 +17,7 @@ use crate::tier::shared::Added;
 use crate::tier::store::Conditions;
 use crate::tier::store::base::Base;
 use crate::tier::store::jobs::Write;
-
-/// A set that reaches this size begins anew, which costs only some records.
-const REMEMBERED_MAX: usize = 1 << 17;
+use crate::tier::store::remember;
 
 #[derive(Debug, Default)]
 pub(super) struct Groups {
@@ -31,13 +29,6 @@ pub(super) struct Groups {
     expected: BTreeSet<BlockHash>,
     /// The windows that this node wrote. Others may be another node's branch points, so it deletes only these.
     own_windows: BTreeSet<BlockHash>,
-}
-
-fn remember(set: &mut BTreeSet<BlockHash>, hash: BlockHash) {
-    if set.len() == REMEMBERED_MAX {
-        set.clear();
-    }
-    set.insert(hash);
 }
 
 impl Groups {
