@@ -4,17 +4,23 @@
 //! as they stand in the cells. So one lost, stale or misplaced cell changes every later token. How a prompt was cut into chunks
 //! changes nothing. Never the default, never in the demo. Does not touch LibTorch.
 //!
+//! It has the sliding windows or the recurrent states of its model. Such a layer reads only the blocks that the real one needs, so a
+//! node may drop the others, and a window that is missing or wrong still changes every later token.
+//!
 //! Tests steer it through the environment. Steps block while the directory `MILLRACE_CHECKSUM_BLOCK_DIR` has a file named after the
 //! process id, and `MILLRACE_CHECKSUM_PIPELINE_DEPTH` is the number of steps that it takes at once. With `MILLRACE_CHECKSUM_TIMING`,
 //! a [`MockTiming`] such as `llama-8b,device=h100`, each step takes as long as on that GPU. A step with the token
 //! `MILLRACE_CHECKSUM_ABORT_TOKEN` aborts the process, and one with `MILLRACE_CHECKSUM_BLOCK_TOKEN` never ends. With
 //! `MILLRACE_CHECKSUM_ACCEPTANCE`, from 0 to 1, it has a draft head whose tokens are right at that rate.
 
+mod context;
+
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_kernels::slab::SlabShape;
 use millrace_kernels::{KvSlab, SlabError};
 use millrace_options::{SpeculativeConfig, SpeculativeMethod};
 use millrace_timing::MockTiming;
@@ -22,10 +28,11 @@ use millrace_types::engine::{
     Engine, EngineError, OnLayer, RowOptions, RowResult, Sampled, SampledToken, Step, StepInput, StepOutput, step_by_execute,
 };
 use millrace_types::ids::TokenId;
-use millrace_types::layout::KvLayout;
+use millrace_types::layout::{KvLayout, Windows};
 use millrace_types::sampling::mix;
 use millrace_types::speculate::Speculation;
 
+use self::context::Context;
 use crate::backend::Row;
 use crate::check::{self, Limits};
 
@@ -51,6 +58,9 @@ pub struct ChecksumConfig {
 pub struct ChecksumEngine {
     config: ChecksumConfig,
     slab: Arc<KvSlab>,
+    windows: Option<Windows>,
+    /// The slab keeps every state, so the node need not know of them.
+    keeps_all_states: bool,
     pub(crate) config_digest: Option<[u8; 32]>,
     block_file: Option<PathBuf>,
     abort_token: Option<TokenId>,
@@ -72,8 +82,18 @@ impl ChecksumEngine {
     /// # Panics
     /// When the vocabulary has no token to draw, or `MILLRACE_CHECKSUM_TIMING` is not valid.
     pub fn new(config: ChecksumConfig, slots: usize) -> Result<(Self, Arc<KvSlab>), SlabError> {
+        Self::over(config, SlabShape::new(config.layout.cell_bytes(), config.layout.layers.into(), slots), None)
+    }
+
+    /// The same with a KV memory of any shape, and with layers that read only these `windows`.
+    pub(crate) fn over(
+        config: ChecksumConfig,
+        shape: SlabShape,
+        windows: Option<Windows>,
+    ) -> Result<(Self, Arc<KvSlab>), SlabError> {
         assert!(config.vocab > RESERVED_TOKENS, "a vocabulary of {} has no token to draw", config.vocab);
-        let slab = KvSlab::new(config.layout.cell_bytes(), config.layout.layers.into(), slots)?;
+        let slab = KvSlab::of(shape)?;
+        let keeps_all_states = slab.whole_slots() == slab.slots() && windows.as_ref().is_some_and(Windows::are_states);
         let block_file =
             std::env::var_os("MILLRACE_CHECKSUM_BLOCK_DIR").map(|dir| PathBuf::from(dir).join(std::process::id().to_string()));
         let pipeline_depth =
@@ -86,6 +106,8 @@ impl ChecksumEngine {
         let engine = Self {
             config,
             slab: own,
+            windows,
+            keeps_all_states,
             config_digest,
             block_file,
             abort_token,
@@ -119,14 +141,15 @@ impl ChecksumEngine {
 
     /// The tokens that will follow `row` and its sampled `token`, some of them spoiled.
     fn guesses(&self, row: &Row, mut token: TokenId) -> impl Iterator<Item = TokenId> {
-        let mut hashes: Vec<u64> = (0..self.config.layout.layers).map(|layer| self.layer(row, layer.into())).collect();
+        let mut contexts: Vec<Context> = (0..self.config.layout.layers).map(|layer| self.layer(row, layer.into())).collect();
         let mut cell = vec![0; self.config.layout.cell_bytes()];
         (row.end()..).map(move |position| {
-            for hash in &mut hashes {
-                self.write(&mut cell, 0, seed(*hash, token, position));
-                *hash = self.read(&cell, 0, *hash);
+            for context in &mut contexts {
+                context.slide(position as usize);
+                self.write(&mut cell, 0, seed(context.hash(), token, position));
+                context.push(|hash| self.read(&cell, 0, hash));
             }
-            let hash = hashes.iter().fold(0, |all, hash| mix(all ^ hash));
+            let hash = contexts.iter().fold(0, |all, context| mix(all ^ context.hash()));
             token = self.token(hash);
             let is_right = (mix(hash) as f64) < self.acceptance.unwrap_or(0.0) * u64::MAX as f64;
             if is_right { token } else { token - 1 }
@@ -137,21 +160,25 @@ impl ChecksumEngine {
         RESERVED_TOKENS + (hash % u64::from(self.config.vocab - RESERVED_TOKENS)) as TokenId
     }
 
-    /// Computes one layer of a row: reads what is earlier, writes what is new, and gives the hash of all of it.
-    fn layer(&self, row: &Row, layer: usize) -> u64 {
+    /// Computes one layer of a row: reads what is earlier, writes what is new, and gives all that its last token has seen.
+    fn layer(&self, row: &Row, layer: usize) -> Context<'_> {
         let block = usize::from(self.config.layout.block_tokens);
-        let mut hash = mix(layer as u64 + 1);
-        for (first, slot) in (0..row.start as usize).step_by(block).zip(row.table.iter()) {
-            let cell = self.slab.read(slot.0 as usize, layer);
-            hash = (0..block.min(row.start as usize - first)).fold(hash, |hash, offset| self.read(&cell, offset, hash));
+        let start = row.start as usize;
+        let (mut context, first_read) = Context::new(layer, self.windows.as_ref(), start);
+        for first in (first_read..start).step_by(block) {
+            let cell = self.slab.read(row.table[first / block].0 as usize, layer);
+            for offset in 0..block.min(start - first) {
+                context.push(|hash| self.read(&cell, offset, hash));
+            }
         }
         for (position, token) in (row.start..).zip(row.tokens.iter()) {
             let slot = row.table[position as usize / block].0 as usize;
             let offset = position as usize % block;
-            self.write(&mut self.slab.write(slot, layer), offset, seed(hash, *token, position));
-            hash = self.read(&self.slab.read(slot, layer), offset, hash);
+            context.slide(position as usize);
+            self.write(&mut self.slab.write(slot, layer), offset, seed(context.hash(), *token, position));
+            context.push(|hash| self.read(&self.slab.read(slot, layer), offset, hash));
         }
-        hash
+        context
     }
 
     /// Where token `offset` of a cell lies: one range of bytes for each cached vector.
@@ -201,6 +228,10 @@ impl Engine for ChecksumEngine {
 
     fn takes_options_ahead(&self) -> bool {
         true
+    }
+
+    fn windows(&self) -> Option<Windows> {
+        self.windows.clone().filter(|_| !self.keeps_all_states)
     }
 
     fn reads_by_layer(&self) -> bool {
@@ -256,7 +287,7 @@ impl Engine for ChecksumEngine {
         let mut hashes = vec![0u64; rows.len()];
         for layer in 0..layout.layers {
             for (hash, row) in hashes.iter_mut().zip(&rows) {
-                *hash = mix(*hash ^ self.layer(row, layer.into()));
+                *hash = mix(*hash ^ self.layer(row, layer.into()).hash());
             }
             // The hashing counts towards the step's time.
             std::thread::sleep((takes * (u32::from(layer) + 1) / u32::from(layout.layers)).saturating_sub(began.elapsed()));

@@ -325,11 +325,13 @@ impl Request<'_> {
     }
 
     fn mock(&self, checkpoint: &Checkpoint, token_delay: Duration) -> Result<(ChecksumEngine, Arc<KvSlab>), PoolError> {
-        let (Pools { host: slots, .. }, spec) =
+        let (Pools { host: slots, extra_pages, .. }, spec) =
             (sizing::pools(self, checkpoint, (&[], self.placement.paths), Beside::default())?, checkpoint.spec());
         let (layout, vocab) = (self.layout(checkpoint), spec.vocab_size as u32);
         let config = ChecksumConfig { layout, vocab, max_positions: spec.max_positions, token_delay };
-        let (mut engine, slab) = ChecksumEngine::new(config, slots).map_err(ModelError::from)?;
+        let shape = crate::pool_size::slab_shape(&spec, layout, slots, extra_pages);
+        let (mut engine, slab) =
+            ChecksumEngine::over(config, shape, spec.kv_windows_or_states(layout)).map_err(ModelError::from)?;
         engine.config_digest = Some(checkpoint.weightless_digest());
         Ok((engine, slab))
     }
