@@ -97,6 +97,8 @@ pub struct NodeStats {
     pub cross_zone_bytes: u64,
     /// KV written to its disk.
     pub disk_written_bytes: u64,
+    /// The sliding windows or recurrent states that its disk holds now.
+    pub disk_window_bytes: u64,
     /// KV written to shared storage.
     pub shared_written_bytes: u64,
     /// Preemptions in its current process.
@@ -145,6 +147,13 @@ impl Simulator {
     #[must_use]
     pub const fn context_tokens(&self) -> usize {
         self.setup.model.spec.max_positions
+    }
+
+    /// Whether the model has sliding windows or recurrent layers, so that a gateway sends breakpoints.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keeps_states(&self) -> bool {
+        self.hosts.iter().filter_map(|host| host.process.as_ref()).any(|process| process.storage.has_windows())
     }
 
     /// Microseconds since the cluster became ready.
@@ -227,7 +236,8 @@ impl Simulator {
             let batch = host.process.as_ref().map(|process| process.machine.batch());
             let (preemptions, speculation) =
                 batch.map(|batch| (batch.stats().preemptions, batch.speculation_stats())).unwrap_or_default();
-            NodeStats { preemptions, speculation, ..host.stats.clone() }
+            let disk_window_bytes = host.process.as_ref().map_or(0, |process| process.storage.disk_window_bytes());
+            NodeStats { preemptions, speculation, disk_window_bytes, ..host.stats.clone() }
         };
         self.hosts.iter().map(stats).collect()
     }

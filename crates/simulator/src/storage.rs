@@ -1,8 +1,8 @@
 //! Disks and shared storage: which records exist, and a bandwidth for each node's reads and writes. Nothing fails.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use millrace_core::ids::Time;
+use millrace_core::ids::{BlockHash, Time};
 use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::node::NodeInput;
 use millrace_core::tier::run::RunPages;
@@ -37,6 +37,8 @@ pub(crate) struct Storage {
     busy_until: BTreeMap<(Medium, bool), Time>,
     windows: Option<Windows>,
     bytes: RecordBytes,
+    /// The blocks whose window records the disk holds.
+    disk_windows: BTreeSet<BlockHash>,
 }
 
 impl RecordBytes {
@@ -57,7 +59,16 @@ impl RecordBytes {
 
 impl Storage {
     pub fn new(setup: &Setup) -> Self {
-        Self { busy_until: BTreeMap::new(), windows: setup.windows(), bytes: RecordBytes::new(setup, setup.model.layout) }
+        let bytes = RecordBytes::new(setup, setup.model.layout);
+        Self { busy_until: BTreeMap::new(), windows: setup.windows(), bytes, disk_windows: BTreeSet::new() }
+    }
+
+    pub const fn has_windows(&self) -> bool {
+        self.windows.is_some()
+    }
+
+    pub fn disk_window_bytes(&self) -> u64 {
+        self.disk_windows.len() as u64 * self.bytes.window
     }
 
     /// The pages of a record, as layer and block.
@@ -102,6 +113,9 @@ impl Simulator {
             Job::WriteRun(run) => {
                 let blocks = (0..run.blocks.len()).take_while(|at| run.is_valid(*at)).count();
                 stats.disk_written_bytes += blocks as u64 * bytes.of_run(run.pages);
+                if run.pages == RunPages::Window && blocks > 0 {
+                    process.storage.disk_windows.insert(run.key.name);
+                }
                 Done::WrittenRun(Ok(blocks))
             }
             Job::ReadRun(read) => {
@@ -110,7 +124,13 @@ impl Simulator {
                 process.place(read.gate, read.generation, pages.into_iter());
                 Done::Read(read.key, read.gate, read.block, if is_bare { Read::Bare } else { Read::Hit })
             }
-            Job::Remove(keys) | Job::RemoveWindows(keys) => Done::Removed(keys, Ok(())),
+            Job::Remove(keys) => Done::Removed(keys, Ok(())),
+            Job::RemoveWindows(keys) => {
+                for key in &keys {
+                    process.storage.disk_windows.remove(&key.name);
+                }
+                Done::Removed(keys, Ok(()))
+            }
             Job::Truncate(key, _) => Done::Removed(vec![key], Ok(())),
             Job::Touch(..) if medium == Medium::Disk => Done::Touched(Ok(())),
             Job::Read { key, gate, block, .. } if medium == Medium::Disk => Done::Read(key, gate, block, Read::Missing),

@@ -2,6 +2,7 @@
 
 mod groups;
 mod placement;
+mod places;
 mod roles;
 mod sessions;
 mod windows;

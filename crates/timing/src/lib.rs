@@ -7,6 +7,7 @@ mod device;
 mod fit;
 mod mock;
 mod model;
+mod presets;
 mod step;
 
 pub use device::{Coefficients, Datasheet, Device};

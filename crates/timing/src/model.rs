@@ -12,6 +12,7 @@ use millrace_checkpoint::{
 use millrace_types::device::KvOffload;
 use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
 
+use crate::presets::PRESETS;
 use crate::{Datasheet, TimingError};
 
 /// A dense model with 8 KV heads of 128 numbers.
@@ -88,8 +89,8 @@ impl Model {
                 (known.spec(), KvLayout { layers, parts, kv_heads: 8, head_dim: 128, block_tokens, dtype: KvDtype::Bf16 })
             }
             None => {
-                let mut checkpoint = checkpoint(Path::new(name)).map_err(|error| {
-                    let known = KNOWN.map(|known| known.names[0]).join(", ");
+                let mut checkpoint = checkpoint(name).map_err(|error| {
+                    let known = [&KNOWN.map(|known| known.names[0])[..], &PRESETS.map(|(name, _)| name)].concat().join(", ");
                     TimingError(format!("model {name:?} is none of {known}, and cannot be opened: {error}"))
                 })?;
                 let in_layout = checkpoint.cache_as(kv_dtype);
@@ -137,7 +138,14 @@ impl Model {
     }
 }
 
-fn checkpoint(path: &Path) -> Result<Checkpoint, Box<dyn std::error::Error>> {
+fn checkpoint(name: &str) -> Result<Checkpoint, Box<dyn std::error::Error>> {
+    let path = Path::new(name);
+    // A local folder of the same name wins.
+    if let Some((_, config)) = PRESETS.iter().find(|(preset, _)| same_name(preset, name) && !path.exists()) {
+        let directory = tempfile::tempdir()?;
+        std::fs::write(directory.path().join("config.json"), config().to_string())?;
+        return Ok(Checkpoint::open_without_weights(directory.path())?);
+    }
     let directory = path.parent().filter(|_| path.ends_with("config.json") && path.is_file());
     let path = directory.map_or(path, |directory| if directory.as_os_str().is_empty() { Path::new(".") } else { directory });
     let path = hub::resolve(path, Files::NoWeights, &|_| ())?;
@@ -183,6 +191,16 @@ mod tests {
         assert_eq!(["llama8b", "Llama-3.1-70B", "llama-2-70b", "qwen32b"].map(tenths_of_billions), [80.0, 706.0, 690.0, 328.0]);
         assert_eq!(open("llama-8b").layout.block_bytes(), 16 * 131_072);
         assert_eq!(Model::open("llama-8b", KvCacheDtype::Fp8, 16).unwrap().layout.block_bytes(), 8 * 131_072);
+    }
+
+    #[test]
+    fn presets_have_their_published_sizes_and_their_windows_or_states() {
+        for (name, billions, are_states) in [("Qwen3.5-9B", 9.0, true), ("gemma-3-12b", 12.0, false), ("gpt-oss-20b", 21.0, false)]
+        {
+            let model = open(name);
+            assert_eq!((model.spec.parameters() as f64 / 1e9).round(), billions, "{name}");
+            assert_eq!(model.spec.kv_windows_or_states(model.layout).unwrap().are_states(), are_states, "{name}");
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ const BLOCK_TOKENS: u16 = 64;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Simulated nodes")]
 pub struct NodeArgs {
-    /// llama-8b, llama-70b, qwen3-32b, a model directory or its config.json, a GGUF file, or a Hugging Face id; no weights are read
+    /// llama-8b, llama-70b, qwen3-32b, qwen3.5-9b, gemma-3-12b, gpt-oss-20b, a model directory or its config.json, a GGUF file, or a Hugging Face id; no weights are read
     #[arg(long, default_value = "llama-8b")]
     pub model: String,
     /// h100, h200, a100, rtx-pro-6000, rtx-4090, or a file from `millload timing fit`

@@ -1,6 +1,7 @@
 //! `millload simulate`, `size` and `timing`. They run cluster code, so they belong to the program and not to the library.
 
 mod agents;
+mod breakpoints;
 mod caveats;
 mod check;
 mod drafts;

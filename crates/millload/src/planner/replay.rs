@@ -11,7 +11,7 @@ use millload::retry::Refusal;
 use millrace_control::types::{
     DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSION_RETRY_AFTER_S, SESSIONS_FULL_PREFIX, SubmitError, Usage,
 };
-use millrace_core::message::TOKENS_MAX;
+use millrace_core::message::{Breakpoint, TOKENS_MAX};
 use millrace_core::sampling::{Sampling, mix};
 use millrace_simulator::{Fault, Simulator, ending_at};
 
@@ -31,6 +31,8 @@ pub struct Options {
     pub faults: Vec<(u64, String, Fault)>,
     /// What requests state as their limit, unless their answer is longer; 0 to state the answer's length.
     pub max_tokens: u32,
+    /// Turns are sent as plain token ids, in which a gateway finds no breakpoints.
+    pub no_breakpoints: bool,
     pub behavior: Behavior,
 }
 
@@ -46,6 +48,7 @@ pub struct Replay<'a> {
     next_turns: Vec<Option<u32>>,
     histories: Vec<Vec<Vec<u32>>>,
     answers: Vec<Vec<u32>>,
+    breakpoints: Vec<Vec<Breakpoint>>,
     records: Vec<Record>,
     retries: Vec<u32>,
     in_flight: usize,
@@ -76,6 +79,7 @@ impl<'a> Replay<'a> {
             next_turns,
             histories,
             answers,
+            breakpoints: super::breakpoints::of_plan(plan),
             records,
             retries: vec![0; count],
             in_flight: 0,
@@ -131,6 +135,9 @@ impl<'a> Replay<'a> {
         let tenant = if self.options.class_tenants { class } else { DEFAULT_TENANT };
         let mut spec = RequestSpec::new(tenant.into(), prompt, sampling);
         spec.session = self.options.behavior.session_id(request).map_or(0, |session| u64::from(session) + 1);
+        if self.simulator.keeps_states() && !self.options.no_breakpoints {
+            spec.options.breakpoints.clone_from(&self.breakpoints[i as usize]);
+        }
         self.in_flight += 1;
         match self.simulator.submit(u64::from(retries) << 32 | u64::from(i), spec) {
             Ok(()) => {}

@@ -79,6 +79,9 @@ pub struct SimulateArgs {
     /// Do not recognise agent sessions or keep their KV
     #[arg(long)]
     no_sessions: bool,
+    /// Send turns as plain token ids, without the breakpoints at which a hybrid model keeps its state
+    #[arg(long)]
+    no_breakpoints: bool,
     /// Send each class of requests as the tenant of its name
     #[arg(long)]
     class_tenants: bool,
@@ -151,7 +154,8 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let steps = faults::parse(&timeline).map_err(anyhow::Error::msg).context("--faults")?;
     let faults = steps.iter().map(|step| fault(step, &simulator.node_stats())).collect::<Result<_>>()?;
     let is_detailed = plan.requests.iter().map(|request| u64::from(request.out)).sum::<u64>() <= GAPS_MAX;
-    let options = Options { is_detailed, class_tenants: args.class_tenants, faults, ..args.workload.options(speed) };
+    let mut options = Options { is_detailed, class_tenants: args.class_tenants, faults, ..args.workload.options(speed) };
+    options.no_breakpoints = args.no_breakpoints;
     let records = Replay::new(&mut simulator, &plan, &options).run(|_| ControlFlow::Continue(()));
     let (took_s, simulated_s) = (began.elapsed().as_secs_f64(), simulator.now_us() as f64 / 1e6);
 
@@ -213,6 +217,10 @@ fn devices(summary: &Summary, setup: &Setup, simulator: &Simulator) -> String {
             let per_day = bytes / size as f64 * 86_400e6 / simulator.now_us().max(1) as f64;
             let _ = writeln!(out, "simulated writes to {tier}: {:.1} GB, {per_day:.2} drive writes a day", bytes / 1e9);
         }
+    }
+    if setup.disk_bytes > 0 && simulator.keeps_states() {
+        let gb = written(|node| node.disk_window_bytes) / 1e9;
+        let _ = writeln!(out, "simulated windows and states on disks at the end: {gb:.2} GB");
     }
     if setup.drafts.is_some() {
         let sum = |count: fn(&NodeStats) -> u64| nodes.iter().map(count).sum::<u64>();
