@@ -1,6 +1,8 @@
 //! Sliding windows in the scheduler and the pool, over a KV memory that has only the pages that the pool maps. The engine checks
 //! every position that it reads, so a window that is missing, stale or another block's fails the test at once.
 
+mod places;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use millrace_core::batch::{Batch, BatchConfig, Input, Output};
