@@ -184,10 +184,11 @@ impl Batch {
         let is_repeated = places.breakpoints.is_empty() && places.resumed >= prompt_tokens.saturating_sub(1) / block_tokens;
         let earlier = if is_repeated { 0 } else { end_range(&windows, *prompt_tokens).start };
         let kept = self.kept_ranges(&windows, sequence);
-        self.pool.supersede(self.now, &EndedTurn { owner: *owner, names, earlier, kept: &kept, arrived: places.arrived });
+        let turn = EndedTurn { owner: *owner, names, prompt_tokens: *prompt_tokens, earlier, kept: &kept, arrived: places.arrived };
+        self.pool.supersede(self.now, &turn);
         // The next turn may lack the answer, and also the template's opening of it.
         let asked = places.of_kind(BreakpointKind::Opening).max().unwrap_or(prompt_tokens / block_tokens);
-        if (1..names.len()).contains(&asked) && !self.pool.note_answer(names, asked) {
+        if (1..names.len()).contains(&asked) && !self.pool.note_answer(&turn, asked) {
             for name in &names[hit_range(&windows, asked)] {
                 self.pool.share_window(name);
             }

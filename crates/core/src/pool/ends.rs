@@ -36,8 +36,14 @@ struct Known {
     /// Several conversations go on from it, so no turn supersedes it.
     is_shared: bool,
     mark: Option<Mark>,
-    /// For the last block of a prompt: that of its answer, which the next turn may not repeat.
-    answer: Option<BlockHash>,
+    /// For the last block of a prompt: its answer, which the next turn may not repeat.
+    answer: Option<Answer>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Answer {
+    last: BlockHash,
+    prompt_tokens: usize,
 }
 
 /// The valuable windows of the pool and of storage.
@@ -59,6 +65,7 @@ pub(crate) struct EndedTurn<'a> {
     pub owner: Owner,
     /// Its chain, with its answer.
     pub names: &'a [BlockHash],
+    pub prompt_tokens: usize,
     /// The leading blocks whose windows it may supersede.
     pub earlier: usize,
     /// Those of them whose windows stay.
@@ -192,12 +199,18 @@ impl Pool {
         }
     }
 
-    /// The chain `names` has an answer after its first `asked` blocks. False if another answer has followed them.
-    pub(crate) fn note_answer(&mut self, names: &[BlockHash], asked: usize) -> bool {
-        let known = self.pages.as_mut().and_then(|pages| pages.ends.known.get_mut(&names[asked - 1]));
-        let other = known.and_then(|known| known.answer.replace(names[names.len() - 1]));
+    /// A turn has an answer after its first `asked` blocks. False if the same prompt has had another answer.
+    pub(crate) fn note_answer(&mut self, turn: &EndedTurn, asked: usize) -> bool {
+        let answer = Answer { last: turn.names[turn.names.len() - 1], prompt_tokens: turn.prompt_tokens };
+        let known = self.pages.as_mut().and_then(|pages| pages.ends.known.get_mut(&turn.names[asked - 1]));
+        let Some(other) = known.and_then(|known| known.answer.replace(answer)) else { return true };
+        if other.prompt_tokens != turn.prompt_tokens {
+            // Several short turns end in one large block.
+            self.supersede_answer(other.last, turn);
+            return true;
+        }
         // A sequence that was preempted has noted the beginning of its answer.
-        other.is_none_or(|other| names[asked..].contains(&other))
+        turn.names[asked..].contains(&other.last)
     }
 
     /// Takes the value from the windows that a turn leaves behind. O(blocks of its chain).
@@ -207,7 +220,7 @@ impl Pool {
             let Some(known) = self.pages.as_mut().and_then(|pages| pages.ends.known.get_mut(name)) else { continue };
             let answer = known.answer.take();
             if let Some(answer) = answer.filter(|_| !known.is_shared) {
-                self.supersede_answer(answer, turn);
+                self.supersede_answer(answer.last, turn);
             }
             if !turn.kept.iter().any(|kept| kept.contains(&block)) {
                 self.devalue(Key::of(turn.owner, turn.names, block), block, turn.arrived);

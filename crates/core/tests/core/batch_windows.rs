@@ -352,7 +352,7 @@ fn a_long_session_leaves_the_memory_of_its_old_states_to_others() {
 #[test]
 fn later_turns_keep_the_states_at_a_branch_point_and_at_a_breakpoint() {
     let mut rig = Rig::new(config(70), &[STATE, STATE, STATE, None]);
-    let (mut history, mut options) = (prompt(0, 100), Options::default());
+    let (mut history, mut options) = (prompt(0, 180), Options::default());
     options.retain = vec![Retain::new(40, 300)];
     rig.tokens.insert(attempt(0), history.clone());
     rig.batch.add(rig.now, steady(0, history.clone(), 1), options);
@@ -360,11 +360,11 @@ fn later_turns_keep_the_states_at_a_branch_point_and_at_a_breakpoint() {
     rig.run();
     let leaving_at = |tokens, number| [prompt(0, tokens), prompt(number, 9)].concat();
     rig.ask(&leaving_at(72, 50), 1);
-    for turn in 1..20 {
+    for turn in 1..17 {
         history.extend(prompt(turn, 24));
         rig.ask(&history, 1);
     }
-    assert_eq!([40, 72, 96].map(|tokens| rig.ask(&leaving_at(tokens, 51), 1)), [40, 72, 72]);
+    assert_eq!([40, 72, 176].map(|tokens| rig.ask(&leaving_at(tokens, 51), 1)), [40, 72, 72]);
 }
 
 #[test]
