@@ -86,11 +86,14 @@ impl ChecksumEngine {
     }
 
     /// The same with a KV memory of any shape, and with layers that read only these `windows`.
-    pub(crate) fn over(
-        config: ChecksumConfig,
-        shape: SlabShape,
-        windows: Option<Windows>,
-    ) -> Result<(Self, Arc<KvSlab>), SlabError> {
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    ///
+    /// # Panics
+    /// As [`Self::new`].
+    #[doc(hidden)]
+    pub fn over(config: ChecksumConfig, shape: SlabShape, windows: Option<Windows>) -> Result<(Self, Arc<KvSlab>), SlabError> {
         assert!(config.vocab > RESERVED_TOKENS, "a vocabulary of {} has no token to draw", config.vocab);
         let slab = KvSlab::of(shape)?;
         let keeps_all_states = slab.whole_slots() == slab.slots() && windows.as_ref().is_some_and(Windows::are_states);

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millrace_kernels::KvSlab;
+use millrace_kernels::slab::SlabShape;
 use millrace_model::bench;
 use millrace_model::checksum::{ChecksumConfig, ChecksumEngine, RESERVED_TOKENS};
 use millrace_types::engine::{Engine, Row, Step};
 use millrace_types::ids::TokenId;
-use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts, Windows};
 
 const LAYOUT: KvLayout =
     KvLayout { layers: 3, parts: KvParts::KeysValues, kv_heads: 2, head_dim: 6, block_tokens: 4, dtype: KvDtype::Bf16 };
@@ -110,4 +111,24 @@ fn a_wrong_row_is_an_error() {
     assert!(engine.step(&Step { rows: vec![row(&[1], 4, &[0])] }, &mut |_| ()).is_err());
     assert!(engine.step(&Step { rows: vec![row(&[50_000], 0, &[0])] }, &mut |_| ()).is_err());
     assert!(engine.step(&Step { rows: vec![row(&[1], 100, &[0; 30])] }, &mut |_| ()).is_err());
+}
+
+#[test]
+fn a_window_or_a_state_matters_only_where_the_next_token_reads_it() {
+    let sliding = Windows::new(&LAYOUT, &[Some(7), None, Some(7)], 100).unwrap();
+    let states = Windows::of_states(&LAYOUT, &[true, false, true]).unwrap();
+    let table = [0, 1, 2, 3, 4, 5];
+    let prompt = [PROMPT, PROMPT].concat();
+    // The token after four blocks reads the last two of them through the window, and only the last as a state.
+    for (windows, read_blocks) in [(sliding, 2..4), (states, 3..4)] {
+        let config = ChecksumConfig { layout: LAYOUT, vocab: 50_000, max_positions: 100, token_delay: Duration::ZERO };
+        let (mut engine, slab) = ChecksumEngine::over(config, SlabShape::new(LAYOUT.cell_bytes(), 3, 40), Some(windows)).unwrap();
+        let want = answer(&mut engine, &prompt, 22, 1, &table);
+        for (spoiled, chunk) in [1, 3, 4, 7].into_iter().enumerate() {
+            assert_eq!(answer(&mut engine, &prompt, chunk, 1, &table), want);
+            slab.write(spoiled, 0)[0] ^= 1;
+            let resumed = engine.step(&Step { rows: vec![row(&prompt[16..], 16, &table)] }, &mut |_| ()).unwrap();
+            assert_eq!(resumed[0].token != want[0], read_blocks.contains(&spoiled), "block {spoiled}");
+        }
+    }
 }
