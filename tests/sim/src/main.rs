@@ -32,6 +32,9 @@ struct Arguments {
     /// Run the worlds with long sessions, in which no hit may be missed.
     #[arg(long)]
     histories: bool,
+    /// Run the worlds in which a model with windows or states must hit at its breakpoints and marks.
+    #[arg(long)]
+    places: bool,
     /// Run the overloaded clusters that check the gateways' queues and sessions.
     #[arg(long)]
     fairness: bool,
@@ -82,6 +85,7 @@ fn main() -> ExitCode {
             None if arguments.windows => format!("seed {seed}: {:?}", millrace_sim::tiers::run_with_windows(seed, steps)),
             None if tiers => format!("seed {seed}: {:?}", millrace_sim::tiers::run(seed, steps)),
             None if histories => format!("seed {seed}: {:?}", millrace_sim::tiers::histories::run(seed, trace)),
+            None if arguments.places => format!("seed {seed}: {:?}", millrace_sim::tiers::places::run(seed)),
             None if poison => {
                 millrace_sim::poison::run_losses(seed);
                 let outcomes = [millrace_sim::poison::run(seed), millrace_sim::poison::run_without_quorum(seed)];

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use millrace_core::engine::StepRow;
 use millrace_core::identity::cell_digest;
 use millrace_core::ids::{AttemptId, BlockHash, RequestId, Slot, TokenId};
+use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::message::LogitsOptions;
 use millrace_core::pool::{PageOp, Resident};
 use millrace_core::sampling::{Sampling, mix, uniform};
@@ -20,6 +21,8 @@ use crate::plan::Plan;
 
 /// Ids below this are never drawn.
 pub const RESERVED_TOKENS: u32 = 3;
+/// The window that stands for a recurrent state: a token reads only what the token before it has left.
+pub const STATE: usize = 2;
 
 #[derive(Clone, Debug)]
 struct Cell {
@@ -48,6 +51,13 @@ impl Memory {
     /// The same, for a model whose even layers have this sliding window.
     pub fn with_window(self, window: Option<usize>) -> Self {
         Self { window, ..self }
+    }
+
+    /// The windows or the states of a node that has this memory.
+    pub fn windows(&self, layout: &KvLayout) -> Option<Windows> {
+        let by_layer = Vec::from_iter((0..layout.layers).map(|layer| self.window(layer)));
+        let is_state = Vec::from_iter(by_layer.iter().map(|window| *window == Some(STATE)));
+        Windows::of_states(layout, &is_state).or_else(|| Windows::new(layout, &by_layer, usize::MAX))
     }
 
     /// The window of a layer.

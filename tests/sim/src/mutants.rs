@@ -93,6 +93,11 @@ const fn misses_hits(bug: TierBug) -> bool {
     )
 }
 
+/// Whether a bug costs only the hits of models with windows or states, which the worlds of [`crate::tiers::places`] check.
+const fn loses_states(bug: TierBug) -> bool {
+    matches!(bug, TierBug::BreakpointIgnored | TierBug::MarkedStateSuperseded)
+}
+
 /// A planted bug, and with it the kind of world that shows it.
 #[derive(Clone, Copy)]
 enum Mutant {
@@ -134,7 +139,7 @@ impl Mutant {
             Self::Tier(TierBug::ReadOvertakesWrite) => &["I6"],
             Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
             Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],
-            Self::Tier(bug) if misses_hits(bug) => &["I22"],
+            Self::Tier(bug) if misses_hits(bug) || loses_states(bug) => &["I22"],
             Self::Tier(_) => &["I2"],
             Self::Role(_) => &["I17"],
             Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
@@ -150,6 +155,7 @@ impl Mutant {
             Self::Cluster(_) | Self::Role(_) => ("cluster", None),
             Self::Tier(bug) if misses_hits(bug) => ("histories", None),
             Self::Tier(TierBug::ReadOvertakesWrite) => ("storage driver", None),
+            Self::Tier(bug) if loses_states(bug) => ("places", None),
             Self::Tier(_) => ("tiers", None),
             Self::Queue(QueueBug::LightWaits) => ("light tenant", Some(fairness::light_tenant)),
             Self::Queue(QueueBug::LongPromptStarves) => ("starvation", Some(fairness::starvation)),
@@ -191,6 +197,8 @@ impl Mutant {
                 plant_tier(planted.then_some(bug));
                 if misses_hits(bug) {
                     _ = crate::tiers::histories::run(seed, false);
+                } else if loses_states(bug) {
+                    _ = crate::tiers::places::run(seed);
                 } else {
                     _ = crate::tiers::run(seed, steps);
                 }
@@ -224,7 +232,8 @@ pub fn search(what: &Search, only: &str) -> bool {
 
 fn find(bug: Mutant, what: &Search, clean: &mut BTreeMap<(&'static str, u64), bool>) -> Finding {
     let mut finding = Finding::default();
-    let seeds = if matches!(bug, Mutant::Tier(bug) if misses_hits(bug)) { what.seeds.min(HISTORY_SEEDS) } else { what.seeds };
+    let is_long = matches!(bug, Mutant::Tier(bug) if misses_hits(bug) || loses_states(bug));
+    let seeds = if is_long { what.seeds.min(HISTORY_SEEDS) } else { what.seeds };
     let enough = |finding: &Finding| finding.seeds >= if finding.first.is_some() { seeds } else { what.seeds_max };
     let seeds_max = if matches!(bug, Mutant::Queue(_) | Mutant::Schedule(_)) { QUEUE_SEEDS } else { u64::MAX };
     while !enough(&finding) && finding.seeds < seeds_max {

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use millrace_core::engine::{GroupState, MaskJob, StepInput};
 use millrace_core::ids::{AttemptId, Time, TokenId};
-use millrace_core::layout::Windows;
 use millrace_core::message::{Assignment, Frame, Message, NodeDetails};
 use millrace_core::node::{self, NodeInput, NodeOutput, NodeSetup, Note};
 use millrace_core::speculate::Speculation;
@@ -96,8 +95,7 @@ impl Node {
     pub fn new(plan: &Plan, mut setup: NodeSetup) -> Self {
         let (name, layout) = (setup.join.name.clone(), plan.model.layout);
         let memory = Memory::new(layout.block_tokens).with_window(plan.window);
-        let by_layer: Vec<_> = (0..layout.layers).map(|layer| memory.window(layer)).collect();
-        setup.windows = Windows::new(&layout, &by_layer, usize::MAX).map(|windows| {
+        setup.windows = memory.windows(&layout).map(|windows| {
             let slots = windows.slots(plan.slots as usize) as u32;
             (windows, slots)
         });

@@ -168,7 +168,7 @@ impl Storage {
     pub fn pack(&mut self, plan: &Plan) {
         let layout = &plan.model.layout;
         let memory = Memory::new(layout.block_tokens).with_window(plan.window);
-        self.windows = Windows::new(layout, &Vec::from_iter((0..layout.layers).map(|layer| memory.window(layer))), usize::MAX);
+        self.windows = memory.windows(layout);
         self.set_format(self.format.packed());
         if let Some(windows) = &self.windows {
             self.config.bare_record_bytes = Some(self.format.bytes_with(windows.full_pages() as u16) as u64);

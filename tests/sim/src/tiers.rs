@@ -8,6 +8,7 @@
 
 mod gateway;
 pub mod histories;
+pub mod places;
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ use millrace_core::version::Version;
 
 use self::gateway::Gateway;
 use crate::event::{Act, Host, Life, TierAct};
-use crate::memory::digest;
+use crate::memory::{STATE, digest};
 use crate::node::{Cell, Node};
 use crate::plan::Plan;
 use crate::random::Random;
@@ -144,14 +145,14 @@ pub fn run(seed: u64, steps: u64) -> Reached {
     run_world(World::new(seed), seed, steps)
 }
 
-/// [`run`] for a model whose even layers have a sliding window.
+/// [`run`] for a model whose even layers have a sliding window or a recurrent state.
 ///
 /// # Panics
 /// When an invariant breaks.
 #[must_use]
 pub fn run_with_windows(seed: u64, steps: u64) -> Reached {
     let mut world = World::new(seed);
-    world.plan.window = Some(world.random.pick(&[1, 3, 4, 7, 12]));
+    world.plan.window = Some(world.random.pick(&[1, STATE, 3, 4, 7, 12]));
     world.storage.pack(&world.plan);
     run_world(world, seed, steps)
 }

@@ -12,7 +12,8 @@ use millrace_core::cluster::{Command, Entry, Eviction};
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, ReplicaId, Time, TokenId};
 use millrace_core::message::{
-    Assignment, CacheOrder, CacheTask, Evict, Frame, LogitsOptions, Message, Peer, Retain, ScoredToken, Scores, Source, Ticket,
+    Assignment, Breakpoint, BreakpointKind, CacheOrder, CacheTask, Evict, Frame, LogitsOptions, Message, Peer, Retain, ScoredToken,
+    Scores, Source, Ticket,
 };
 use millrace_core::node::{LinkNo, NodeInput};
 use millrace_core::sampling::Sampling;
@@ -138,6 +139,11 @@ impl World {
         let Assignment { ticket, options, .. } = &mut assignment;
         options.logits = logits;
         options.retain.extend(self.random.chance(200).then(|| Retain::new(ticket.tokens.len() as u32 / 2, 1)));
+        if self.plan.window.is_some() {
+            for kind in [BreakpointKind::System, BreakpointKind::Question, BreakpointKind::Opening] {
+                options.breakpoints.push(Breakpoint::new(kind, self.random.below(ticket.tokens.len() as u64 + 2) as u32));
+            }
+        }
         options.reads.decode_percent = self.random.pick(&[0, 50, 100]);
         let holder = self.random.below(HOSTS.len() as u64) as Host;
         let prefixes = self.gateway.coordinator.gateway().cluster.read().holders().prefix_lengths(&self.names(ticket));
