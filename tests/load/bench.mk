@@ -83,6 +83,9 @@ about.sparse = a decode step with sparse attention against the dense step
 run.sparse = $(call example,sparse)
 about.speculation = speculative against plain decoding, with SmolLM2-1.7B (fetches 3.4 GB once)
 run.speculation = $(call script,speculation,$(SPECULATION_ARGS))
+about.states = simulated tokens computed and states stored by hybrid models, on agent sessions without their reasoning (TRACES=folder)
+run.states = $(if $(BIN),,cargo build --release --bin millload &&) \
+	$(call script,states,--traces $(traces) --out "$(target_dir)/states")
 about.structured = decode speed under a JSON schema against plain sampling (ARGS=the URL of a running cluster)
 run.structured = python3 -B tests/load/structured.py $(ARGS)
 about.sweep = memory and time of a sweep of shared storage, over a synthetic listing (RECORDS=)
