@@ -77,10 +77,13 @@ impl Node {
         let id = self.fresh_id();
         let wanted = Wanted { least: from, is_all_or_cached: true, ..Wanted::whole(copy.owner, &copy.chain, from) };
         let Some(chain) = self.batch.hold(id, wanted) else { return false };
-        let is_whole = chain.names.len() == blocks;
+        if chain.names.len() < blocks {
+            self.batch.release(id);
+            return false;
+        }
         self.tiers.copies.running.insert(id);
         self.begin_load(id, Purpose::Copy, chain, Sources::linked(copy.link, blocks));
-        is_whole
+        true
     }
 
     /// Whether a hit on this whole chain needs a window that neither the pool nor the disk has.
