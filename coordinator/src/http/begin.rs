@@ -174,6 +174,7 @@ fn spec(generation: &Generation, choice: usize, client: &Client, given: Given) -
     (spec.cache_salt, spec.timings, spec.sample) = (generation.cache_salt.clone(), generation.timings, choice % generation.n);
     (spec.delivered, spec.cached_tokens) = (given.tokens, given.cached_tokens);
     spec.outline.clone_from(&generation.extras.outline);
+    spec.retained = Some(generation.extras.retained.clone());
     spec
 }
 

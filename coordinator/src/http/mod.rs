@@ -360,7 +360,11 @@ impl Gateway {
                 gateway.app.dispatcher.bind(served, required)?;
             }
             let context = gateway.context(&asker, served);
-            let mut accepted = api.take(&context, &mut body)?;
+            let keeps_states = gateway.prefix_caching && gateway.app.dispatcher.gateway().keeps_states(served);
+            let mut accepted = api.take(&context, &mut body, keeps_states)?;
+            if !gateway.prefix_caching {
+                accepted.0.extras.retained.limit(0);
+            }
             state.announce(accepted.1.as_mut());
             target.apply(&mut accepted.0.extras.options, &mut accepted.0.cache_salt);
             let grammar = GrammarCheck::of(&context, &body, &accepted.0)?;

@@ -73,26 +73,30 @@ impl Api {
     /// # Errors
     /// Names the field.
     pub fn read(self, context: &Context, body: &Object) -> Result<Accepted, ApiError> {
-        let fields = Fields::new(body);
+        self.read_fields(context, Fields::new(body), false)
+    }
+
+    fn read_fields(self, context: &Context, fields: Fields, keeps_states: bool) -> Result<Accepted, ApiError> {
         match self {
             Self::Completions => completions::accept(context, fields),
-            Self::Chat => chat::accept(context, fields, fields.get("messages").cloned()),
-            Self::Responses => responses::accept(context, fields),
-            Self::Messages => messages::accept(context, fields),
+            Self::Chat => chat::accept(context, fields, fields.get("messages").cloned(), keeps_states),
+            Self::Responses => responses::accept(context, fields, keeps_states),
+            Self::Messages => messages::accept(context, fields, keeps_states),
         }
     }
 
     /// [`Self::read`] that may take the prompt out of `body` instead of copying it. The other fields stay.
+    /// A chat gets its breakpoints if the model `keeps_states`.
     ///
     /// # Errors
     /// Names the field.
     #[doc(hidden)]
-    pub fn take(self, context: &Context, body: &mut Object) -> Result<Accepted, ApiError> {
+    pub fn take(self, context: &Context, body: &mut Object, keeps_states: bool) -> Result<Accepted, ApiError> {
         if self != Self::Chat {
-            return self.read(context, body);
+            return self.read_fields(context, Fields::new(body), keeps_states);
         }
         let messages = body.get_mut("messages").map(Value::take).filter(|messages| !messages.is_null());
-        chat::accept(context, Fields::new(body), messages)
+        chat::accept(context, Fields::new(body), messages, keeps_states)
     }
 
     /// The id of a response, with this API's prefix.

@@ -109,15 +109,11 @@ impl Chat {
         self.check_options()?;
         let all = Arc::new(tools::callable(&self.tools, &self.tool_choice)?);
         let tools = all.callable.as_slice();
-        let listed = match tools::shown(&self.tools) {
-            Cow::Owned(tools) => Some(Self { tools, ..self.clone() }),
-            Cow::Borrowed(_) => None,
-        };
-        let shown = listed.as_ref().unwrap_or(self);
+        let shown = self.shown();
         let answer = self.constraint.as_ref().map(|(constraint, param)| constraint.expression(param)).transpose()?;
         let traits = text.template_traits(!shown.tools.is_empty())?;
         let dialect = Dialect::of(traits, text, overrides);
-        let prompt = prompt::render(shown, text, &dialect)?;
+        let prompt = prompt::render(&shown, text, &dialect)?;
         let continued = self.continued_text()?;
         let thinking = dialect.thinking(&prompt, continued.as_deref());
         let markers = dialect.markers(text, !tools.is_empty());
@@ -131,6 +127,21 @@ impl Chat {
         let calls = Calls::new(dialect.syntaxes, all, calls_max, self.expected());
         let parser = Parser::new(calls, thinking);
         Ok(Plan { prompt, grammar, parser, markers: markers.into_iter().map(|(_, id)| id).collect() })
+    }
+
+    /// The prompt alone, without the checks and the grammar of [`Self::plan`].
+    pub(crate) fn render(&self, text: &TextCodec, overrides: Overrides) -> Result<String, ApiError> {
+        let shown = self.shown();
+        let dialect = Dialect::of(text.template_traits(!shown.tools.is_empty())?, text, overrides);
+        Ok(prompt::render(&shown, text, &dialect)?)
+    }
+
+    /// The chat with the tools that its prompt lists.
+    fn shown(&self) -> Cow<'_, Self> {
+        match tools::shown(&self.tools) {
+            Cow::Owned(tools) => Cow::Owned(Self { tools, ..self.clone() }),
+            Cow::Borrowed(_) => Cow::Borrowed(self),
+        }
     }
 
     /// A copy with other messages, which does not copy this chat's own.

@@ -1,16 +1,20 @@
 //! The one internal request that every API is translated into.
 //!
-//! `prompt` makes its tokens, `sampling` reads the fields that all APIs share, and `caching` finds the prefixes to retain.
+//! `prompt` makes its tokens, `sampling` reads the fields that all APIs share, `caching` finds the prefixes to retain, and
+//! `breakpoints` the places at which later prompts will resume.
 //! [`crate::transcript`] turns the sampled tokens into events, and an adapter's [`Writer`] puts those in its API's format.
 
+mod breakpoints;
 mod caching;
 mod grammar;
 mod images;
 mod outline;
 pub(crate) mod prompt;
+mod rendered;
 pub(crate) mod sampling;
 mod thinking;
 pub(crate) mod truncation;
+pub(crate) mod written;
 
 use millrace_checkpoint::{Checkpoint, Special, TokenCache};
 use millrace_control::types::Extras;
@@ -104,13 +108,6 @@ impl Generation {
         let tokens = logits.allowed_tokens.len() + 2 * logits.logit_bias.len() + words;
         let images: usize = self.extras.options.images.images.iter().map(|image| size_of_val(image) + 4 * image.spans.len()).sum();
         logits.grammar.as_ref().map_or(0, String::len) + tokens * size_of::<TokenId>() + images
-    }
-
-    /// Prompt tokens in whole blocks up to the last breakpoint that lives for at least `seconds`. Those not read from the cache
-    /// are reported as written to it.
-    pub(crate) fn retained_tokens(&self, context: &Context, seconds: u32) -> u32 {
-        let retained = self.extras.options.retain.iter().filter(|retain| retain.seconds >= seconds);
-        retained.map(|retain| retain.tokens).max().unwrap_or(0) / context.block_tokens * context.block_tokens
     }
 
     /// The sampling parameters of one choice. With a seed, equal prompts get equal samples; without one, all choices differ.

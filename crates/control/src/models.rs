@@ -286,6 +286,16 @@ impl Gateway {
         bound.pool(&self.cluster.read()).filter(|node| node.state.usable()).filter_map(tokens).max()
     }
 
+    /// Whether a node of `served` uses a chat's breakpoints. Takes the state's lock.
+    pub fn keeps_states(&self, served: &Arc<Served>) -> bool {
+        let Ok(bound) = self.bind(served, None) else { return false };
+        let cluster = self.cluster.read();
+        let members: Vec<&Node> = bound.pool(&cluster).collect();
+        let mut keeps_states = false;
+        self.nodes.each_details(&members, |_, details| keeps_states |= details.keeps_states);
+        keeps_states
+    }
+
     /// Whether any model has a usable node. Takes the state's lock.
     pub fn can_serve(&self, now: Instant) -> bool {
         self.models.iter().any(|served| !self.usable_nodes(now, served).is_empty())

@@ -398,7 +398,7 @@ impl RequestState {
         }
     }
 
-    fn deliver(&mut self, now: Instant, ScoredToken { token, scores, draft, .. }: ScoredToken) {
+    fn deliver(&mut self, now: Instant, ScoredToken { token, scores, draft, retained_tokens, .. }: ScoredToken) {
         draft.into_iter().for_each(|outcome| self.speculation.add(outcome));
         self.answer.push(token.token);
         if let Some(running) = &mut self.running {
@@ -408,6 +408,12 @@ impl RequestState {
         }
         if token.index == 0 {
             self.usage.timings.ttft_us = self.elapsed_us(now);
+        }
+        // The response has counted what is written by the time that a later attempt reports.
+        if self.usage.timings.prefill.is_none()
+            && let Some((retained, tokens)) = self.spec.retained.as_ref().zip(retained_tokens)
+        {
+            retained.limit(tokens);
         }
         if let Some(stats) = token.prefill {
             self.prefilled(stats);

@@ -382,3 +382,20 @@ fn a_level_of_priority_counts_as_a_minute_of_waiting() {
     );
     assert!(left(i32::MIN) > Duration::from_secs(7 * 3600), "the most urgent request still has hours");
 }
+
+#[test]
+fn only_the_first_prefill_says_how_much_is_retained() {
+    let now = Instant::now();
+    let retained = crate::types::Retained::default();
+    let mut spec = RequestSpec::new("default".into(), vec![10; 130], sampling());
+    spec.retained = Some(retained.clone());
+    let mut request = RequestState::new(now, RequestId(9), spec);
+    for (attempt, tokens) in [(0, 64), (1, 16)] {
+        request.placed(now, peer(P), None);
+        let mut scored = ScoredToken::new(TokenOut { prefill: Some(PrefillStats::default()), ..out(attempt, attempt.into()) });
+        scored.retained_tokens = Some(tokens);
+        request.token(now, P, scored);
+        assert_eq!((request.delivered(), retained.tokens_max()), (u32::from(attempt) + 1, 64));
+        request.lost(now, P);
+    }
+}

@@ -1,7 +1,7 @@
 //! What the gateway asks of the dispatcher and what it gets back.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use millrace_core::cluster::Cluster;
@@ -87,6 +87,9 @@ pub struct RequestSpec {
     /// Tells the caller while the request waits for the cluster to take its session.
     #[doc(hidden)]
     pub session_hold: Option<SessionHold>,
+    /// Tells the caller how much of what `options.retain` asks is kept.
+    #[doc(hidden)]
+    pub retained: Option<Retained>,
 }
 
 /// Admits the parts of one client's request together. Once one of them has a place, no other is refused for an SLO.
@@ -105,6 +108,28 @@ impl SessionHold {
 
     pub fn set(&self, is_held: bool) {
         self.0.store(is_held, Ordering::Relaxed);
+    }
+}
+
+/// The leading tokens of a prompt that are kept as its client has asked. Clones share the number, which is final with the first token.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Retained(Arc<AtomicU32>);
+
+impl Default for Retained {
+    fn default() -> Self {
+        Self(Arc::new(AtomicU32::new(u32::MAX)))
+    }
+}
+
+impl Retained {
+    /// `u32::MAX` if all are kept.
+    pub fn tokens_max(&self) -> u32 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub fn limit(&self, tokens: u32) {
+        self.0.fetch_min(tokens, Ordering::Relaxed);
     }
 }
 
@@ -147,6 +172,7 @@ impl RequestSpec {
             outline: None,
             hash_cache: None,
             session_hold: None,
+            retained: None,
         }
     }
 
@@ -180,6 +206,9 @@ pub struct Extras {
     /// The earlier response whose prompt the client wants this one compared with.
     #[doc(hidden)]
     pub compared: Option<u128>,
+    /// See [`RequestSpec::retained`].
+    #[doc(hidden)]
+    pub retained: Retained,
 }
 
 /// What a node says about an attempt.

@@ -28,7 +28,7 @@ const REASONING_SWITCHES: [(&str, bool); 5] = [
 ];
 
 /// `messages` is the field of that name.
-pub(super) fn accept(context: &Context, fields: Fields, messages: Option<Value>) -> Result<Accepted, ApiError> {
+pub(super) fn accept(context: &Context, fields: Fields, messages: Option<Value>, keeps_states: bool) -> Result<Accepted, ApiError> {
     fields.refuse(&["moderation", "web_search_options", "audio", "return_prompt_text"])?;
     fields.object("prompt_cache_options")?.map_or(Ok(()), |options| options.refuse(&["prewarm"]))?;
     if fields.strings("modalities")?.is_some_and(|kinds| kinds.iter().any(|kind| kind != "text")) {
@@ -44,7 +44,8 @@ pub(super) fn accept(context: &Context, fields: Fields, messages: Option<Value>)
     let limit = |name| fields.integer(name).map(|tokens| tokens.map(|tokens| (tokens, name)));
     let max_tokens = limit("max_completion_tokens")?.or(limit("max_tokens")?);
     let dialect = Dialect { max_tokens, has_choices: true, logprobs: top, prompt_logprobs: prompt_top, ..Dialect::default() };
-    let prompts = Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?, chat)?;
+    let encoding = Encoding::read(context.checkpoint(), fields, "messages")?.with_breakpoints(keeps_states);
+    let prompts = Prompts::chat(context, encoding, chat)?;
     let generation = Generation::read(context, fields, prompts, dialect)?;
     let writer = ChatWriter {
         choices: Choices::read(Api::Chat, context, fields, &generation)?,

@@ -28,14 +28,23 @@ struct Edited {
     cleared: Option<(usize, Value)>,
 }
 
-pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
+/// What a prompt is made for.
+#[derive(Clone, Copy)]
+struct Purpose {
+    /// Its tokens are counted, also beyond a small context.
+    is_count: bool,
+    /// It runs on nodes that use breakpoints.
+    keeps_states: bool,
+}
+
+pub(super) fn accept(context: &Context, fields: Fields, keeps_states: bool) -> Result<Accepted, ApiError> {
     fields.refuse(&["compaction"])?;
     // 0 only fills the cache: one token is sampled and left out.
     let asked = fields.required("max_tokens", Fields::integer)?;
     let max_tokens = Some((if asked == 0 { 1 } else { asked }, "max_tokens"));
     // Agents send a large fixed `max_tokens`, whatever the model.
     let dialect = Dialect { max_tokens, max_tokens_clamped: true, stop_field: Some("stop_sequences"), ..Dialect::default() };
-    let Edited { prompts, cleared } = edited(context, fields, prompts)?;
+    let Edited { prompts, cleared } = edited(context, fields, Purpose { is_count: false, keeps_states })?;
     let (tokens, window) = (prompts.tokens[0].len(), window(context));
     if tokens >= window {
         // Claude Code reads the two numbers to learn how much to compact.
@@ -63,7 +72,7 @@ fn window(context: &Context) -> usize {
 /// # Errors
 /// Names the field.
 pub fn count_tokens(context: &Context, body: &Object) -> Result<Value, ApiError> {
-    let Edited { prompts, cleared } = edited(context, Fields::new(body), counted_prompts)?;
+    let Edited { prompts, cleared } = edited(context, Fields::new(body), Purpose { is_count: true, keeps_states: false })?;
     let tokens = prompts.tokens[0].len();
     let mut count = json!({"input_tokens": tokens});
     if let Some((cleared_tokens, _)) = cleared {
@@ -72,30 +81,24 @@ pub fn count_tokens(context: &Context, body: &Object) -> Result<Value, ApiError>
     Ok(count)
 }
 
-fn prompts(context: &Context, fields: Fields) -> Result<Prompts, ApiError> {
-    Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?, chat(context, fields)?)
+fn prompts(context: &Context, fields: Fields, purpose: Purpose) -> Result<Prompts, ApiError> {
+    let encoding = Encoding::read(context.checkpoint(), fields, "messages")?.with_breakpoints(purpose.keeps_states);
+    Prompts::chat(context, if purpose.is_count { encoding.for_counting() } else { encoding }, chat(context, fields)?)
 }
 
-/// [`prompts`], also for text beyond a small context.
-fn counted_prompts(context: &Context, fields: Fields) -> Result<Prompts, ApiError> {
-    Prompts::chat(context, Encoding::read(context.checkpoint(), fields, "messages")?.for_counting(), chat(context, fields)?)
-}
-
-/// Applies `clear_tool_uses`. `encode` makes the prompt of the body that it leaves.
-fn edited(
-    context: &Context,
-    fields: Fields,
-    encode: fn(&Context, Fields) -> Result<Prompts, ApiError>,
-) -> Result<Edited, ApiError> {
-    let Some(edit) = Edits::read(fields)?.tool_uses else { return Ok(Edited { prompts: encode(context, fields)?, cleared: None }) };
-    let whole = match counted_prompts(context, fields) {
+/// Applies `clear_tool_uses`, and makes the prompt of the body that it leaves.
+fn edited(context: &Context, fields: Fields, purpose: Purpose) -> Result<Edited, ApiError> {
+    let Some(edit) = Edits::read(fields)?.tool_uses else {
+        return Ok(Edited { prompts: prompts(context, fields, purpose)?, cleared: None });
+    };
+    let whole = match prompts(context, fields, Purpose { is_count: true, ..purpose }) {
         Err(error) if error.code != "context_length_exceeded" => return Err(error),
         whole => whole,
     };
     // A history that is too long to be counted is beyond every threshold.
     let whole_tokens = whole.as_ref().map_or(usize::MAX, |whole| whole.tokens[0].len());
     let Some(cleared) = edit.apply(fields, whole_tokens)? else { return Ok(Edited { prompts: whole?, cleared: None }) };
-    let prompts = encode(context, Fields::new(&cleared.body))?;
+    let prompts = prompts(context, Fields::new(&cleared.body), purpose)?;
     let tokens = prompts.tokens[0].len();
     if whole_tokens.saturating_sub(tokens) < edit.cleared_tokens_min {
         return Ok(Edited { prompts: whole?, cleared: None });

@@ -18,6 +18,7 @@ use crate::error::ApiError;
 use crate::fields::{Fields, Object};
 use crate::generation::prompt::{Encoding, Prompts};
 use crate::generation::sampling::{Dialect, constraint};
+use crate::generation::written::Marked;
 use crate::generation::{Accepted, Context, Generation, truncation};
 use output::{ResponseWriter, Shape};
 pub(super) use tools::is_hosted;
@@ -25,7 +26,7 @@ use tools::{Targets, Toolbox};
 
 const STATELESS: &str = "this server stores no responses, so set `store: false` and send the whole history in `input`";
 
-pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiError> {
+pub(super) fn accept(context: &Context, fields: Fields, keeps_states: bool) -> Result<Accepted, ApiError> {
     let (chat, targets) = chat(fields)?;
     let options = fields.object("prompt_cache_options")?;
     let prewarm = options.map_or(Ok(false), |options| options.flag("prewarm"))?;
@@ -33,14 +34,15 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
     let top = top_logprobs(fields)?;
     let dialect = Dialect { max_tokens: limit.map(|tokens| (tokens, "max_output_tokens")), logprobs: top, ..Dialect::default() };
     let reasoning = reasoning::report(context, fields, &chat);
-    let prompts = prompts(context, fields, Encoding::read(context.checkpoint(), fields, "input")?, chat)?;
+    let encoding = Encoding::read(context.checkpoint(), fields, "input")?.with_breakpoints(keeps_states);
+    let prompts = prompts(context, fields, encoding, chat)?;
     refusals::check_compaction(fields, prompts.tokens[0].len())?;
     let mut generation = Generation::read(context, fields, prompts, dialect)?;
     let compared = options.map_or(Ok(None), |options| options.string("comparison_response_id"))?;
     generation.extras.compared = compared.map(super::diagnostics::response_number);
     let shape = Shape {
         settings: settings::read(fields, &generation, reasoning)?,
-        marked: generation.retained_tokens(context, 0),
+        marked: Marked::of(context, &generation),
         targets,
         logprobs: top.map(|_| Names::read(context, fields)).transpose()?.map(TextLogprobs::new),
         prewarm,

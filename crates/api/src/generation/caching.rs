@@ -2,20 +2,17 @@
 //!
 //! Every prompt is cached anyway. Hints only say how long a prefix should outlive others.
 
-use millrace_checkpoint::{ControlTokens, TextCodec};
-use millrace_core::ids::TokenId;
 use millrace_core::message::{Options, Retain};
 use millrace_core::sampling::mix;
 use serde_json::{Value, json};
 
-use super::Context;
-use super::images::Images;
+use super::rendered::Rendered;
 use crate::chat::Chat;
 use crate::error::ApiError;
 use crate::fields::Fields;
 
-/// Breakpoints that count; of more, the last ones. Each costs a rendering of the template.
-const BREAKPOINTS_MAX: usize = 4;
+/// Marks that count; of more, the last ones. Each costs a rendering of the template.
+const MARKS_MAX: usize = 4;
 const SHORT_S: u32 = 5 * 60;
 /// OpenAI's default lifetime.
 const OPENAI_S: u32 = 30 * 60;
@@ -24,11 +21,11 @@ const INHERITED: u32 = 0;
 
 /// Claude Code puts this line into its system prompt. It may differ in every request.
 const BILLING_HEADER: &str = "x-anthropic-billing-header";
-/// Beyond so many bytes, a breakpoint at the end of a chat is placed without rendering the chat again.
+/// Beyond so many bytes, a mark at the end of a chat is placed without rendering the chat again.
 const RENDERED_AGAIN_BYTES_MAX: usize = 32 << 10;
 
 /// The prefix of a chat that ends with a marked tool, message or part.
-pub(super) struct Breakpoint {
+pub(super) struct Mark {
     messages: usize,
     /// Parts of the last of those messages.
     parts: usize,
@@ -58,15 +55,15 @@ pub(super) fn drop_billing_header(chat: &mut Chat) {
     chat.messages.as_array_mut().into_iter().for_each(|messages| messages.retain_mut(keeps));
 }
 
-/// Removes every breakpoint from a chat, because templates would print it, and gives the last breakpoints in order.
-pub(super) fn take_breakpoints(chat: &mut Chat) -> Result<Vec<Breakpoint>, ApiError> {
+/// Removes every mark from a chat, because templates would print it, and gives the last marks in order.
+pub(super) fn take_marks(chat: &mut Chat) -> Result<Vec<Mark>, ApiError> {
     let mut found = Vec::new();
     let mut take = |item: &mut Value, messages, parts| -> Result<(), ApiError> {
         let mut remove = |name| item.as_object_mut()?.shift_remove(name).filter(|marker: &Value| !marker.is_null());
         let anthropic = remove("cache_control").as_ref().map(lifetime).transpose()?;
         let openai =
             remove("prompt_cache_breakpoint").map(|marker| openai_lifetime(&marker, "prompt_cache_breakpoint")).transpose()?;
-        found.extend(anthropic.max(openai.map(|seconds| seconds.unwrap_or(INHERITED))).map(|seconds| Breakpoint {
+        found.extend(anthropic.max(openai.map(|seconds| seconds.unwrap_or(INHERITED))).map(|seconds| Mark {
             messages,
             parts,
             seconds,
@@ -85,7 +82,7 @@ pub(super) fn take_breakpoints(chat: &mut Chat) -> Result<Vec<Breakpoint>, ApiEr
         }
         take(message, index + 1, usize::MAX)?;
     }
-    Ok(found.split_off(found.len().saturating_sub(BREAKPOINTS_MAX)))
+    Ok(found.split_off(found.len().saturating_sub(MARKS_MAX)))
 }
 
 fn lifetime(control: &Value) -> Result<u32, ApiError> {
@@ -105,62 +102,46 @@ fn openai_lifetime(marker: &Value, param: &'static str) -> Result<Option<u32>, A
     }
 }
 
-/// The length of each breakpoint in the prompt: the chat is cut there and rendered again, and the common beginning counts.
-pub(super) fn prefixes(
-    context: &Context,
-    codec: &TextCodec,
-    (mut chat, mut breakpoints): (Chat, Vec<Breakpoint>),
-    (prompt, tokens, images): (&str, &[TokenId], Option<&Images>),
-) -> Vec<Retain> {
-    let mut retain = Vec::new();
-    let is_last = |point: &mut Breakpoint| {
+/// The length of each mark in the prompt: the chat is cut there and rendered again, and the common beginning counts.
+pub(super) fn prefixes(prompt: &Rendered, mut chat: Chat, mut marks: Vec<Mark>) -> Vec<Retain> {
+    let mut offsets = Vec::new();
+    let mut lifetimes = Vec::new();
+    let is_last = |mark: &mut Mark| {
         let messages = chat.messages.as_array().map_or(&[][..], Vec::as_slice);
-        point.messages == messages.len() && messages.last().is_some_and(|last| last["content"].get(point.parts).is_none())
+        mark.messages == messages.len() && messages.last().is_some_and(|last| last["content"].get(mark.parts).is_none())
     };
-    if let Some(Breakpoint { seconds, .. }) = breakpoints.pop_if(|point| prompt.len() > RENDERED_AGAIN_BYTES_MAX && is_last(point))
-    {
-        retain.push(Retain::new(tokens_before(codec, tokens, opening_bytes(context, codec, &chat)), seconds));
+    if let Some(mark) = marks.pop_if(|mark| prompt.text.len() > RENDERED_AGAIN_BYTES_MAX && is_last(mark)) {
+        offsets.push(prompt.text.floor_char_boundary(prompt.text.len().saturating_sub(opening_bytes(prompt, &chat))));
+        lifetimes.push(mark.seconds);
     }
-    (chat.add_generation_prompt, chat.continue_final_message, chat.constraint) = (false, false, None);
-    for Breakpoint { messages: count, parts, seconds } in breakpoints.into_iter().rev() {
+    chat.add_generation_prompt = false;
+    chat.continue_final_message = false;
+    for mark in marks.into_iter().rev() {
         let Some(messages) = chat.messages.as_array_mut() else { break };
-        messages.truncate(count);
+        messages.truncate(mark.messages);
         if let Some(content) = messages.last_mut().and_then(|last| last.get_mut("content")?.as_array_mut()) {
-            content.truncate(parts);
+            content.truncate(mark.parts);
         }
         // Some templates insist on a user's message.
         if !messages.iter().any(|message| message["role"] == "user") {
             messages.push(json!({"role": "user", "content": "\u{e000}"}));
         }
-        let Ok(cut) = chat.plan(codec, context.overrides) else { continue };
-        let common = Images::write(images, &cut.prompt).text.bytes().zip(prompt.bytes()).take_while(|(a, b)| a == b).count();
-        let tail = &prompt[prompt.floor_char_boundary(common)..];
-        let escapes = codec.control_tokens().map_or(0, |_| tail.len() - ControlTokens::unescape(tail).len());
-        retain.push(Retain::new(tokens_before(codec, tokens, (prompt.len() - common).saturating_sub(escapes)), seconds));
+        if let Some(offset) = prompt.shared_with(&chat) {
+            offsets.push(offset);
+            lifetimes.push(mark.seconds);
+        }
     }
-    retain.reverse();
-    retain
+    prompt.tokens_before(&offsets).into_iter().zip(lifetimes).rev().map(|(tokens, seconds)| Retain::new(tokens, seconds)).collect()
 }
 
 /// What the template adds after the last message to open the answer.
-fn opening_bytes(context: &Context, codec: &TextCodec, chat: &Chat) -> usize {
+fn opening_bytes(prompt: &Rendered, chat: &Chat) -> usize {
     let length = |add_generation_prompt| {
-        let (messages, template_kwargs) = (json!([{"role": "user", "content": "Hi"}]), chat.template_kwargs.clone());
-        Chat { messages, template_kwargs, add_generation_prompt, ..Chat::default() }
-            .plan(codec, context.overrides)
-            .map_or(0, |plan| plan.prompt.len())
+        let messages = json!([{"role": "user", "content": "Hi"}]);
+        let short = Chat { messages, template_kwargs: chat.template_kwargs.clone(), add_generation_prompt, ..Chat::default() };
+        prompt.text_of(&short).map_or(0, |text| text.len())
     };
     length(chat.add_generation_prompt).saturating_sub(length(false))
-}
-
-/// How many of `tokens` end before the last `tail_bytes` of their text.
-fn tokens_before(codec: &TextCodec, tokens: &[TokenId], tail_bytes: usize) -> u32 {
-    let (mut count, mut bytes) = (tokens.len(), 0);
-    while count > 0 && bytes < tail_bytes {
-        count -= 1;
-        bytes += codec.token_bytes(tokens[count]).len();
-    }
-    count as u32
 }
 
 /// Adds the hints that cover the whole prompt of `tokens`.

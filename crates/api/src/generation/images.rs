@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::vision::{ImageLayout, Processor, Vision, split_at_image};
 use millrace_core::ids::TokenId;
-use millrace_core::message::{PromptImage, PromptImages, Retain};
+use millrace_core::message::{PromptImage, PromptImages};
 use serde_json::json;
 
 use super::prompt::COUNTED_TOKENS_MAX;
@@ -97,19 +97,18 @@ impl<'a> Images<'a> {
         Written { text: text.into(), owners }
     }
 
-    /// Widens the image tokens among the `tokens` of `written` to their spans, and the prefixes in `retain` with them.
+    /// Widens the image tokens among the `tokens` of `written` to their spans, and the lengths of `prefixes` with them.
     pub(super) fn expand(
         &self,
         written: &Written,
         tokens: &mut Vec<TokenId>,
-        retain: &mut [Retain],
+        prefixes: &mut [&mut u32],
     ) -> Result<PromptImages, ApiError> {
         let token = self.vision.token;
         self.check(written, tokens.iter().filter(|id| **id == token).count())?;
         let (mut images, mut owners, mut last) = (PromptImages::default(), written.owners.iter(), None);
         images.positions = self.vision.positions;
-        let (short, prefixes) = (std::mem::take(tokens), retain.iter().map(|retain| retain.tokens as usize).collect::<Vec<_>>());
-        for (at, id) in short.into_iter().enumerate() {
+        for id in std::mem::take(tokens) {
             let Some(index) = (id == token).then(|| *owners.next()?).flatten() else {
                 tokens.push(id);
                 continue;
@@ -119,9 +118,12 @@ impl<'a> Images<'a> {
             }
             let image = images.images.last_mut().expect("one was just added");
             let count = image.geometry.tile_tokens();
-            image.spans.push(tokens.len() as u32);
+            let start = tokens.len() as u32;
+            image.spans.push(start);
             tokens.extend(std::iter::repeat_n(id, count as usize));
-            retain.iter_mut().zip(&prefixes).filter(|(_, end)| at < **end).for_each(|(retain, _)| retain.tokens += count - 1);
+            for length in prefixes.iter_mut().filter(|length| start < ***length) {
+                **length += count - 1;
+            }
         }
         Ok(images)
     }

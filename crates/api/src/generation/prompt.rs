@@ -7,11 +7,12 @@ use millrace_checkpoint::{Checkpoint, Special, TextCodec, TokenCache};
 use millrace_control::history::Outline;
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::TokenId;
-use millrace_core::message::{PromptImages, Retain};
+use millrace_core::message::{Breakpoint, PromptImages, Retain};
 use serde_json::Value;
 
 use super::images::Images;
-use super::{Context, caching, outline};
+use super::rendered::Rendered;
+use super::{Context, breakpoints, caching, outline};
 use crate::chat::{Chat, Parser};
 use crate::error::ApiError;
 use crate::fields::{Fields, integer};
@@ -33,6 +34,7 @@ pub(crate) struct Prompts {
     pub parser: Parser,
     pub special: Special,
     pub retain: Vec<Retain>,
+    pub breakpoints: Vec<Breakpoint>,
     pub images: PromptImages,
     pub outline: Option<Arc<Outline>>,
 }
@@ -48,6 +50,7 @@ pub(crate) struct Encoding<'a> {
     /// Text with clearly more tokens is refused.
     tokens_max: usize,
     token_cache: Option<(&'a TokenCache, TenantKey, &'a str)>,
+    finds_breakpoints: bool,
 }
 
 /// How a long prompt is cut.
@@ -110,11 +113,25 @@ impl<'a> Encoding<'a> {
         let keep = (context - output.unwrap_or(1).clamp(1, context as i64) as usize).max(1);
         let truncation = Truncation::new(fields, keep, true)?.requested(fields, context)?;
         let add_special_tokens = fields.boolean("add_special_tokens")?.unwrap_or(field == "prompt");
-        Ok(Self { checkpoint, fields, field, add_special_tokens, truncation, tokens_max: context, token_cache: None })
+        Ok(Self {
+            checkpoint,
+            fields,
+            field,
+            add_special_tokens,
+            truncation,
+            tokens_max: context,
+            token_cache: None,
+            finds_breakpoints: false,
+        })
     }
 
     pub(crate) fn with_truncation(self, truncation: Option<Truncation>) -> Self {
         Self { truncation, ..self }
+    }
+
+    /// Whether a chat gets breakpoints. Only nodes that keep states use them.
+    pub(crate) fn with_breakpoints(self, finds_breakpoints: bool) -> Self {
+        Self { finds_breakpoints, ..self }
     }
 
     /// Remembers the tokens of the text, for the caller's next request with the same `cache_salt`.
@@ -143,6 +160,16 @@ impl<'a> Encoding<'a> {
 
     pub(crate) fn truncates(self) -> bool {
         self.truncation.is_some()
+    }
+
+    pub(super) fn truncation(self) -> Option<Truncation> {
+        self.truncation
+    }
+
+    /// The result of [`Self::encode`] without the tokens that the tokenizer has added after the text.
+    pub(super) fn without_closing<'t>(self, codec: &TextCodec, tokens: &'t [TokenId]) -> &'t [TokenId] {
+        let closing = if self.add_special_tokens { codec.added_around().1 } else { &[] };
+        tokens.strip_suffix(closing).unwrap_or(tokens)
     }
 
     /// The tokens of the text itself, of those that [`Self::text`] gave.
@@ -242,6 +269,7 @@ impl Prompts {
             parser,
             special,
             retain: Vec::new(),
+            breakpoints: Vec::new(),
             images: PromptImages::default(),
             outline: None,
         })
@@ -263,7 +291,7 @@ impl Prompts {
         encoding.refuse_oversized_chat(&chat)?;
         add_default_kwargs(encoding.checkpoint, &mut chat);
         caching::drop_billing_header(&mut chat);
-        let breakpoints = caching::take_breakpoints(&mut chat)?;
+        let marks = caching::take_marks(&mut chat)?;
         let outline = Some(Arc::new(outline::of(&chat)));
         let blame = |error: ApiError| match error.param.as_deref() {
             Some("messages") => ApiError { param: Some(encoding.field.into()), ..error },
@@ -276,13 +304,20 @@ impl Prompts {
         let plan = chat.plan(codec, context.overrides).map_err(blame)?;
         let images = Images::read(encoding.checkpoint, encoding.fields, dropped_images)?;
         let written = Images::write(images.as_ref(), &plan.prompt);
-        let mut tokens = encoding.cached(context).encode(codec, &written.text)?;
+        let encoding = encoding.cached(context);
+        let mut tokens = encoding.encode(codec, &written.text)?;
         if tokens.is_empty() {
             return Err(ApiError::invalid(encoding.field, "the prompt is empty"));
         }
         let continues_prompt = chat.continue_final_message;
-        let mut retain = caching::prefixes(context, codec, (chat, breakpoints), (&written.text, &tokens, images.as_ref()));
-        let images = images.map(|images| images.expand(&written, &mut tokens, &mut retain)).transpose()?.unwrap_or_default();
+        let overrides = context.overrides;
+        let rendered = Rendered { codec, overrides, encoding, images: images.as_ref(), text: &written.text, tokens: &tokens };
+        let fits = tokens.len() < encoding.checkpoint.config.max_positions;
+        let mut breakpoints = if encoding.finds_breakpoints && fits { breakpoints::find(&rendered, &chat) } else { Vec::new() };
+        let mut retain = caching::prefixes(&rendered, chat, marks);
+        let mut prefixes: Vec<&mut u32> = retain.iter_mut().map(|retain| &mut retain.tokens).collect();
+        prefixes.extend(breakpoints.iter_mut().map(|breakpoint| &mut breakpoint.tokens));
+        let images = images.map(|images| images.expand(&written, &mut tokens, &mut prefixes)).transpose()?.unwrap_or_default();
         let special = if plan.markers.is_empty() { Special::Skip } else { Special::KeepOnly(plan.markers) };
         let (grammar, parser) = (plan.grammar, plan.parser);
         Ok(Self {
@@ -293,6 +328,7 @@ impl Prompts {
             parser,
             special,
             retain,
+            breakpoints,
             images,
             outline,
         })

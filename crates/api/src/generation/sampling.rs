@@ -63,6 +63,7 @@ impl Generation {
         let mut extras = Extras::default();
         extras.priority = fields.integer_in("priority", (-PRIORITY_MAX).into()..=PRIORITY_MAX.into())?.unwrap_or(0) as i32;
         (extras.options.retain, extras.options.images) = (prompts.retain, prompts.images);
+        extras.options.breakpoints = prompts.breakpoints;
         extras.outline = prompts.outline;
         caching::read(fields, longest, &mut extras.options)?;
         let logits = &mut extras.options.logits;

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 mod adapters;
+mod breakpoints;
 mod builtin;
 mod control_tokens;
 mod defaults;

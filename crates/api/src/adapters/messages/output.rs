@@ -7,6 +7,7 @@ use crate::adapters::parts::{Kind, Part, classify};
 use crate::adapters::stored::ResponseId;
 use crate::adapters::{Answer, Api, Event, Head, Writer};
 use crate::chat::Delta;
+use crate::generation::written::Marked;
 use crate::generation::{Context, Generation};
 use crate::transcript::{Counts, End, Finish, Token};
 
@@ -14,10 +15,7 @@ use crate::transcript::{Counts, End, Finish, Token};
 const LONG_S: u32 = 3600;
 
 pub(super) struct MessageWriter {
-    /// Prompt tokens in whole blocks up to the last breakpoint.
-    marked: u32,
-    /// The same for breakpoints with a long lifetime.
-    marked_long: u32,
+    marked: Marked,
     /// Most tokens of the prompt and the output together.
     window: usize,
     /// The stream's open block. It has its text only if the message is stored.
@@ -36,10 +34,8 @@ pub(super) struct MessageWriter {
 
 impl MessageWriter {
     pub(super) fn new(context: &Context, generation: &Generation) -> Self {
-        let [marked, marked_long] = [0, LONG_S].map(|seconds| generation.retained_tokens(context, seconds));
         Self {
-            marked,
-            marked_long,
+            marked: Marked::of(context, generation),
             window: super::window(context),
             open: None,
             blocks: 0,
@@ -50,9 +46,10 @@ impl MessageWriter {
         }
     }
 
-    /// The three input counts add up to the prompt. Cache creation is what was computed up to the last breakpoint.
+    /// The three input counts add up to the prompt. Cache creation is what was computed and is kept up to the last mark.
     fn usage(&self, counts: Counts) -> Value {
-        let (created, long) = (self.marked.saturating_sub(counts.cached), self.marked_long.saturating_sub(counts.cached));
+        let created = self.marked.written_tokens(counts.cached, 0);
+        let long = self.marked.written_tokens(counts.cached, LONG_S);
         json!({
             "input_tokens": counts.prompt.saturating_sub(counts.cached + created),
             "cache_creation_input_tokens": created,

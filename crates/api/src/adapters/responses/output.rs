@@ -11,14 +11,14 @@ use crate::adapters::logprobs::TextLogprobs;
 use crate::adapters::parts::{Kind, Part, classify};
 use crate::adapters::{Answer, Api, Event, Head, Writer};
 use crate::chat::Delta;
+use crate::generation::written::Marked;
 use crate::transcript::{Counts, End, Finish, Token};
 
 /// What the request says about its response.
 pub(super) struct Shape {
     /// The request's settings.
     pub settings: Value,
-    /// Prompt tokens up to the last cache breakpoint.
-    pub marked: u32,
+    pub marked: Marked,
     pub targets: Targets,
     pub logprobs: Option<TextLogprobs>,
     /// The request only fills the cache, so its one token is left out.
@@ -76,7 +76,7 @@ impl ResponseWriter {
 
     fn usage(&self, counts: Counts) -> Value {
         let (output, reasoning) = if self.shape.prewarm { (0, 0) } else { (counts.output, counts.reasoning) };
-        let written = self.shape.marked.saturating_sub(counts.cached);
+        let written = self.shape.marked.written_tokens(counts.cached, 0);
         json!({
             "input_tokens": counts.prompt,
             "input_tokens_details": {"cached_tokens": counts.cached, "cache_write_tokens": written},
