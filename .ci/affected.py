@@ -54,6 +54,11 @@ GROUPS = (
     Group("log tests", "crates/log Cargo.lock", ("crates/log ",)),
     clusters("family", "families golden heads images lora ranks rerank speculation windows", f"{ENGINE} {NODE}", 8),
     clusters(
+        "breakpoint",
+        "breakpoints",
+        f"{NODE} crates/core/src/tier* crates/api/src/generation* crates/api/src/chat/prompt.rs tests/data/templates",
+    ),
+    clusters(
         "KV",
         "handover kv_port migration pressure relay tiers zones",
         f"{NODE} crates/core/src/tier* crates/core/src/transfer* crates/net crates/control/src/migrate* "

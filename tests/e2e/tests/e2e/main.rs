@@ -18,6 +18,7 @@ mod e2e {
     mod agents;
     mod api;
     mod bad_input;
+    mod breakpoints;
     mod capabilities;
     mod data_connections;
     mod fairness;

@@ -128,7 +128,7 @@ async fn one_shared_store_rolls_from_the_previous_release() {
     }
 }
 
-fn released(program: &str) -> Command {
+pub fn released(program: &str) -> Command {
     let folder = std::env::var_os("MILLRACE_PREVIOUS_BIN").expect("MILLRACE_PREVIOUS_BIN names a release's binaries");
     Command::new(Path::new(&folder).join(program))
 }
@@ -139,7 +139,7 @@ fn limited(program: &str, protocol_max: &str) -> Command {
     command
 }
 
-fn current(program: &str) -> Command {
+pub fn current(program: &str) -> Command {
     Command::new(binary(program))
 }
 
@@ -260,7 +260,7 @@ async fn cluster_version(parts: &Parts) -> Value {
     if version.is_null() { json!(Version::V2.number()) } else { version }
 }
 
-async fn millctl(parts: &Parts, line: &str) -> Value {
+pub async fn millctl(parts: &Parts, line: &str) -> Value {
     let args: Vec<&str> = line.split(' ').chain(["-o", "json", "--dir", parts.dir().to_str().unwrap()]).collect();
     let ended = process::run("millctl", &args, WAIT_MAX).await;
     assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
