@@ -8,6 +8,7 @@
 
 mod adapters;
 mod ahead;
+mod background;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 mod device;
@@ -48,6 +49,8 @@ use crate::message::{Assignment, AttemptFailed, FailKind, Load, Scores, Ticket};
 use crate::planted::{Bug, planted};
 use crate::pool::{Pool, PoolStats};
 use crate::route::pairs;
+pub(crate) use background::RecentSession;
+pub use background::{BackgroundEnd, BackgroundStats};
 #[allow(deprecated)]
 pub use compat::{Input, Output};
 pub(crate) use gaps::AfterLoad;
@@ -185,6 +188,7 @@ pub struct Batch {
     images: images::Images,
     adapters: adapters::Adapters,
     trial: Option<trials::CurrentTrial>,
+    background: background::Background,
 }
 
 impl Batch {
@@ -229,6 +233,7 @@ impl Batch {
             images: images::Images::default(),
             adapters: adapters::Adapters::default(),
             trial: None,
+            background: background::Background::default(),
         }
     }
 
@@ -236,6 +241,7 @@ impl Batch {
     pub fn feed(&mut self, now: Time, input: SchedulerInput) {
         self.now = now;
         match input {
+            SchedulerInput::Add { assignment, .. } if assignment.is_background => self.take_background(assignment),
             SchedulerInput::Add { assignment, keep_windows } => {
                 let fixed_from = (keep_windows && assignment.ticket.decode.is_some()).then_some(0);
                 self.take(now, assignment, false, fixed_from);
@@ -254,6 +260,7 @@ impl Batch {
             SchedulerInput::Arrived { attempt, first_token, finished } => self.arrived(attempt, first_token, finished),
             SchedulerInput::Stepped(result) => self.stepped(now, result),
             SchedulerInput::Cancel(attempt) => {
+                self.forget_background(attempt);
                 let ignored = planted(Bug::CancelIgnored) && self.is_computing();
                 if let Some(&rank) = self.ranks.get(&attempt).filter(|_| !ignored) {
                     self.end(rank);
@@ -320,7 +327,7 @@ impl Batch {
     #[must_use]
     pub fn stats(&self) -> BatchStats {
         let mut stats = BatchStats { preemptions: self.preemptions, ..BatchStats::default() };
-        for sequence in self.sequences.values() {
+        for sequence in self.sequences.values().filter(|s| !s.is_background) {
             let count = match sequence.phase {
                 Phase::Waiting => &mut stats.waiting,
                 Phase::Running | Phase::Loading => &mut stats.running,
@@ -337,14 +344,14 @@ impl Batch {
     #[must_use]
     pub fn load(&self) -> Load {
         let (pool, stats) = (self.pool_stats(), self.stats());
-        let decoding = self.in_phase(Phase::Running).filter(|(_, s)| s.pending() == 1).count() as u32;
+        let decoding = self.in_phase(Phase::Running).filter(|(_, s)| s.pending() == 1 && !s.is_background).count() as u32;
         let (mut queued_tokens, mut queued_pairs) = (0, 0u64);
         // Those that wait for an adapter delay nobody.
         let waiting = self.in_phase(Phase::Waiting).filter(|(_, s)| !s.awaits_adapter());
         let known = self.seated().chain(waiting);
         // By the block that is next: who waits for its twin computes only what differs.
         let mut first = HashMap::new();
-        for (_, sequence) in known.filter(|(_, s)| s.pending() > 1 && !s.receives) {
+        for (_, sequence) in known.filter(|(_, s)| s.pending() > 1 && !s.receives && !s.is_background) {
             let done = self.done_tokens(sequence);
             let next = sequence.names.get(done / usize::from(self.config.block_tokens));
             let twin = next.map(|next| *first.entry(*next).or_insert(sequence));
@@ -359,7 +366,7 @@ impl Batch {
             running: decoding + stats.receiving,
             waiting: stats.waiting - self.sequences.values().filter(|s| s.awaits_adapter()).count() as u32,
             free_blocks: pool.free,
-            evictable_blocks: pool.evictable,
+            evictable_blocks: pool.evictable + self.background_blocks().min(pool.in_use),
             pinned_blocks: pool.pinned,
             total_blocks: pool.total,
             preemptions: self.preemptions,
@@ -419,6 +426,7 @@ impl Batch {
         self.pace.follow(&assignment);
         let mut sequence = Sequence::new(now, assignment, &self.config, receives);
         sequence.held.fixed_from = fixed_from;
+        self.take_over_background(&sequence.names);
         sequence.held.places = self.find_places(&sequence);
         self.add_grammar(&mut sequence);
         let rank = self.inherit(&mut sequence).unwrap_or(rank);
@@ -492,6 +500,7 @@ impl Batch {
             }
             return;
         }
+        self.forget_background(attempt);
         self.outputs.push_back(SchedulerOutput::Failed(AttemptFailed { attempt, kind, detail }));
         self.retire(rank);
     }

@@ -438,6 +438,7 @@ impl Node {
     fn stop(&mut self) {
         if self.stopping.is_none() {
             self.stopping = Some(Stopping { last: self.now.after(self.shutdown_timeout_us), quiet: self.now });
+            self.batch.stop_background(None);
             self.tiers.stores.iter_mut().for_each(crate::tier::Store::flush);
             self.pass_on();
             if !self.is_empty() || self.tiers.succession.is_under_way() || self.group.is_some() {

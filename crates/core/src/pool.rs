@@ -8,6 +8,7 @@
 mod ends;
 mod left;
 mod shares;
+mod spare;
 mod tiers;
 mod unwritten;
 mod upkeep;
@@ -15,6 +16,7 @@ mod windows;
 
 pub(crate) use ends::EndedTurn;
 pub(crate) use millrace_types::internal::largest;
+pub(crate) use spare::Demand;
 pub use upkeep::{PIN_PERCENT_MAX, Resident, pins_max};
 pub use windows::PageOp;
 

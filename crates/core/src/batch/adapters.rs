@@ -50,7 +50,8 @@ impl Batch {
     #[must_use]
     pub fn adapter_load(&self) -> AdapterLoad {
         let names = |is_running: bool| {
-            let wanting = self.sequences.values().filter(|s| s.is_live() && (s.has_lease && s.is_seated()) == is_running);
+            let wanting =
+                self.sequences.values().filter(|s| s.is_live() && !s.is_background && (s.has_lease && s.is_seated()) == is_running);
             let names: BTreeSet<&String> = wanting.filter_map(|s| Some(&s.adapter()?.name)).collect();
             names.into_iter().cloned().collect()
         };
@@ -176,7 +177,7 @@ impl Adapters {
         self.cached.iter_mut().find(|cached| cached.digest == digest)
     }
 
-    fn is_loaded(&self, digest: AdapterDigest) -> bool {
+    pub(super) fn is_loaded(&self, digest: AdapterDigest) -> bool {
         self.cached.iter().any(|cached| cached.digest == digest && cached.is_loaded)
     }
 
@@ -214,7 +215,7 @@ impl Adapters {
 impl Sequence {
     /// Whether it has to sit out steps, for a token mask, its adapter or its trial.
     pub(super) fn sits_out(&self) -> bool {
-        self.lacks_a_mask() || self.lacks_its_adapter() || self.awaits_trial() || self.is_paused
+        self.lacks_a_mask() || self.lacks_its_adapter() || self.awaits_trial() || self.is_paused || self.is_background
     }
 
     pub(super) fn lacks_its_adapter(&self) -> bool {

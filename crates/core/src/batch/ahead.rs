@@ -48,6 +48,10 @@ impl Batch {
         if flight.is_empty() || self.needs_an_idle_engine(&flight) || self.would_draft(&flight) {
             return None;
         }
+        let decoding: Vec<_> = flight.iter().map(|row| (row.rank, 1)).collect();
+        if self.background_wants_step(&decoding) {
+            return None;
+        }
         self.share_device();
         if !flight.iter().all(|row| self.make_room_ahead(row.rank)) {
             return None;
@@ -75,7 +79,9 @@ impl Batch {
     /// Whether another sequence could join the next step, or could preempt one of `flight`, which it cannot while that is in a step.
     fn needs_an_idle_engine(&self, flight: &[Flight]) -> bool {
         let outranks = |head: Rank| flight.iter().any(|row| self.sequences[&head].outranks(&self.sequences[&row.rank]));
-        self.on_trial().is_some() || self.in_phase(Phase::Running).any(|(_, s)| !s.in_flight) || self.head().is_some_and(outranks)
+        self.on_trial().is_some()
+            || self.in_phase(Phase::Running).any(|(_, s)| !s.in_flight && !s.is_background)
+            || self.head().is_some_and(outranks)
     }
 
     /// Gives a sequence the block and the window of the token that is being sampled, if that preempts nobody.

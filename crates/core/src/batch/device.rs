@@ -207,6 +207,7 @@ impl Batch {
             need.fits(&device.report).then(|| planned = need).is_some()
         };
         let mut order = self.by_priority(Phase::Running);
+        order.retain(|(_, sequence)| !sequence.is_background || sequence.in_flight || self.ready_background().is_some());
         // One that waits for an adapter or its trial must not keep out those whose end it waits for.
         order.sort_by_key(|(_, sequence)| (!sequence.in_flight, sequence.lacks_its_adapter() || sequence.awaits_trial()));
         let fitting: Vec<_> = order.into_iter().take_while(fits).collect();
@@ -229,7 +230,7 @@ impl Batch {
         let mut needed = self.no_blocks();
         self.seated()
             .chain(self.in_phase(Phase::Receiving))
-            .filter(|(_, sequence)| counts(sequence))
+            .filter(|(_, sequence)| !sequence.is_background && counts(sequence))
             .for_each(|(_, sequence)| _ = needed.add(&sequence.table, 0));
         needed
     }

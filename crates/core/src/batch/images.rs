@@ -85,8 +85,8 @@ impl Batch {
         }
         let mut images = core::mem::take(&mut self.images);
         let running = self.by_priority(Phase::Running);
-        let needs: Vec<Need> =
-            running.iter().filter(|(_, s)| !s.awaits_trial()).flat_map(|(_, sequence)| sequence.needs()).collect();
+        let may_prepare = |s: &Sequence| !s.awaits_trial() && (!s.is_background || self.has_spare_compute());
+        let needs: Vec<Need> = running.iter().filter(|(_, s)| may_prepare(s)).flat_map(|(_, sequence)| sequence.needs()).collect();
         let outputs = images.prepare(&needs);
         self.images = images;
         self.outputs.extend(outputs);

@@ -144,6 +144,7 @@ impl Batch {
         let most = self.kv_offload().filter(|_| self.is_streamed(sequence)).map_or(most, |offload| most.min(room(offload)));
         let tokens = chunk(start, sequence.tokens.len() - start - usize::from(!plain), most, block_tokens);
         if tokens == 0
+            || sequence.is_background
             || sequence.images().is_some()
             || sequence.suspicion != Suspicion::None
             || extras.is_some_and(|extras| extras.cacheable_tokens() < usize::MAX || extras.options.needs_engine())

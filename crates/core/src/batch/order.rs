@@ -55,7 +55,7 @@ impl Batch {
         let (load, block_tokens) = (self.load(), usize::from(self.config.block_tokens));
         let mut work = Work::default();
         work.used_blocks = load.total_blocks.saturating_sub(load.free_blocks + load.evictable_blocks);
-        for sequence in self.sequences.values().filter(|s| s.is_live() && !s.awaits_adapter()) {
+        for sequence in self.sequences.values().filter(|s| s.is_live() && !s.awaits_adapter() && !s.is_background) {
             let done = self.done_tokens(sequence);
             if !sequence.split {
                 (work.sequences, work.context_tokens) = (work.sequences + 1, work.context_tokens + sequence.tokens.len() as u64);

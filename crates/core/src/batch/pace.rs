@@ -142,6 +142,12 @@ impl Batch {
         Some(budget)
     }
 
+    /// The time of a step that only decodes, on this rank or on a slower one of its group.
+    pub(super) fn slowest_decode_us(&self, curve: &StepCurve, decoding: StepShape) -> f64 {
+        let RoundLoad { sequences, context_tokens, .. } = self.pace.other_ranks;
+        curve.step_us(decoding).max(curve.decode_us(sequences as f64, context_tokens as f64))
+    }
+
     fn other_ranks_limit_us(&self, curve: &StepCurve) -> f64 {
         if !self.other_ranks_decode() {
             return f64::MAX;

@@ -72,6 +72,9 @@ impl Batch {
             (phase, None) => {
                 sequence.computed += row.tokens;
                 self.publish(row.rank);
+                if self.background_computed(row.rank, row.tokens) {
+                    return;
+                }
                 if phase == Phase::Doomed {
                     self.end(row.rank); // whoever tries again finds what it computed
                 } else if sampled {
@@ -85,6 +88,9 @@ impl Batch {
 
     pub(super) fn deliver(&mut self, now: Time, rank: Rank, sampled: SampledToken, draft: Option<DraftOutcome>) {
         let context_max = self.config.context_max;
+        if self.sequences[&rank].stats_due {
+            self.count_background_use(rank);
+        }
         let sequence = self.sequence(rank);
         let index = sequence.answered();
         sequence.push(sampled.id);

@@ -12,7 +12,7 @@ use crate::identity::Owner;
 impl Batch {
     /// O(sequences).
     pub(super) fn has_free_row(&self) -> bool {
-        let taking = self.sequences.values().filter(|s| s.is_seated() && !self.is_parked(s));
+        let taking = self.sequences.values().filter(|s| s.is_seated() && !s.is_background && !self.is_parked(s));
         let reserved = self.precopies.iter().filter(|id| self.holds.contains_key(id));
         taking.count() + reserved.count() < self.config.rows_max as usize
     }
@@ -20,7 +20,7 @@ impl Batch {
     /// Tenants with as many sequences without a row as there are rows. That bounds their jobs, loads and idle blocks.
     pub(super) fn crowded_tenants(&self) -> BTreeSet<Owner> {
         let mut parked = BTreeMap::<Owner, u32>::new();
-        for sequence in self.sequences.values().filter(|s| s.is_seated() && self.is_parked(s)) {
+        for sequence in self.sequences.values().filter(|s| s.is_seated() && !s.is_background && self.is_parked(s)) {
             *parked.entry(sequence.owner).or_default() += 1;
         }
         parked.into_iter().filter(|(_, count)| *count >= self.config.rows_max).map(|(owner, _)| owner).collect()

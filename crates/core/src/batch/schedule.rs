@@ -29,6 +29,7 @@ impl Batch {
         if self.waits_for_masks(now) && !self.is_computing() || !self.takes_a_step() {
             return None;
         }
+        self.check_background_room();
         self.grow();
         self.admit();
         self.preempt_for_head();
@@ -40,6 +41,7 @@ impl Batch {
         let mut runnable = self.runnable();
         self.hold_back_streamed(&mut runnable);
         let mut plan = self.plan(runnable);
+        self.plan_background(&mut plan);
         self.fit_gaps(&mut plan);
         plan.iter_mut().for_each(|(rank, tokens)| *tokens = self.fit_windows(*rank, *tokens));
         self.fit_images(&mut plan);
@@ -81,6 +83,9 @@ impl Batch {
                 self.admitted(rank);
                 continue;
             }
+            if self.background_gives_way() {
+                continue;
+            }
             let sequence = &self.sequences[&rank];
             let (need, reach) = (sequence.blocks(), self.reach(sequence));
             if need <= reach {
@@ -102,7 +107,8 @@ impl Batch {
             is_same && s.pending() <= 2 * (waits.tokens.len() - s.computed) && self.pool.prefix(&waits.names[next..=next]) == 0
         };
         // A twin's grammar may take long, which matters only if this one has not the same.
-        let is_held_up = |s: &Sequence| s.awaits_trial() || s.lacks_a_mask() && s.grammar_hash() != waits.grammar_hash();
+        let is_held_up =
+            |s: &Sequence| s.is_background || s.awaits_trial() || s.lacks_a_mask() && s.grammar_hash() != waits.grammar_hash();
         !waits.receives && running.iter().filter(|s| !is_held_up(s)).any(computes)
     }
 
@@ -186,7 +192,7 @@ impl Batch {
     /// Gives each running sequence the block that its newest token needs, the most urgent first, at the cost of the last. While that
     /// one is in a step, those that lack room sit out.
     fn grow(&mut self) {
-        let resting = self.by_priority(Phase::Running).into_iter().filter(|(_, s)| !s.in_flight);
+        let resting = self.by_priority(Phase::Running).into_iter().filter(|(_, s)| !s.in_flight && !s.is_background);
         let order: Vec<Rank> = resting.map(|(rank, _)| rank).collect();
         order.iter().for_each(|rank| self.slide(*rank));
         order.into_iter().for_each(|rank| self.grow_sequence(rank));
@@ -209,6 +215,10 @@ impl Batch {
 
     /// Sends a sequence back to the queue. Its full blocks stay cached until their room is needed.
     pub(super) fn preempt(&mut self, victim: Rank) {
+        if self.sequences[&victim].is_background {
+            self.background_gives_way();
+            return;
+        }
         self.release_table(victim);
         self.sequence(victim).unseat();
         self.sequence(victim).waits_since = self.now;

@@ -48,6 +48,10 @@ pub(super) struct Sequence {
     pub priority: Priority,
     /// See [`Assignment::light`].
     pub is_light: bool,
+    /// See [`Assignment::is_background`].
+    pub is_background: bool,
+    /// The first block of a background sequence that was not cached when it arrived.
+    pub background_first_new: usize,
     /// When it arrived, or was last preempted.
     pub waits_since: Time,
     /// Times that it was preempted for a more urgent sequence.
@@ -123,6 +127,7 @@ impl Sequence {
             ttft_slo_us,
             waited_us,
             short_answer_tokens,
+            is_background,
             ..
         } = assignment;
         let block_tokens = usize::from(config.block_tokens);
@@ -140,6 +145,8 @@ impl Sequence {
             ),
             priority: Priority { granted: if light { granted_priority.min(-1) } else { granted_priority }, own: priority },
             is_light: light,
+            is_background,
+            background_first_new: 0,
             waits_since: now,
             gave_way: 0,
             in_flight: false,

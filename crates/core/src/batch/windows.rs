@@ -261,7 +261,9 @@ impl Batch {
     pub(super) fn end_windows(&mut self, rank: Rank) {
         self.drop_windows(rank, self.sequences[&rank].held.blocks.end, true);
         self.sequence(rank).held.blocks = 0..0;
-        self.end_turn(rank);
+        if !self.sequences[&rank].is_background {
+            self.end_turn(rank);
+        }
     }
 
     /// Gives back a sequence's windows before block `before`. If it `ends`, its last ones are valuable too.

@@ -20,6 +20,8 @@ impl TenantSetting {
     pub const PRIORITY_GRANT: Self = Self(1);
     /// Its share of a full cluster, relative to other tenants; 0 counts as 1.
     pub const WEIGHT: Self = Self(2);
+    /// Of the default tenant alone, for the whole cluster: 1 turns prefill during the pause off.
+    pub const NO_PAUSE_PREFILL: Self = Self(3);
     /// The greatest weight.
     pub const WEIGHT_MAX: u32 = 1000;
 }

@@ -71,8 +71,11 @@ impl Node {
         if self.gateways.contains_key(&attempt) {
             return;
         }
-        self.reports.note_change();
         self.gateways.insert(attempt, replica);
+        if assignment.is_background {
+            return self.batch.feed(self.now, SchedulerInput::Add { assignment, keep_windows: false });
+        }
+        self.reports.note_change();
         if split {
             self.splitting.insert(attempt, assignment.clone());
         }

@@ -75,6 +75,8 @@ impl Node {
         self.tiers.step_due = false;
         let meter = &self.rates.meter;
         self.batch.set_step_times((meter.fit.knows()[1]).then(|| meter.fit.curve()), meter.tokens_per_step());
+        self.batch.admit_background(self.now, |hash| self.sessions.recent(self.now, hash));
+        self.drain_batch();
         if self.schedule() {
             while self.batch.takes_a_step() && self.schedule() {}
         } else {
@@ -98,6 +100,9 @@ impl Node {
 
     pub(super) fn start_step(&mut self, step: StepInput) {
         self.rates.begun(self.now, &step);
+        if self.batch.steps_in_background() {
+            self.rates.mark_background();
+        }
         self.watchdog.begun(&step);
         self.effects.push_back(NodeOutput::Step(step));
     }

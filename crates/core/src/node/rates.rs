@@ -77,7 +77,14 @@ impl Rates {
             tokens => shape.with_chunk(row.start as usize, tokens),
         };
         let draft_rows = step.rows.windows(2).filter(|pair| pair[0].attempt == pair[1].attempt).count();
-        self.steps.push_back(Shape { step: step.rows.iter().fold(StepShape::default(), add), draft_rows });
+        self.steps.push_back(Shape { step: step.rows.iter().fold(StepShape::default(), add), draft_rows, is_background: false });
+    }
+
+    /// The prompt of the step that has just begun is background work.
+    pub(super) fn mark_background(&mut self) {
+        if let Some(shape) = self.steps.back_mut() {
+            shape.is_background = true;
+        }
     }
 
     /// Mean time of a prompt token lately; the router's default before the first measurement.

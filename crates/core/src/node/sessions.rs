@@ -4,6 +4,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use super::Node;
+use crate::batch::RecentSession;
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
 use crate::message::{SessionReport, SessionTurn};
@@ -13,6 +14,8 @@ const IDLE_MAX: usize = 1 << 14;
 /// How long an idle session is remembered, and how long a request that was taken for a one-shot request is.
 const SESSION_MEMORY_US: u64 = 4 * 3_600_000_000;
 const ONE_SHOT_MEMORY_US: u64 = 60_000_000;
+/// Most people ask their next question within this time, which is longer than a session stays in the working set.
+const RECENT_US: u64 = 600_000_000;
 
 pub(super) type SessionKey = (Owner, u64);
 
@@ -78,6 +81,14 @@ impl Sessions {
     pub(super) fn working_set_blocks(&mut self, now: Time) -> u64 {
         self.active.retain(|key| self.all[key].is_in_working_set(now));
         self.active.iter().map(|key| u64::from(self.all[key].turn.own_blocks)).sum()
+    }
+
+    /// The session whose history a block marks, if it runs or may well come back.
+    pub(super) fn recent(&self, now: Time, hash: &BlockHash) -> Option<RecentSession> {
+        let session = self.all.get(self.by_mark.get(hash)?)?;
+        let is_old = matches!(session.stage, Stage::Idle(ended) if now.since(ended) > RECENT_US);
+        let recent = RecentSession { number: session.turn.session, is_expected: session.is_in_working_set(now) };
+        (session.turn.is_continued && !is_old).then_some(recent)
     }
 
     /// The decode node of an attempt has its KV.

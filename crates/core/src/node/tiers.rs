@@ -239,6 +239,9 @@ impl Node {
 
     /// Evicts from the pool and from storage. A block in both counts once.
     pub(super) fn evict(&mut self, what: &Evict, dry_run: bool) -> EvictCount {
+        if !dry_run {
+            self.batch.stop_background(if let Evict::Owner(owner) = what { Some(*owner) } else { None });
+        }
         let mut on_disk = 0;
         for store in &mut self.tiers.stores {
             on_disk += store.evict(self.now, what, dry_run, |name| self.batch.resident(name).is_none());

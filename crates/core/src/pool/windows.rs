@@ -333,6 +333,13 @@ impl Pool {
         free_slots.min(free_pages / pages.of(1, 0).max(1)) as u32
     }
 
+    /// The free pages, and those of the windows that are evicted before anything else.
+    pub(super) fn spare_pages(&self) -> usize {
+        let Some(pages) = &self.pages else { return 0 };
+        let passed = pages.evictable.iter().take_while(|(is_valuable, ..)| !is_valuable).count();
+        pages.total.saturating_sub(pages.of(self.entries.len() - self.free.len(), pages.present - passed))
+    }
+
     /// Evicts until the pages that `slot` has just been given exist.
     pub(super) fn back(&mut self, slot: u32) {
         while let Some(pages) = &mut self.pages {

@@ -181,6 +181,7 @@ impl Drive {
             pool: self.node.batch().pool_stats(),
             device: self.node.batch().device_stats().map(|(report, active_blocks)| (report.clone(), active_blocks)),
             speculation: self.node.batch().speculation_stats(),
+            background: self.node.batch().background_stats(),
             tokens_late_by_offload: self.node.batch().tokens_late_by_offload(),
         });
     }

@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use bytesize::ByteSize;
 use millrace_api::probes::Probe;
+use millrace_core::batch::{BackgroundEnd, BackgroundStats};
 use millrace_core::device::DeviceReport;
 use millrace_core::message::{Load, TierLoad};
 use millrace_core::pool::PoolStats;
 use millrace_core::speculate::SpeculationStats;
 use prometheus::proto::MetricFamily;
-use prometheus::{Gauge, IntCounter, IntGaugeVec, Opts, Registry, TextEncoder};
+use prometheus::{Gauge, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::sync::watch;
 
 use super::metrics::Metrics;
@@ -67,6 +68,7 @@ pub(super) struct Status {
     /// The host pool. On a GPU, `load` describes the device's.
     pub(super) pool: PoolStats,
     pub(super) speculation: SpeculationStats,
+    pub(super) background: BackgroundStats,
 }
 
 pub(super) struct NodeProbe {
@@ -134,6 +136,7 @@ impl NodeProbe {
             blocks.with_label_values(&[state]).set(count.into());
         }
         registry.register(Box::new(blocks))?;
+        register_background(&registry, &self.status.borrow().background)?;
         let tiers = self.status.borrow().tiers.clone();
         super::storage::metrics::register(&registry, &tiers)?;
         Ok(registry.gather())
@@ -161,6 +164,22 @@ fn counters(load: &Load, speculation: SpeculationStats) -> [(&'static str, &'sta
         ("handovers_resumed_total", "KV transfers resumed after a lost connection", load.resumes),
         ("stale_frames_total", "Frames ignored because their KV transfer had ended", load.stale_frames),
     ]
+}
+
+fn register_background(registry: &Registry, stats: &BackgroundStats) -> prometheus::Result<()> {
+    for (name, help, value) in [
+        ("pause_prefill_tokens_total", "Tokens computed during pauses, for the next question", stats.computed_tokens),
+        ("pause_prefill_used_tokens_total", "Those of them that a later prompt hit", stats.used_tokens),
+    ] {
+        let counter = IntCounter::new(name, help)?;
+        counter.inc_by(value);
+        registry.register(Box::new(counter))?;
+    }
+    let ends = IntCounterVec::new(Opts::new("pause_prefills_total", "Prefills during a pause that ended"), &["outcome"])?;
+    for end in BackgroundEnd::ALL {
+        ends.with_label_values(&[end.as_str()]).inc_by(stats.ended(*end));
+    }
+    registry.register(Box::new(ends))
 }
 
 fn register_device(

@@ -73,7 +73,7 @@ impl Observer {
     fn received(&mut self, frame: &Frame) {
         match frame {
             Frame::Message(message) => self.received_message(message),
-            Frame::Assignment(assignment) => self.begin(&assignment.ticket, false),
+            Frame::Assignment(assignment) if !assignment.is_background => self.begin(&assignment.ticket, false),
             Frame::OpenTransfer(open) => self.begin(&open.assignment.ticket, true),
             _ => {}
         }

@@ -15,6 +15,8 @@ pub(super) struct Shape {
     pub(super) step: StepShape,
     /// Those of its decoding rows that verify a draft token.
     pub(super) draft_rows: usize,
+    /// Its prompt is background work, which is no load.
+    pub(super) is_background: bool,
 }
 
 #[derive(Debug, Default)]
@@ -31,7 +33,7 @@ pub(in crate::node) struct Meter {
 
 impl Meter {
     /// `accepted` counts the step's draft tokens that were confirmed.
-    pub(super) fn stepped(&mut self, now: Time, Shape { step, draft_rows }: Shape, accepted: u64, elapsed_us: u64) {
+    pub(super) fn stepped(&mut self, now: Time, Shape { step, draft_rows, is_background }: Shape, accepted: u64, elapsed_us: u64) {
         let (elapsed, sequences) = (elapsed_us.max(1) as f64, step.sequences - draft_rows as f64);
         self.fit.add(step, elapsed);
         if sequences > 0.0 {
@@ -41,7 +43,7 @@ impl Meter {
         }
         let curve = self.fit.curve();
         let decode = (curve.decode_us(step.sequences, step.context) - curve.0[StepTimes::FLOOR]).min(elapsed);
-        let prefill = curve.prompt_us(step.prompt_tokens, step.pairs).min(elapsed - decode);
+        let prefill = if is_background { 0.0 } else { curve.prompt_us(step.prompt_tokens, step.pairs).min(elapsed - decode) };
         // The steps of a pipeline overlap, and that time counts once.
         let passed = now.since(self.ended) as f64;
         let weight = passed.min(elapsed) / elapsed / (SHARE_US + passed);
@@ -106,7 +108,7 @@ mod tests {
             let elapsed_us = (7_000 + 100 * sequences + 25 * prompt_tokens) as u64;
             now = now.after(elapsed_us);
             let step = StepShape::decoding(sequences as f64, 1_750.0 * sequences as f64).with_chunk(0, prompt_tokens);
-            meter.stepped(now, Shape { step, draft_rows: 0 }, 0, elapsed_us);
+            meter.stepped(now, Shape { step, ..Shape::default() }, 0, elapsed_us);
         }
         now
     }
@@ -135,7 +137,8 @@ mod tests {
     fn accepted_drafts_count_as_tokens_and_their_rows_as_time() {
         let mut meter = Meter::default();
         for (step, sequences) in (0..200).zip([2.0, 10.0].into_iter().cycle()) {
-            let shape = Shape { step: StepShape::decoding(3.0 * sequences, 0.0), draft_rows: 2 * sequences as usize };
+            let shape =
+                Shape { step: StepShape::decoding(3.0 * sequences, 0.0), draft_rows: 2 * sequences as usize, is_background: false };
             meter.stepped(Time(step), shape, sequences as u64, 7_000 + 300 * sequences as u64);
         }
         let step_us = StepCurve::from(&meter.times(1)).decode_us(10.0, 0.0);
