@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::cluster::{Change, Config, Kind, PolicyAnswer, PolicyCommand, SETTINGS, Spec};
+use millrace_control::pause::setting as pause_prefill;
+use millrace_core::cluster::{Change, Cluster, Config, Entry, Kind, PolicyAnswer, PolicyCommand, SETTINGS, Spec};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -29,26 +30,74 @@ pub(super) enum ConfigQuery {
 impl Admin {
     pub(super) async fn settings(&self, query: ConfigQuery) -> Result<Value, String> {
         match query {
-            ConfigQuery::Get { key } => get(self.proposer.cluster.read().config(), key.as_deref()),
-            ConfigQuery::Set { set, if_version, dry_run } => {
+            ConfigQuery::Get { key } => get_all(&self.proposer.cluster.read(), key.as_deref()),
+            ConfigQuery::Set { mut set, if_version, dry_run } => {
+                let prefills = set.remove(pause_prefill::KEY).map(|text| text.map_or(Ok(true), |text| pause_prefill::parse(&text)));
+                let prefills = prefills.transpose().map_err(|error| format!("usage: {error}"))?;
                 let set = parse(&set)?;
-                let planned = {
-                    let cluster = self.proposer.cluster.read();
-                    let config = cluster.config();
-                    // What can be seen to be wrong here need not go through the log; a version that is behind may only be ours.
-                    let seen = if_version.filter(|version| *version <= config.version());
-                    let changes = config.plan(seen, &set).map_err(|error| refusal(&error))?;
-                    changed(config.version(), true, &changes)
-                };
-                if dry_run {
-                    return Ok(planned);
+                // Whatever may refuse the change comes before either entry.
+                let entry = prefills.map(|is_on| self.pause_prefill_entry(is_on)).transpose()?.flatten();
+                let mut answer = self.set(set, if_version, dry_run).await?;
+                if let Some((entry, is_on)) = entry.zip(prefills) {
+                    if !dry_run {
+                        self.change_by(&entry).await?;
+                    }
+                    push(&mut answer["changes"], json!({"key": pause_prefill::KEY, "old": !is_on, "new": is_on}));
                 }
-                match self.change(PolicyCommand::SetConfig { if_version, set }).await? {
-                    PolicyAnswer::Config { version, changes } => Ok(changed(version, false, &changes)),
-                    other => Err(format!("unexpected response {other:?}")),
-                }
+                Ok(answer)
             }
         }
+    }
+
+    async fn set(&self, set: Vec<(String, Option<u64>)>, if_version: Option<u64>, dry_run: bool) -> Result<Value, String> {
+        let planned = {
+            let cluster = self.proposer.cluster.read();
+            let config = cluster.config();
+            // What can be seen to be wrong here need not go through the log; a version that is behind may only be ours.
+            let seen = if_version.filter(|version| *version <= config.version());
+            let changes = config.plan(seen, &set).map_err(|error| refusal(&error))?;
+            changed(config.version(), true, &changes)
+        };
+        if dry_run {
+            return Ok(planned);
+        }
+        match self.change(PolicyCommand::SetConfig { if_version, set }).await? {
+            PolicyAnswer::Config { version, changes } => Ok(changed(version, false, &changes)),
+            other => Err(format!("unexpected response {other:?}")),
+        }
+    }
+
+    /// `None` if the setting has this value, which is no reason to raise the cluster version.
+    fn pause_prefill_entry(&self, is_on: bool) -> Result<Option<Entry>, String> {
+        if pause_prefill::is_on(&self.proposer.cluster.read()) == is_on {
+            return Ok(None);
+        }
+        let entry = pause_prefill::entry(is_on);
+        let too_new = |error| format!("conflict: {} needs every coordinator reachable and upgraded: {error}", pause_prefill::KEY);
+        self.proposer.encode(&entry).map_err(too_new)?;
+        Ok(Some(entry))
+    }
+}
+
+/// [`get`] with the setting that is not in the table.
+fn get_all(cluster: &Cluster, key: Option<&str>) -> Result<Value, String> {
+    let mut answer = match key {
+        None => get(cluster.config(), None)?,
+        Some(pause_prefill::KEY) => json!({"version": cluster.config().version(), "settings": []}),
+        Some(_) => return get(cluster.config(), key),
+    };
+    let is_on = pause_prefill::is_on(cluster);
+    let row = json!({
+        "key": pause_prefill::KEY, "value": is_on, "default": true, "changed": !is_on,
+        "min": 0, "max": 1, "unit": Kind::Bool.as_str(), "doc": pause_prefill::DOC,
+    });
+    push(&mut answer["settings"], row);
+    Ok(answer)
+}
+
+fn push(list: &mut Value, item: Value) {
+    if let Value::Array(items) = list {
+        items.push(item);
     }
 }
 
@@ -63,7 +112,7 @@ fn parse(set: &BTreeMap<String, Option<String>>) -> Result<Vec<(String, Option<u
 
 fn spec(key: &str) -> Result<&'static Spec, String> {
     Spec::of(key).ok_or_else(|| {
-        let keys: Vec<&str> = SETTINGS.iter().map(|spec| spec.key).collect();
+        let keys: Vec<&str> = SETTINGS.iter().map(|spec| spec.key).chain([pause_prefill::KEY]).collect();
         format!("not found: no setting {key:?}; there are {}", keys.join(", "))
     })
 }

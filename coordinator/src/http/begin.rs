@@ -15,6 +15,7 @@ use super::answer::{Choice, Run};
 use super::error::ApiError;
 use super::front::{Given, Order, Resume};
 use super::metrics::Watch;
+use super::pause::Pause;
 use super::places::Places;
 use super::respond::{Count, Reply};
 use super::stored::Keeper;
@@ -37,6 +38,7 @@ pub(super) struct Begin {
     resumed: bool,
     /// One for each choice: its transcript so far, and what the client has of it.
     parts: Vec<(Transcript, Given)>,
+    pub(super) pause: Option<Box<Pause>>,
 }
 
 /// Whose request it is, and what comes with it beside its body.
@@ -88,7 +90,7 @@ impl Begin {
             (transcript, given)
         };
         let parts = given.into_iter().enumerate().map(part).collect();
-        Ok(Self { api, generation, writer, head, carried: order.is_some(), resumed, parts })
+        Ok(Self { api, generation, writer, head, carried: order.is_some(), resumed, parts, pause: None })
     }
 
     /// Requests, and the tokens that they cost a tenant who has `per_minute`: those of the prompts, and those that the client has already, as
@@ -116,7 +118,7 @@ impl Begin {
         dispatcher: &Dispatcher,
         context: Context<'_>,
     ) -> Result<(Reply, Vec<(usize, Choice)>), ApiError> {
-        let Self { api, generation, writer, mut head, carried, resumed, parts } = self;
+        let Self { api, generation, writer, mut head, carried, resumed, parts, pause } = self;
         let Context { client, ttft_max, session, call, mut count, keeper } = context;
         call.set_options(generation.stream, generation.extras.compared);
         // The first token of what is resumed came long ago.
@@ -163,7 +165,10 @@ impl Begin {
         let open = open.into_iter().map(choice).collect();
         let Generation { n, stream, timings, .. } = generation;
         let call = (timings || generation.extras.compared.is_some()).then(|| call.clone());
-        Ok((Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed, hold, keeper, call }, open))
+        Ok((
+            Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed, hold, keeper, call, pause },
+            open,
+        ))
     }
 }
 

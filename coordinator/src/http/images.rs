@@ -139,6 +139,10 @@ impl Images {
         images::describe(body, &self.0.iter().map(|image| image.description.clone()).collect::<Vec<_>>());
     }
 
+    pub(super) fn file_bytes(&self) -> usize {
+        self.0.iter().map(|image| image.file.bytes.len()).sum()
+    }
+
     /// Decodes each image that this gateway has not decoded before for `owner`.
     pub(super) async fn check(&self, owner: Owner, turns: &Arc<Turns>) -> Result<(), ApiError> {
         for Image { description: Description { place, .. }, file, decode_bytes } in &self.0 {

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use millrace_api::adapters::Api;
 use millrace_control::health::Trouble;
+use millrace_control::pause::Outcome;
 use millrace_control::queue::{QueueStats, SessionStats};
 use millrace_control::roles::Pools;
 use millrace_core::cluster::{Cluster, Node};
@@ -47,6 +48,9 @@ const CACHE_HITS: Metric = ("millrace.cache.hit_tokens", "Cached prompt tokens b
 const CACHE_MISSES: Metric = ("millrace.cache.missed_tokens", "Prompt tokens that were computed, by the cause of the miss");
 const CACHE_SAVED: Metric =
     ("millrace.cache.saved_prefill_seconds", "Predicted prefill time of the cached tokens, in whole seconds");
+const PAUSE_PREFILLS: Metric =
+    ("millrace.cache.pause_prefills", "Histories for the next question, by outcome: sent, unchanged, busy, no_node");
+const PAUSE_RUNNING: Metric = ("millrace.cache.pause_prefills_running", "Those of them that a node has not ended yet");
 const TOKENIZER_FALLBACKS: Metric =
     ("millrace.tokenizer.fallbacks", "Long texts that the slow tokenizer encoded, by reason: building, memory, tokenizer, text");
 const RESPONSES_STORED: Metric = ("millrace.responses.stored", "Responses that were to be stored: ok, or with an error's code");
@@ -314,6 +318,8 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(CACHE_SAVED, |app| {
         of_cache(app, "tier", |totals| totals.saved_prefill_us.into_iter().map(|(tier, us)| (tier, us / 1_000_000)).collect())
     });
+    counter(PAUSE_PREFILLS, pause_prefills);
+    gauge(PAUSE_RUNNING, |app| one(app.dispatcher.gateway().routing.pauses.running() as u64));
     counter(TOKENIZER_FALLBACKS, |_| tokenizer_fallbacks());
     gauge(MODEL_NODES, model_nodes);
     gauge(MODEL_HELD, held_requests);
@@ -392,6 +398,11 @@ fn of_cache(app: &App, label: &'static str, read: fn(Totals) -> BTreeMap<String,
             .map(move |(name, value)| (value, vec![KeyValue::new("model", model.clone()), KeyValue::new(label, name)]))
     };
     app.dispatcher.gateway().models.names().into_iter().flat_map(of_model).collect()
+}
+
+fn pause_prefills(app: &App) -> Values {
+    let pauses = &app.dispatcher.gateway().routing.pauses;
+    Outcome::ALL.into_iter().map(|outcome| (pauses.counted(outcome), vec![KeyValue::new("outcome", outcome.as_str())])).collect()
 }
 
 fn tokenizer_fallbacks() -> Values {

@@ -15,6 +15,7 @@ mod limits;
 mod metrics;
 mod models;
 mod parsing;
+mod pause;
 mod places;
 mod respond;
 mod scores;
@@ -92,6 +93,7 @@ struct Gateway {
     responses: Option<Arc<ResponseStore>>,
     limiter: Arc<Limiter>,
     parsing: Parsing,
+    renderer: Arc<pause::Renderer>,
     overrides: Overrides,
     prefix_caching: bool,
     images: ImageRules,
@@ -139,6 +141,7 @@ pub(crate) fn serve(
         metrics,
         limiter: Arc::default(),
         parsing: Parsing::new(processors, millrace_memory::Budget::default()),
+        renderer: Arc::new(pause::Renderer::new(processors)),
         overrides: port.api.overrides(),
         prefix_caching: !port.api.defaults.no_enable_prefix_caching,
         images: ImageRules::new(&port.api),
@@ -352,6 +355,7 @@ impl Gateway {
             let resume = begin::resume(order, &mut bytes)?;
             let mut body = gateway.parse(&bytes)?;
             described.describe(&mut body);
+            let kept = (bytes.len() <= pause::BODY_BYTES_MAX).then(|| bytes.clone());
             drop((bytes, held));
             let target = gateway.pinned_target(&asker, gateway.model_name(&body)?, required_adapter)?;
             let served = &target.served;
@@ -368,7 +372,11 @@ impl Gateway {
             state.announce(accepted.1.as_mut());
             target.apply(&mut accepted.0.extras.options, &mut accepted.0.cache_salt);
             let grammar = GrammarCheck::of(&context, &body, &accepted.0)?;
-            let begin = Begin::new((context.rules.checkpoint, target.name()), (api, accepted), order, resume)?;
+            let turn = pause::Turn { api, client: &asker, served, body: kept, images: &described, generation: &accepted.0 };
+            let is_followed = resume.is_none() && millrace_api::pause::may_be_continued(api, &body, &accepted.0);
+            let pause = if is_followed { gateway.follow(turn) } else { None };
+            let mut begin = Begin::new((context.rules.checkpoint, target.name()), (api, accepted), order, resume)?;
+            begin.pause = pause;
             Ok::<_, ApiError>((served.clone(), target.header(), begin, grammar, state.keeper))
         };
         let read = Instant::now();

@@ -29,6 +29,7 @@ use super::front::{HEADER, JOINT, NO_EVENT, NOTED, Note, OVER};
 use super::limits::Permit;
 use super::metrics::TenantMeter;
 use super::parsing::{Turns, Work};
+use super::pause::Pause;
 use super::stored::Keeper;
 use crate::dispatch::FailureKind;
 use crate::journal::Call;
@@ -65,6 +66,8 @@ pub struct Reply {
     pub(super) keeper: Option<Keeper>,
     /// Its record, if the response tells of the cache miss.
     pub(super) call: Option<Arc<Call>>,
+    /// Prepares the next question, if it is a chat.
+    pub(super) pause: Option<Box<Pause>>,
 }
 
 /// Where a response is counted, for as long as it lasts.
@@ -93,6 +96,11 @@ impl Reply {
         let scores = AtomicUsize::new(0);
         let collecting = choices.into_iter().map(|(_, choice)| collect(choice, &scores, &self.count.memory));
         let collected = futures_util::future::try_join_all(collecting).await?;
+        if let Some(pause) = &mut self.pause {
+            for token in collected.iter().flat_map(|(answer, _)| &answer.tokens) {
+                pause.token(token);
+            }
+        }
         let answer = |(index, (answer, stats)): (usize, (Answer, Box<RequestStats>))| Answer {
             end: self.ended(index, answer.end, &stats),
             ..answer
@@ -163,6 +171,9 @@ impl Reply {
 
     fn ended(&mut self, choice: usize, end: End, stats: &RequestStats) -> End {
         self.diagnose();
+        if let Some(pause) = self.pause.take() {
+            pause.end(&end, stats);
+        }
         self.total.add(end.counts, choice.is_multiple_of(self.n));
         let timings = self.timings.then(|| {
             let mut timings = timings_json(stats, &self.count.clock);
@@ -176,6 +187,9 @@ impl Reply {
         // The first token of what is resumed was another gateway's.
         if !self.resumed {
             self.count.clock.token();
+        }
+        if let Some(pause) = &mut self.pause {
+            pause.token(&token);
         }
         let note = Note::Token { choice, token: token.id, cached_tokens: token.counts.cached };
         let events = self.writer.token(&self.head, choice, token);

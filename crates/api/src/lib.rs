@@ -33,6 +33,8 @@ pub mod listen;
 #[doc(hidden)]
 pub mod options;
 #[doc(hidden)]
+pub mod pause;
+#[doc(hidden)]
 pub mod probes;
 mod reload;
 pub mod request;

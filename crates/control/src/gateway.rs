@@ -48,6 +48,7 @@ impl Gateway {
     /// Compares a node's event with the prediction for its attempt, and corrects later predictions. Returns whether it is the first
     /// report of a KV transfer of this gateway, whose request may have ended or moved.
     pub fn hear(&self, now: Instant, from: NodeId, event: &NodeEvent) -> bool {
+        self.routing.pauses.hear(from, event);
         let Some(learned) = self.registry.hear(now, from, event) else { return false };
         self.routing.learn(now, learned);
         if let NodeEvent::Token(scored) = event {

@@ -43,6 +43,8 @@ pub mod nodes;
 #[doc(hidden)]
 pub mod observe;
 #[doc(hidden)]
+pub mod pause;
+#[doc(hidden)]
 pub mod place;
 #[doc(hidden)]
 pub mod quarantine;

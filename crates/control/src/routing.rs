@@ -53,6 +53,7 @@ pub struct Routing {
     /// Requests that have ended nodes.
     pub quarantine: Quarantine,
     pub zones: super::zones::Zones,
+    pub pauses: super::pause::Pauses,
     pub(crate) senders: super::senders::Senders,
 }
 
@@ -77,6 +78,7 @@ impl Routing {
             queues: Queues::default(),
             quarantine: Quarantine::default(),
             zones: super::zones::Zones::default(),
+            pauses: super::pause::Pauses::default(),
             senders: super::senders::Senders::default(),
             policy: OnceLock::new(),
             serves_late: AtomicBool::new(false),

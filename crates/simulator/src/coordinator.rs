@@ -7,6 +7,7 @@ use millrace_control::decisions::Decisions;
 use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
+use millrace_control::pause::{Answered, setting as pause_prefill};
 use millrace_control::routing::Routing;
 use millrace_control::types::{DEFAULT_TENANT, Output, RequestSpec, SubmitError};
 use millrace_core::cluster::{Answer, Command, Entry, PolicyCommand, SETTINGS, Spec, TenantSetting};
@@ -61,7 +62,11 @@ fn configure(leader: &InMemory, setup: &Setup) -> Result<(), SetupError> {
 }
 
 fn set(leader: &InMemory, key: &str, value: &str) -> Result<(), SetupError> {
-    let known = || SETTINGS.iter().map(|spec| spec.key).collect::<Vec<_>>().join(", ");
+    if key == pause_prefill::KEY {
+        leader.commit(&pause_prefill::entry(pause_prefill::parse(value).map_err(|error| SetupError(error.to_string()))?));
+        return Ok(());
+    }
+    let known = || SETTINGS.iter().map(|spec| spec.key).chain([pause_prefill::KEY]).collect::<Vec<_>>().join(", ");
     let spec = Spec::of(key).ok_or_else(|| SetupError(format!("{key:?} is no setting; there are {}", known())))?;
     let set = vec![(key.to_owned(), Some(spec.parse(value).map_err(|error| SetupError(error.to_string()))?))];
     leader.gateway().cluster.read().config().plan(None, &set).map_err(|error| SetupError(error.to_string()))?;
@@ -88,6 +93,14 @@ impl Simulator {
         let at = self.next_gateway;
         self.next_gateway = (at + 1) % self.coordinators.len();
         self.coordinate(at, |machine, now| machine.submit(now, request_id(number), spec))
+    }
+
+    /// Request `number` has had a final answer, and the next question will begin with `history`.
+    #[doc(hidden)]
+    pub fn prefill_during_pause(&mut self, number: u64, history: RequestSpec, answered: Answered) {
+        let id = RequestId(!request_id(number).0);
+        let at = number as usize % self.coordinators.len();
+        self.coordinate(at, |machine, now| machine.gateway().prefill_during_pause(now, id, history, answered, None));
     }
 
     /// The client of a request leaves.

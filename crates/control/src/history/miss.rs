@@ -164,6 +164,12 @@ impl History {
         let unreported = last_user.as_ref().filter(is_unreported).and_then(|other| other.was_at(survey));
         let reusable_tokens = blame(if unreported.is_some() { Cause::PassedOver } else { Cause::Evicted }, seen.min(usable));
         let change = earlier.as_ref().and_then(|earlier| prompt.change_from(earlier, survey, cached));
+        // A hit far beyond the template's rewriting was computed during the pause, so the change has cost nothing.
+        let is_made_up_for = |change: &Change| {
+            let mut marks = earlier.iter().flat_map(|earlier| earlier.marks());
+            change.part == Part::Tokens && marks.any(|(_, tokens)| change.same_tokens < tokens && tokens <= cached)
+        };
+        let change = change.filter(|change| !is_made_up_for(change));
         if let Some(change) = change {
             blame(Cause::Changed, (change.earlier_tokens / block * block).min(usable));
         } else if let Some(whole) = whole.filter(|_| found.has_states && block > NOTABLE_TOKENS_MIN) {

@@ -6,6 +6,8 @@
 
 #[path = "breakpoints/chats.rs"]
 mod chats;
+#[path = "breakpoints/pause.rs"]
+mod pause;
 
 use std::net::SocketAddr;
 
@@ -84,6 +86,8 @@ impl Setup {
         let block_size = format!("--block-size={}", self.block_tokens);
         let cluster = Cluster::start_with(plan, &[flags, &[block_size.as_str()]].concat()).await;
         cluster.rests().await;
+        // It would compute the very states that these tests expect to be kept.
+        cluster.ctl("config set cache.pause_prefill=false").await;
         if route == "whole" {
             cluster.ctl("nodes cordon decode-2").await;
         }
