@@ -280,6 +280,11 @@ impl Gateway {
     /// Passes a machine's outputs on, and keeps it with a timer unless it has finished.
     fn settle(&mut self, id: Client, desk: Desk<'_>, mut machine: Machine) {
         while let Some(output) = machine.poll_output() {
+            if let Output::Finished { stats, .. } = &output
+                && desk.plan.has_pauses
+            {
+                self.prefill_during_pause(id, &stats.usage.timings, desk);
+            }
             self.deliver(id, output);
         }
         if machine.is_finished() {

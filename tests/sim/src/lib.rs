@@ -35,6 +35,7 @@ mod net;
 mod node;
 mod operators;
 mod orders;
+pub mod pause;
 mod placements;
 mod plan;
 pub mod poison;

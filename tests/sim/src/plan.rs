@@ -149,6 +149,8 @@ pub struct Plan {
     pub logits: u64,
     /// How many requests have a priority, in thousandths.
     pub prioritized: u64,
+    /// Whether a background prompt follows each answer.
+    pub has_pauses: bool,
 }
 
 impl Plan {
@@ -213,6 +215,7 @@ impl Plan {
             rolls: random.chance(500),
             logits: random.pick(&[0, 300, 300, 900]),
             prioritized: random.pick(&[0, 100, 500]),
+            has_pauses: false,
         };
         plan.mixed = plan.versions != [Version::MAX; HOSTS] || plan.rolls_back();
         // Only frequent orders grant a priority while clients still come.

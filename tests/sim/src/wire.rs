@@ -62,7 +62,7 @@ impl World {
     /// A frame has arrived at a node.
     pub(crate) fn check_arrival(&mut self, frame: &Frame) {
         let (assignment, from_gateway): (&Assignment, _) = match frame {
-            Frame::Assignment(assignment) => (assignment, true),
+            Frame::Assignment(assignment) if !assignment.is_background => (assignment, true),
             Frame::OpenTransfer(open) => (&open.assignment, false),
             _ => return,
         };

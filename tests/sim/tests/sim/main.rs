@@ -10,6 +10,7 @@ mod slow {
     mod histories;
     mod large;
     mod migration;
+    mod pause;
     mod poison;
     mod quorum;
     mod storage;
