@@ -63,6 +63,9 @@ about.parallel = speed and memory of two CPU ranks against one process, with Smo
 run.parallel = $(call script,parallel)
 about.placement = a gateway's placement of one request among up to 1,000 nodes
 run.placement = $(call example,placement)
+about.pause = simulated TTFT of new questions with and without prefill during the pause (TRACES=folder)
+run.pause = $(if $(BIN),,cargo build --release --bin millload &&) \
+	$(call script,pause,--traces $(traces) --out "$(target_dir)/pause")
 about.responses = the TTFT that a chain of stored responses adds, and its space
 run.responses = $(call script,responses,$(RESPONSES_ARGS))
 about.roles = four mock nodes that start as 3 + 1 or 1 + 3, against four aggregated ones

@@ -8,8 +8,9 @@ use millload::behavior::Behavior;
 use millload::plan::Plan;
 use millload::record::{Digest, Outcome, Record, ServerTimes};
 use millload::retry::Refusal;
+use millrace_control::pause::Answered;
 use millrace_control::types::{
-    DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSION_RETRY_AFTER_S, SESSIONS_FULL_PREFIX, SubmitError, Usage,
+    DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSION_RETRY_AFTER_S, SESSIONS_FULL_PREFIX, SubmitError, Timings, Usage,
 };
 use millrace_core::message::{Breakpoint, TOKENS_MAX};
 use millrace_core::sampling::{Sampling, mix};
@@ -17,6 +18,8 @@ use millrace_simulator::{Fault, Simulator, ending_at};
 
 /// The `Retry-After` of a gateway's 429 that has no estimate of its own.
 const RETRY_AFTER_S: u32 = 1;
+/// A turn of this class follows a final answer.
+const QUESTION_CLASS: &str = "question";
 
 /// How a plan is replayed.
 #[derive(Default)]
@@ -164,6 +167,8 @@ impl<'a> Replay<'a> {
                 self.answers[i as usize].push(token);
             }
             Output::Finished { stats, .. } => {
+                self.prefill_during_pause(i, &stats.usage.timings);
+                let record = &mut self.records[i as usize];
                 let Usage { prompt_tokens, completion_tokens, cached_tokens, .. } = stats.usage;
                 (record.prompt_tokens, record.output_tokens, record.cached_tokens) =
                     (prompt_tokens, completion_tokens, Some(cached_tokens));
@@ -175,6 +180,24 @@ impl<'a> Replay<'a> {
             Output::Failed { kind, .. } => self.end(i, Outcome::Status(status(kind))),
             _ => {}
         }
+    }
+
+    /// If the session's next turn is a question, its history is as long as this turn's prompt and answer.
+    fn prefill_during_pause(&mut self, i: u32, timings: &Timings) {
+        let Some(next) = self.next_turns[i as usize].map(|next| &self.plan.requests[next as usize]) else { return };
+        let class = &self.plan.header.classes[usize::from(next.class)].name;
+        if class != QUESTION_CLASS {
+            return;
+        }
+        let answer = &self.answers[i as usize];
+        let mut answers = self.histories[i as usize].clone();
+        let prompt = self.plan.prompt(&self.plan.requests[i as usize], &answers);
+        answers.push(answer.clone());
+        let mut history = self.plan.prompt(next, &answers);
+        history.truncate((prompt.len() + answer.len()).min(history.len() - 1));
+        let tenant = if self.options.class_tenants { class } else { DEFAULT_TENANT };
+        let answered = Answered { prompt: &prompt, answer, has_reasoning: true, is_marked: false, timings };
+        self.simulator.prefill_during_pause(i.into(), RequestSpec::greedy(tenant.into(), history, 1), answered);
     }
 
     /// The request got 429 before its first token.
