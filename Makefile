@@ -206,10 +206,13 @@ test-vocabs: setup #- test GGUF tokenizers against llama.cpp's vocabularies (VOC
 	$(if $(VOCABS),,$(error set VOCABS to the models directory of a llama.cpp checkout))
 	MILLRACE_VOCABS='$(abspath $(VOCABS))' $(cargo_test) --lib whole_vocabularies -- --ignored --nocapture
 
+# Only the newest release is mixed with this checkout in the tests of breakpoints.
+without_states = f7d2599 9a27f77 d5ab9fd 4dc7b19
+
 test-upgrade: build-tests #- roll a cluster from a release to this checkout (RELEASE=a name in tests/data/released, or PREVIOUS=its binaries)
 	$(if $(PREVIOUS)$(RELEASE),,$(error set RELEASE to one of $(notdir $(wildcard tests/data/released/*)), or PREVIOUS to a folder of binaries))
 	previous=$(if $(PREVIOUS),'$(abspath $(PREVIOUS))',$$(python3 -B tests/released/build_programs.py '$(RELEASE)' --repository '$(GIT_CLONE)')); \
-	MILLRACE_PREVIOUS_BIN="$$previous" $(e2e) previous_release --ignored
+	MILLRACE_PREVIOUS_BIN="$$previous" $(e2e) previous_release --ignored $(if $(filter $(without_states),$(RELEASE)),--skip breakpoints::)
 
 test-openssl: build-tests #- test certificate chains, bundles and CA rotation with files made by OpenSSL 3
 	@command -v openssl >/dev/null || { echo "test-openssl: openssl is missing" >&2; exit 1; }

@@ -118,7 +118,7 @@ impl Batch {
 
     /// The positions that running sequences have yet to compute of their prompts.
     pub(crate) fn running_prompts(&self) -> impl Iterator<Item = core::ops::Range<u64>> {
-        let prompts = self.in_phase(Phase::Running).filter(|(_, sequence)| sequence.pending() > 1);
+        let prompts = self.in_phase(Phase::Running).filter(|(_, sequence)| sequence.pending() > 1 && !sequence.is_background);
         prompts.map(|(_, sequence)| sequence.computed as u64..sequence.tokens.len() as u64)
     }
 

@@ -1,6 +1,7 @@
 //! Prefill during the pause: after a final answer, the next question computes only itself.
 
 use millrace_e2e::eventually;
+use millrace_e2e::launch::Launch;
 
 use super::chats::{Turn, text};
 use super::*;
