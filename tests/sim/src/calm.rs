@@ -16,6 +16,8 @@ use crate::world::World;
 const ENDS_MAX_US: u64 = 25_000_000;
 /// After the last fault everything must be at rest within this, microseconds.
 const REST_MAX_US: u64 = 60_000_000;
+/// A background prompt waits so much longer for spare cache, in microseconds.
+const BACKGROUND_TIMEOUT_US: u64 = 300_000_000;
 /// How often it is looked, microseconds.
 const LOOK_US: u64 = 100_000;
 
@@ -36,7 +38,8 @@ impl World {
 
     /// Runs until nothing is left to do.
     pub(crate) fn come_to_rest(&mut self) {
-        let (ends, rest) = (self.now.after(ENDS_MAX_US), self.now.after(REST_MAX_US));
+        let rest_us = REST_MAX_US + if self.plan.has_pauses { BACKGROUND_TIMEOUT_US } else { 0 };
+        let (ends, rest) = (self.now.after(ENDS_MAX_US), self.now.after(rest_us));
         let mut look = self.now;
         loop {
             self.step();
@@ -48,7 +51,7 @@ impl World {
             let live = self.live_request();
             assert!(live.is_none() || self.now < ends, "I3: {live:?} after {} s", ENDS_MAX_US / 1_000_000);
             let Some(unrest) = live.or_else(|| self.unrest()) else { break };
-            assert!(self.now < rest, "{unrest}, {} s after the last fault", REST_MAX_US / 1_000_000);
+            assert!(self.now < rest, "{unrest}, {} s after the last fault", rest_us / 1_000_000);
             look = self.now.after(LOOK_US);
         }
     }

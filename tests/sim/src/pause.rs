@@ -41,7 +41,9 @@ pub fn run(seed: u64, events: u64) -> Reached {
     plan.window = seed.is_multiple_of(3).then_some(6);
     let mut world = World::of_plan(plan, random, false);
     if seed.is_multiple_of(2) {
-        world.storage = Some(Storage::draw(&world.plan, REPLICAS..world.hosts.len(), &mut world.random));
+        let mut storage = Storage::draw(&world.plan, REPLICAS..world.hosts.len(), &mut world.random);
+        storage.pack(&world.plan);
+        world.storage = Some(storage);
     }
     while world.events < events {
         world.run_for(200_000);
