@@ -13,8 +13,6 @@ use crate::tiers::HOSTS;
 
 /// A node decides by rates that it has measured. They may be wrong by this factor.
 const RATE_ERROR: u64 = 2;
-/// A link that can be made again sooner has not lost its other end.
-const LONG_CUT_US: u64 = 1_000_000;
 
 /// Why a block was computed. The last two break I22.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +154,7 @@ impl Histories {
             LoadEnd::Damaged => {
                 let was_damaged = |position: usize| self.ledger.was_damaged(volume, &request.blocks[position], request.arrived);
                 positions(short).any(was_damaged)
+                    || self.ledger.may_lack_strays(volume, &request.blocks[..short.first_block as usize])
             }
             // `why_computed` finds the blocks that the source still had.
             LoadEnd::Evicted => true,
@@ -185,14 +184,19 @@ impl Histories {
                 let read_us = shortfall.blocks as u64 * self.shape.read_block_us + self.lasted_us(request, storage_pause);
                 RATE_ERROR * read_us > LOAD_SLACK_US + 2 * compute_us
             }
-            LoadEnd::StorageDown => self.lasted_us(request, storage_pause) >= STALL_US,
+            LoadEnd::StorageDown => {
+                // A tier is opened again only after its jobs have ended, which takes long if it writes slowly.
+                let mut pauses = self.incidents.all.iter().filter(|incident| storage_pause(incident.trouble));
+                let has_stalled = pauses.any(|pause| pause.lasted_us(self.world.now) >= STALL_US);
+                self.lasted_us(request, storage_pause) >= STALL_US || has_stalled && self.shape.writes_slowly()
+            }
             LoadEnd::Stalled => {
                 let pause_us = self.lasted_us(request, |trouble| storage_pause(trouble) || link_pause(trouble));
                 // A read waits for the write of its file, and that for the writes before it.
                 RATE_ERROR * pause_us >= compute_us.max(1) || shortfall.is_stored() && self.shape.writes_slowly()
             }
             LoadEnd::HolderLost | LoadEnd::TransferFailed => {
-                self.lasted_us(request, holder_end) > 0 || self.lasted_us(request, link_cut) >= LONG_CUT_US
+                self.lasted_us(request, holder_end) > 0 || self.lasted_us(request, link_cut) > 0
             }
             // If the pool evicts a block before its write, the disk gives up the records after it. Their removal waits for the writes.
             LoadEnd::Evicted => shortfall.is_stored() && self.shape.writes_slowly(),
@@ -213,7 +217,7 @@ impl Histories {
 /// Why a block of a request before `position` was dropped before its write, if one was.
 fn dropped_before(request: &Request, position: usize) -> Option<Cause> {
     let earlier = request.computed.iter().filter(|earlier| earlier.position < position && earlier.held_by.is_empty());
-    earlier.map(|earlier| earlier.fate).find(|fate| matches!(fate, Cause::SlowWrites | Cause::StorageSilent))
+    earlier.map(|earlier| earlier.fate).find(|fate| matches!(fate, Cause::SlowWrites | Cause::StorageSilent | Cause::Crashed))
 }
 
 fn positions(short: &ShortLoad) -> std::ops::Range<usize> {

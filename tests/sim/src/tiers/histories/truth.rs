@@ -158,6 +158,8 @@ pub(super) struct Ledger {
     blocks: BTreeMap<BlockHash, Block>,
     /// The blocks of damaged files, with the time at which a node that had to compute them said so.
     damaged: BTreeMap<(Volume, BlockHash), Option<Time>>,
+    /// Those whose file was damaged again before that. The node may have written them in between, and not know.
+    damaged_again: BTreeSet<(Volume, BlockHash)>,
     /// A disk has been nearly full, so its node may have evicted blocks.
     has_full_disk: bool,
 }
@@ -168,7 +170,16 @@ impl Ledger {
     }
 
     pub fn note_damage(&mut self, volume: Volume, blocks: Vec<BlockHash>) {
-        self.damaged.extend(blocks.into_iter().map(|block| ((volume, block), None)));
+        for block in blocks {
+            if self.damaged.insert((volume, block), None) == Some(None) {
+                self.damaged_again.insert((volume, block));
+            }
+        }
+    }
+
+    /// Whether a full disk may have given up the runs after a damaged file of this chain, which are the first to make room.
+    pub fn may_lack_strays(&self, volume: Volume, chain: &[BlockHash]) -> bool {
+        self.has_full_disk && chain.iter().any(|block| self.is_damaged(volume, block))
     }
 
     /// Whether the file of a block is damaged, and no node has had to write the block again.
@@ -435,8 +446,10 @@ impl Histories {
                 continue;
             }
             for block in request.blocks.iter().skip(short.first_block as usize).take(short.blocks as usize) {
-                let damage = self.ledger.damaged.entry((Volume::Disk(request.route.prefill), *block));
-                damage.and_modify(|until| *until = Some(self.world.now));
+                let key = (Volume::Disk(request.route.prefill), *block);
+                if !self.ledger.damaged_again.remove(&key) {
+                    self.ledger.damaged.entry(key).and_modify(|until| *until = Some(self.world.now));
+                }
             }
         }
     }
