@@ -1,3 +1,5 @@
+//! Tests of background prompts: when they compute, and how they give way.
+
 use alloc::string::String;
 use alloc::vec;
 
