@@ -153,7 +153,10 @@ impl Histories {
         match short.end() {
             LoadEnd::Damaged => {
                 let was_damaged = |position: usize| self.ledger.was_damaged(volume, &request.blocks[position], request.arrived);
-                positions(short).any(was_damaged)
+                // A node cannot tell a lost file from one that slow storage has dropped before later ones were written.
+                let may_be_dropped = volume == Volume::Shared && self.shape.writes_slowly();
+                may_be_dropped
+                    || positions(short).any(was_damaged)
                     || self.ledger.may_lack_strays(volume, &request.blocks[..short.first_block as usize])
             }
             // `why_computed` finds the blocks that the source still had.
