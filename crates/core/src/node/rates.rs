@@ -18,6 +18,8 @@ use meter::{Meter, Shape};
 const WEIGHT: f64 = 0.2;
 /// Prompt tokens that a step must have for its time to say something about prefill.
 const PREFILL_SAMPLE_TOKENS: usize = 32;
+/// Prompt tokens that a step must have for the fit to tell their time from the step's own.
+const LONG_STEP_TOKENS: f64 = 128.0;
 /// Microseconds without a step after which nothing counts as measured. A node that was slow for a while gets few requests, and would be
 /// passed over for good.
 const FORGET_US: u64 = 300_000_000;
@@ -45,6 +47,9 @@ impl Smoothed {
 pub(super) struct Rates {
     /// The mean context of the tokens of the last step with a prompt that counts.
     prompt_context: Option<f64>,
+    /// The lowest time of a whole step per prompt token, while no step has had [`LONG_STEP_TOKENS`].
+    short_step_ns_per_token: Option<u64>,
+    has_long_step: bool,
     /// The last step without prompts.
     decoding: Option<StepShape>,
     /// The times of the last such steps.
@@ -88,9 +93,12 @@ impl Rates {
     }
 
     /// Mean time of a prompt token lately; the router's default before the first measurement.
+    ///
+    /// A fit of only short steps may give their time to other terms. A node that trusted it would compute what storage reads faster.
     pub(super) fn prompt_ns_per_token(&self) -> u64 {
         let fitted = |context| (self.meter.fit.curve().prompt_us(1.0, context) * 1e3) as u64;
-        self.prompt_context.map_or(CostModel::default().prefill_ns_per_token, fitted)
+        let estimate = self.prompt_context.map_or(CostModel::default().prefill_ns_per_token, fitted);
+        estimate.max(self.short_step_ns_per_token.filter(|_| !self.has_long_step).unwrap_or(0))
     }
 
     /// The time to compute the tokens at these positions of a prompt. Later tokens attend to more, so they take longer.
@@ -113,6 +121,9 @@ impl Rates {
         (step.prompt_tokens, step.pairs) = (step.prompt_tokens.max(prompt_tokens as f64), step.pairs.max(pairs as f64));
         if step.prompt_tokens >= PREFILL_SAMPLE_TOKENS as f64 {
             self.prompt_context = Some(step.pairs / step.prompt_tokens);
+            self.has_long_step |= step.prompt_tokens >= LONG_STEP_TOKENS;
+            let ns_per_token = (elapsed_us as f64 * 1e3 / step.prompt_tokens) as u64;
+            self.short_step_ns_per_token = Some(self.short_step_ns_per_token.map_or(ns_per_token, |least| least.min(ns_per_token)));
         } else if step.prompt_tokens == 0.0 && step.sequences > 0.0 {
             self.decoding = Some(*step);
             if self.decode_us.len() == STALL_STEPS {
@@ -242,6 +253,16 @@ mod tests {
             rates.stepped(Time(0), 0, 10_000 + 100 * tokens as u64);
         }
         assert!(rates.speeds()[0] < 200_000, "{} of 100,000 and a step's own", rates.speeds()[0]);
+    }
+
+    #[test]
+    fn a_node_that_has_run_only_short_turns_does_not_underestimate_a_long_prompt() {
+        let mut rates = Rates::default();
+        for (start, tokens) in [(1_842, 36), (970, 27), (1_900, 1), (1_200, 40)] {
+            rates.begun(Time(0), &step(start, tokens));
+            rates.stepped(Time(0), 0, 80_000 + 2_000 * tokens as u64);
+        }
+        assert!(rates.compute_us(1_000..2_000) >= 2_000_000, "{}", rates.compute_us(1_000..2_000));
     }
 
     #[test]
