@@ -56,6 +56,9 @@ impl Query<'_> {
         let alone_us = all.nodes.iter().filter(|node| all.may_prefill(node)).map(|node| node.alone_us).min().unwrap_or(0);
         let (chosen, decision) = all.decide(plans, alone_us);
         let decode = &all.nodes[chosen.decode];
+        // The fastest node may not be able to take the request. With no other work, waiting brings no better plan.
+        let is_idle = all.nodes.iter().all(|node| node.steps.sequences == 0 && node.queue_us == 0);
+        let alone_us = if is_idle { alone_us.max(chosen.cost.ttft_us) } else { alone_us };
         Ok(Outlook {
             decision,
             alone_us,
