@@ -19,6 +19,7 @@ mod route;
 mod sessions;
 mod snapshot;
 mod tenants;
+mod trace;
 mod view;
 mod zones;
 
@@ -70,7 +71,13 @@ enum Query {
     CacheLookup(Text),
     CacheLookupRequest(prompts::Body),
     CacheReport(report::Which),
-    Trace(report::Poll),
+    /// The reuse distances that one replica has seen; asked by the others.
+    CacheReuses(report::Which),
+    Trace(trace::Poll),
+    /// A page of one replica's history of prompts; asked by one that has started.
+    PromptHistory {
+        cursor: u64,
+    },
     /// Prompts that another gateway has had computed.
     Prompts {
         summaries: Vec<Summary>,
@@ -224,6 +231,8 @@ impl Admin {
             Query::CacheLookup(text) => self.cache_lookup(&text)?,
             Query::CacheLookupRequest(body) => self.lookup_request(body).await?,
             Query::CacheReport(which) => self.cache_report(&which).await?,
+            Query::CacheReuses(which) => json!(self.own_reuses(&which)),
+            Query::PromptHistory { cursor } => self.history_page(cursor),
             Query::Trace(poll) => self.poll_trace(&poll).await?,
             Query::Prompts { summaries } => self.add_prompts(summaries),
             Query::Prompt { owner, id } => self.own_prompt(owner, route::request_id(&id)?.0),

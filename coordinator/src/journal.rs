@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use millrace_api::adapters::Api;
-use millrace_control::history::{Diagnosis, Miss};
+use millrace_control::history::{Diagnosis, Explanation};
 use millrace_control::place::Route;
 use millrace_core::ids::{AttemptId, RequestId};
 use millrace_core::message::{HandoverStats, PrefillStats};
@@ -75,7 +75,7 @@ pub(crate) struct Record {
     unreported: Vec<AttemptId>,
     totals: Totals,
     /// Of the prompt that missed the most.
-    pub(crate) miss: Option<Miss>,
+    pub(crate) miss: Option<Explanation>,
     /// The response whose prompt the client wants the first one compared with, and the result.
     compared: Option<u128>,
     diagnosis: Option<Diagnosis>,

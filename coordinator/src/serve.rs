@@ -159,6 +159,9 @@ fn start(
     negotiate::version_max().map_err(anyhow::Error::msg)?;
     let prefix_caching = !config.flags.api.defaults.no_enable_prefix_caching;
     let journal = Arc::new(Journal::new(CacheLog::new(cluster.clone(), &models, &checkpoints, prefix_caching)));
+    if raft::is_vacant(&config.flags.dir).is_ok_and(|is_vacant| !is_vacant) {
+        journal.cache.note_restart();
+    }
     let (raft, frames) = start_raft(&config, Replicated::new(cluster.clone()).with_journal(journal.clone()))?;
     let roster = Arc::new(Roster::new(config.clone(), raft.clone(), cluster.clone()));
     let me = config.me;
@@ -191,6 +194,7 @@ fn start(
     tokio::spawn(deltas::run(proposer.clone(), inbox));
     tokio::spawn(duties.run(dispatcher.gateway().clone(), over.clone()));
     tokio::spawn(admin.clone().share_prompts(over.clone()));
+    tokio::spawn(admin.clone().copy_history(over.clone()));
     tokio::spawn(pins::run(proposer.clone(), over.clone()));
     revocation::enforce(cluster.clone(), endpoint.clone(), over.clone());
     tokio::spawn(links.clone().keep(endpoint.clone(), over.clone()));

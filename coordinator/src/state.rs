@@ -25,7 +25,7 @@ impl Replicated {
         Self { cluster, journal: None }
     }
 
-    /// Tells `journal` of evictions.
+    /// Tells `journal` of operators' evictions.
     pub(crate) fn with_journal(self, journal: Arc<Journal>) -> Self {
         Self { journal: Some(journal), ..self }
     }
@@ -36,7 +36,9 @@ impl StateMachine for Replicated {
 
     fn apply(&mut self, index: u64, command: &[u8]) -> Result<Vec<u8>, EntryError> {
         let entry = Entry::decode(command).map_err(|error| EntryError(foreign(&error)))?;
-        self.journal.iter().for_each(|journal| journal.cache.before_entry(&self.cluster.read(), &entry));
+        if let (Some(journal), Entry::Evicted(eviction)) = (&self.journal, &entry) {
+            journal.cache.deleted(&eviction.what);
+        }
         let mut cluster = self.cluster.write();
         let answer = cluster.apply_entry(index, &entry);
         Ok(cluster.encode_answer(&answer))

@@ -126,7 +126,10 @@ async fn history(State(ui): State<Ui>, request: Request) -> Result<Response, Api
 }
 
 async fn cache(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
-    let which = report::Which { tenant: ui.viewer(request)?.tenant(), ..report::Which::default() };
+    let period_s = request.uri().query().and_then(|query| query.strip_prefix("period_s=")).map(str::parse::<u64>);
+    let period_s = period_s.transpose().map_err(|_| ApiError::invalid("period_s", "expected a whole number of seconds"))?;
+    let period_ms = period_s.map(|seconds| seconds.saturating_mul(1000));
+    let which = report::Which { tenant: ui.viewer(request)?.tenant(), period_ms, ..report::Which::default() };
     Ok(typed("application/json", Json(ui.admin.cache_report(&which).await.map_err(refusal)?)))
 }
 

@@ -88,12 +88,14 @@ def details(summary):
     return {**summary, "phases": phases, "attempts": attempts, "cache_miss": {"explanation": "731 tokens were new."}}
 
 
-def cache_report():
+def cache_report(period_ms):
     totals = {"model": MODEL, "prompt_tokens": 1000, "hit_rate": 0.8, "saved_prefill_us": 9e9}
     tiers = {"memory": {"cached_tokens": 800, "saved_prefill_us": 9e9}, "disk": {"cached_tokens": 0}}
     curve = [{"factor": 2**power, "bytes": 2 ** (40 + power), "hit_rate": 0.8 + power / 25} for power in range(-4, 5)]
     model = {**totals, "tiers": tiers, "missed_tokens": {"new": 40, "evicted": 160, "changed": 0}, "curve": curve}
-    return {"models": [model], "tenants": [{**totals, "tenant": "acme"}]}
+    model |= {"warnings": [], "advice": [{"text": "Give each node a disk tier of 4.0 TiB.", "gain": 0.08}]}
+    whole = {"period_ms": period_ms, "missing": [], "restarted": []}
+    return {**whole, "models": [model], "tenants": [{**totals, "tenant": "acme"}]}
 
 
 def bucket(now, age):
@@ -164,8 +166,8 @@ class Page(unittest.TestCase):
         elif path == "ui/history":
             history = [overloaded(now)] if self.is_overloaded else [bucket(now, age) for age in range(90)]
             route.fulfill(json={"now_ms": now, "history": history})
-        elif path == "ui/cache":
-            route.fulfill(json=cache_report())
+        elif path.startswith("ui/cache"):
+            route.fulfill(json=cache_report(1000 * int(path.partition("period_s=")[2] or 3 * 86_400)))
         elif path.startswith("ui/requests/"):
             route.fulfill(json={"requests": [details(request(now, 29))]})
         elif path == "v1/chat/completions":
@@ -181,9 +183,10 @@ class Page(unittest.TestCase):
         expect(page.locator("#waterfall")).to_contain_text("delay to other requests 9.93 s")
         expect(page.locator("#waterfall .miss")).to_have_text("731 tokens were new.")
         expect(page.locator("#cache")).to_contain_text("76.0 % at half the size, 84.0 % at twice")
-        expect(page.locator("[data-table=causes] tbody tr")).to_have_text(["new4.0 %", "evicted16.0 %"])
+        causes = ["evicted The cache was full16.0 %", "new No earlier prompt had them4.0 %"]
+        expect(page.locator("[data-table=causes] tbody tr")).to_have_text(causes)
         expect(page.locator("#cache .x")).to_contain_text("1.0 TiB now")
-        expect(page.locator("#figures .x").first).to_contain_text("15 min")
+        expect(page.locator("#figures .x").first).to_contain_text("−1 min" if self.is_overloaded else "−15 min")
         if SCREENSHOTS:
             page.screenshot(path=f"{SCREENSHOTS}/{name}.png", full_page=True)
         too_wide = "(all) => all.filter((one) => one.scrollWidth > one.clientWidth).map((one) => one.className)"
@@ -239,6 +242,19 @@ class Page(unittest.TestCase):
         with page.expect_request("**/v1/chat/completions") as request:
             page.get_by_role("button", name="Send").click()
         self.assertEqual(request.value.post_data_json["model"], "sql")
+
+    def test_the_hit_rate_its_causes_and_the_advice_need_no_scrolling(self):
+        page = self.open(1280, 720)
+        for width, height in [(1280, 720), (390, 844)]:
+            page.set_viewport_size({"width": width, "height": height})
+            expect(page.locator(".hit-rate")).to_contain_text("80.0 % of the prompt tokens")
+            expect(page.locator(".advice li")).to_have_text(["+8.0 points. Give each node a disk tier of 4.0 TiB."])
+            for part in (".hit-rate", "[data-table=causes]", ".advice"):
+                expect(page.locator(part)).to_be_in_viewport(ratio=1)
+        expect(page.locator(".hit-rate")).to_contain_text("in the last 3 days")
+        page.get_by_label("Period").select_option(label="Last 15 minutes")
+        expect(page.locator(".hit-rate")).to_contain_text("in the last 15 minutes")
+        expect(page.locator("#figures h2", has_text="hit rate")).to_have_text("Prefix cache hit rate, last minute")
 
     def test_a_phone_needs_no_sideways_scrolling(self):
         self.check_layout(self.open(390, 844), "phone")

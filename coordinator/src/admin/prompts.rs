@@ -11,8 +11,9 @@ use millrace_api::images::{self, Attachment, Description, IMAGES_MAX, Source};
 use millrace_api::request::Rules;
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::vision::{ImageHeader, file_digest};
-use millrace_control::history::Summary;
+use millrace_control::history::{History, Page, Summary};
 use millrace_control::types::RequestSpec;
+use millrace_core::ids::ReplicaId;
 use millrace_core::message::Adapter;
 use millrace_core::version::Version;
 use millrace_net::shutdown::Shutdown;
@@ -25,6 +26,12 @@ use crate::dispatch::DEFAULT_TENANT;
 use crate::tenant::TenantId;
 
 const FORGET_INTERVAL: Duration = Duration::from_secs(10);
+/// A gateway that starts asks the others for their histories at this interval, until one has answered or the tries are used up.
+const COPY_INTERVAL: Duration = Duration::from_millis(250);
+const COPY_TRIES_MAX: u32 = 240;
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pages of the largest history.
+const PAGES_MAX: u32 = 4096;
 /// The prompts of one query have about so many tokens.
 const BATCH_TOKENS: u32 = 1 << 20;
 const APIS: [(&str, Api); 4] =
@@ -86,6 +93,43 @@ impl Admin {
         }
     }
 
+    /// Takes over the longest history that another gateway has, so that a restart changes no explanation and no prediction.
+    pub(crate) async fn copy_history(self: Arc<Self>, over: Shutdown) {
+        for _ in 0..COPY_TRIES_MAX {
+            let answers = self.ask_others(json!({"q": "prompt_history", "cursor": 0})).await;
+            let pages = answers.into_iter().filter_map(|(id, answer)| Some((id, Page::deserialize(answer?).ok()?)));
+            if let Some((id, first)) = pages.max_by_key(|(_, page)| page.summaries()) {
+                if first.summaries() == 0 {
+                    return;
+                }
+                if let Some(copy) = self.read_history(id, first).await {
+                    return self.dispatcher.journal().cache.history.lock().replace_with(copy);
+                }
+            }
+            if tokio::time::timeout(COPY_INTERVAL, over.wait()).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// `None` if the gateway stops answering.
+    async fn read_history(&self, from: ReplicaId, mut page: Page) -> Option<History> {
+        let mut copy = History::default();
+        for _ in 0..PAGES_MAX {
+            let next_cursor = page.next_cursor();
+            copy.add_page(page);
+            let Some(cursor) = next_cursor else { break };
+            let query = json!({"q": "prompt_history", "cursor": cursor}).to_string();
+            page = serde_json::from_str(&self.proposer.replicas.query(from, query, PAGE_TIMEOUT).await.ok()?).ok()?;
+        }
+        Some(copy)
+    }
+
+    pub(super) fn history_page(&self, cursor: u64) -> Value {
+        let page = self.dispatcher.journal().cache.history.lock().page(cursor);
+        json!(page)
+    }
+
     pub(super) fn add_prompts(&self, summaries: Vec<Summary>) -> Value {
         let served = summaries.into_iter().filter(|summary| self.models().named(&summary.model).is_some());
         served.for_each(|summary| self.dispatcher.journal().cache.history.lock().add(Arc::new(summary)));
@@ -113,7 +157,8 @@ impl Admin {
         let survey = dispatcher.gateway().survey(Instant::now(), &spec).ok_or_else(gone)?;
         let mut prompt = cache.prompt(&spec, &model, block_tokens, survey).ok_or_else(gone)?;
         let (block_tokens, tokens, holdings) = (u32::from(block_tokens), prompt.summary.tokens, &prompt.survey.holdings);
-        if let Some(best) = holdings.iter().max_by_key(|holding| holding.blocks).filter(|_| !prompt.found.bypasses_cache) {
+        let reachable = holdings.iter().filter(|holding| !holding.is_lost);
+        if let Some(best) = reachable.max_by_key(|holding| holding.blocks).filter(|_| !prompt.found.bypasses_cache) {
             (prompt.found.node, prompt.found.cached_tokens) =
                 (Some(best.node), best.blocks.min(tokens.saturating_sub(1) / block_tokens) * block_tokens);
         }

@@ -1,25 +1,29 @@
-//! `millctl cache report` and `cache record`: what the cache saves, what another size would hit, and the traffic as a trace.
+//! `millctl cache report`: what the cache saves, why it misses, and what another size would hit. `advice` adds what to do.
+
+mod advice;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use millrace_control::history::Cause;
+use millrace_control::history::{Capacity, Doubt, Findings, Forecast, NodeCapacity, Reuses, Tally};
 use millrace_control::models::Served;
-use millrace_core::message::StoreLoad;
 use millrace_net::telemetry::trace::unix_ms;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use self::advice::{Advisor, Prices};
 use super::Admin;
 use super::view::with;
-use crate::journal::cache::Totals;
+use crate::journal::cache::Account;
 
 /// The curve has a point for each power of two in this range, times the present size.
 const SIZE_POWERS: std::ops::RangeInclusive<i32> = -4..=4;
 /// A count of the index is reused for so many times as long as it took.
 const COUNT_REUSE_FACTOR: u32 = 200;
+/// Gateways that start within this time of each other have seen the same traffic.
+const START_SPREAD_MS: u64 = 5_000;
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -29,23 +33,39 @@ pub(crate) struct Which {
     pub(crate) tenant: Option<String>,
     /// Only the rows of the gateway that is asked.
     pub(crate) here: bool,
+    /// Only so many of the last milliseconds.
+    pub(crate) period_ms: Option<u64>,
+    pub(crate) prices: Prices,
 }
 
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Poll {
-    recorder: u64,
-    #[serde(default)]
-    last: bool,
-    #[serde(flatten)]
-    which: Which,
-}
-
-/// One model's totals, for one tenant or for all.
+/// One gateway's totals of one model, for one tenant or for all.
 #[derive(Deserialize, Serialize)]
 struct Row {
     model: String,
     tenant: Option<String>,
-    totals: Totals,
+    totals: Tally,
+    /// The length of their period. Gateways of 0.4 send none, and count from their start.
+    #[serde(default)]
+    period_ms: Option<u64>,
+}
+
+/// The rows of all gateways together.
+#[derive(Default)]
+struct Sums {
+    /// By model and tenant.
+    totals: BTreeMap<(String, Option<String>), Tally>,
+    period_ms: u64,
+    missing: Vec<String>,
+}
+
+/// What one replica's history has seen of all gateways' prompts.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Seen {
+    /// By model.
+    reuses: BTreeMap<String, Reuses>,
+    /// The time since the replica started.
+    uptime_ms: u64,
 }
 
 /// The mean number of nodes that hold a block, and until when that is good enough.
@@ -53,53 +73,117 @@ struct Row {
 pub(super) struct Copies(Mutex<Option<(f64, Instant)>>);
 
 impl Which {
-    fn takes(&self, model: &str, tenant: Option<&str>) -> bool {
+    pub(super) fn takes(&self, model: &str, tenant: Option<&str>) -> bool {
         self.model.as_ref().is_none_or(|own| own == model) && self.tenant.as_ref().is_none_or(|own| Some(own.as_str()) == tenant)
+    }
+
+    fn start_ms(&self, now_ms: u64) -> u64 {
+        self.period_ms.map_or(0, |period_ms| now_ms.saturating_sub(period_ms))
+    }
+
+    /// This question for one other replica alone.
+    fn for_others(&self, name: &str) -> Value {
+        with(json!(self), json!({"q": name, "here": true}))
+    }
+}
+
+impl Sums {
+    fn add(&mut self, rows: Vec<Row>) {
+        for row in rows {
+            self.period_ms = self.period_ms.max(row.period_ms.unwrap_or(0));
+            *self.totals.entry((row.model, row.tenant)).or_default() += &row.totals;
+        }
+    }
+
+    fn tenants_of(&self, model: &str) -> BTreeMap<String, Tally> {
+        let own = self.totals.iter().filter(|((name, _), _)| name == model);
+        own.filter_map(|((_, tenant), totals)| Some((tenant.clone()?, totals.clone()))).collect()
     }
 }
 
 impl Admin {
-    /// Sums of every gateway that answers, since each started; `missing` names the others.
+    /// Sums of every gateway that answers; `missing` names the others.
     pub(crate) async fn cache_report(&self, which: &Which) -> Result<Value, String> {
-        let (mut rows, mut missing) = (self.own_rows(which), Vec::new());
         if which.here {
-            return Ok(json!(rows));
+            return Ok(json!(self.own_rows(which)));
         }
         self.check_which(which)?;
-        for (id, answer) in self.ask_others(with(json!(which), json!({"q": "cache_report", "here": true}))).await {
-            match answer.and_then(|answer| Vec::<Row>::deserialize(answer).ok()) {
-                Some(theirs) => rows.extend(theirs),
-                None => missing.push(self.config.replica_name(id)),
-            }
-        }
-        let mut sums = BTreeMap::new();
-        rows.into_iter().for_each(|row| sums.entry((row.model, row.tenant)).or_insert_with(Totals::zero).add(&row.totals));
-        let (mut models, copies) = (Vec::new(), self.copies().await);
+        which.prices.check()?;
+        let (sums, seen, copies) = tokio::join!(self.sums(which), self.seen_by_all(which), self.copies());
+        let mut models = Vec::new();
         for served in self.models().iter().filter(|served| which.takes(served.name(), which.tenant.as_deref())) {
-            let totals = sums.get(&(served.name().to_owned(), which.tenant.clone())).cloned().unwrap_or_else(Totals::zero);
-            let curve = which.tenant.is_none().then(|| self.curve(served, &totals, copies));
-            models.push(with(totals_view(served.name(), &totals), curve.unwrap_or_default()));
+            // The gateway that has seen the most has run the longest, or has copied the longest history.
+            let all = seen.iter().filter_map(|(_, seen)| seen.reuses.get(served.name()));
+            let reuses = all.max_by_key(|reuses| reuses.requests()).cloned().unwrap_or_default();
+            let capacity = self.capacity(served, copies);
+            let forecast = Forecast::new(reuses, &capacity);
+            models.push(self.model_view(which, served, &sums, (&capacity, forecast.as_ref())));
         }
         let tenants = sums
+            .totals
             .iter()
             .filter_map(|((model, tenant), totals)| Some(with(totals_view(model, totals), json!({"tenant": tenant.as_ref()?}))));
-        Ok(json!({"missing": missing, "models": models, "tenants": tenants.collect::<Vec<_>>()}))
+        let is_younger = |(_, seen): &&(String, Seen)| seen.uptime_ms + START_SPREAD_MS < sums.period_ms;
+        let restarted: Vec<&String> = seen.iter().filter(is_younger).map(|(name, _)| name).collect();
+        Ok(json!({
+            "missing": sums.missing, "restarted": restarted, "period_ms": sums.period_ms, "models": models,
+            "tenants": tenants.collect::<Vec<_>>(),
+        }))
     }
 
-    fn check_which(&self, which: &Which) -> Result<(), String> {
+    pub(super) fn check_which(&self, which: &Which) -> Result<(), String> {
         self.check_filter(which.model.as_deref())?;
         let unknown = which.tenant.as_ref().filter(|name| self.proposer.cluster.read().tenant(name).is_none());
         unknown.map_or(Ok(()), |name| Err(format!("not found: tenant {name:?}")))
     }
 
-    /// A deleted tenant's name may be another's by now.
+    pub(super) fn own_reuses(&self, which: &Which) -> Seen {
+        let now_ms = unix_ms(Instant::now());
+        let cache = &self.dispatcher.journal().cache;
+        let mut seen = Seen { uptime_ms: now_ms.saturating_sub(cache.started_ms), ..Seen::default() };
+        for served in self.models().iter().filter(|served| which.takes(served.name(), None)) {
+            let reuses = cache.history.lock().curve(served.name()).map(|curve| curve.since(which.start_ms(now_ms)));
+            seen.reuses.extend(reuses.map(|reuses| (served.name().to_owned(), reuses)));
+        }
+        seen
+    }
+
+    /// With the name of each replica that answers.
+    async fn seen_by_all(&self, which: &Which) -> Vec<(String, Seen)> {
+        let mut all = vec![(self.config.flags.name.clone(), self.own_reuses(which))];
+        for (id, answer) in self.ask_others(which.for_others("cache_reuses")).await {
+            let seen = answer.and_then(|answer| Seen::deserialize(answer).ok());
+            all.extend(seen.map(|seen| (self.config.replica_name(id), seen)));
+        }
+        all
+    }
+
+    async fn sums(&self, which: &Which) -> Sums {
+        let mut sums = Sums::default();
+        sums.add(self.own_rows(which));
+        let has_period = |rows: &Vec<Row>| which.period_ms.is_none() || rows.iter().all(|row| row.period_ms.is_some());
+        for (id, answer) in self.ask_others(which.for_others("cache_report")).await {
+            match answer.and_then(|answer| Vec::<Row>::deserialize(answer).ok()).filter(has_period) {
+                Some(rows) => sums.add(rows),
+                None => sums.missing.push(self.config.replica_name(id)),
+            }
+        }
+        sums
+    }
+
     fn own_rows(&self, which: &Which) -> Vec<Row> {
-        let (totals, cluster) = (self.dispatcher.journal().cache.totals(), self.proposer.cluster.read());
-        let current = totals
-            .into_iter()
-            .filter(|((_, id), _)| id.as_ref().is_none_or(|id| cluster.tenant(&id.name).map(|key| key.owner()) == id.owner));
-        let rows = current.map(|((model, id), totals)| Row { model, tenant: id.map(|id| id.name), totals });
-        rows.filter(|row| which.takes(&row.model, row.tenant.as_deref())).collect()
+        let now_ms = unix_ms(Instant::now());
+        let is_wanted = |(model, id): &Account| which.takes(model, id.as_ref().map(|id| id.name.as_str()));
+        let totals = self.dispatcher.journal().cache.totals(which.start_ms(now_ms), is_wanted);
+        let cluster = self.proposer.cluster.read();
+        let mut rows = Vec::new();
+        for ((model, id), (totals, first_ms)) in totals {
+            // A deleted tenant's name may be another's by now.
+            if id.as_ref().is_none_or(|id| cluster.tenant(&id.name).map(|key| key.owner()) == id.owner) {
+                rows.push(Row { model, tenant: id.map(|id| id.name), totals, period_ms: Some(now_ms.saturating_sub(first_ms)) });
+            }
+        }
+        rows
     }
 
     async fn copies(&self) -> f64 {
@@ -114,73 +198,92 @@ impl Admin {
         copies
     }
 
-    /// The distinct tokens that a model's caches hold, and their bytes. Each tier repeats what the one above it has.
-    fn cache_size(&self, served: &Arc<Served>, copies: f64) -> (f64, f64) {
-        let (gateway, now) = (self.dispatcher.gateway(), Instant::now());
-        let (mut own_blocks, mut shared_blocks, mut layout) = (0.0, 0f64, served.declared.layout);
+    fn capacity(&self, served: &Arc<Served>, copies: f64) -> Capacity {
+        let gateway = self.dispatcher.gateway();
+        let now = Instant::now();
+        let mut layout = served.declared.layout;
+        let mut nodes = Vec::new();
         for node in gateway.usable_nodes(now, served) {
             layout = node.model.layout;
-            let record_bytes =
-                |store: &StoreLoad| store.bytes.checked_div(store.blocks).unwrap_or(layout.block_bytes() as u64).max(1);
-            let blocks =
-                |store: &Option<StoreLoad>| store.as_ref().map_or(0.0, |store| (store.bytes_max / record_bytes(store)) as f64);
             let tiers = gateway.nodes.tiers(&node.name, node.epoch).unwrap_or_default();
-            let pool = gateway.nodes.seen(now, &node.name, node.epoch).map_or(0, |seen| seen.load.total_blocks);
-            (own_blocks, shared_blocks) =
-                (own_blocks + blocks(&tiers.disk).max(pool.into()), shared_blocks.max(blocks(&tiers.shared)));
+            let pool_blocks = gateway.nodes.seen(now, &node.name, node.epoch).map_or(0, |seen| seen.load.total_blocks);
+            nodes.push(NodeCapacity::new(node.node, pool_blocks.into(), &layout, (&tiers, gateway.nodes.cache(&node).as_ref())));
         }
-        let (distinct, all) =
-            if shared_blocks > own_blocks / copies { (shared_blocks, shared_blocks) } else { (own_blocks / copies, own_blocks) };
-        (distinct * f64::from(layout.block_tokens), all * layout.block_bytes() as f64)
+        Capacity::new(nodes, layout, copies)
     }
 
-    fn curve(&self, served: &Arc<Served>, totals: &Totals, copies: f64) -> Value {
-        let (tokens, bytes) = self.cache_size(served, copies);
-        // These were cached and still missed, and would at any size.
-        let unused = [Cause::PassedOver, Cause::NoState, Cause::Bypassed]
-            .map(|cause| totals.missed_tokens[cause.as_str()])
-            .iter()
-            .sum::<u64>();
-        let used = 1.0 - unused as f64 / (unused + totals.hit_tokens.values().sum::<u64>()).max(1) as f64;
-        let history = self.dispatcher.journal().cache.history.lock();
-        let hit_rate = |tokens: f64| history.curve(served.name()).map(|curve| curve.hit_rate(tokens) * used);
-        let point = |factor: f64| {
-            Some(
-                json!({"factor": factor, "bytes": (bytes * factor) as u64, "tokens": (tokens * factor) as u64, "hit_rate": hit_rate(tokens * factor)?}),
-            )
+    /// The mean number of GPUs of a model's nodes. A node on CPUs counts as its ranks.
+    fn gpus_per_node(&self, served: &Arc<Served>) -> f64 {
+        let gateway = self.dispatcher.gateway();
+        let nodes = gateway.usable_nodes(Instant::now(), served);
+        let ranks = nodes.iter().map(|node| gateway.nodes.details(&node.name, node.epoch).and_then(|details| details.ranks));
+        let gpus: f64 = ranks.map(|ranks| ranks.map_or(1.0, |ranks| f64::from(ranks.tensor) * f64::from(ranks.pipeline))).sum();
+        (gpus / nodes.len().max(1) as f64).max(1.0)
+    }
+
+    fn model_view(&self, which: &Which, served: &Arc<Served>, sums: &Sums, sizes: (&Capacity, Option<&Forecast>)) -> Value {
+        let (capacity, forecast) = sizes;
+        let totals = sums.totals.get(&(served.name().to_owned(), which.tenant.clone())).cloned().unwrap_or_default();
+        let tenants = sums.tenants_of(served.name());
+        let cache = &self.dispatcher.journal().cache;
+        let advisor = Advisor {
+            totals: &totals,
+            period_ms: sums.period_ms,
+            prices: which.prices,
+            gpus_per_node: self.gpus_per_node(served),
+            full_file_systems: capacity.limited_nodes().into_iter().map(|node| cache.node_name(node)).collect(),
+            name: &|node| cache.node_name(node),
         };
-        let points: Vec<Value> = SIZE_POWERS.filter(|_| tokens > 0.0).filter_map(|power| point(2f64.powi(power))).collect();
-        json!({"curve": points, "hit_rate_max": hit_rate(f64::MAX)})
-    }
-
-    /// The requests that have ended on any gateway since this recorder's last poll. The first poll starts the recording.
-    pub(super) async fn poll_trace(&self, poll: &Poll) -> Result<Value, String> {
-        let now = Instant::now();
-        self.check_which(&poll.which)?;
-        let polled = self.dispatcher.journal().cache.recording.lock().poll(now, poll.recorder, poll.last);
-        let (own, mut dropped) = polled.ok_or("conflict: another `millctl cache record` is running, or ran until seconds ago")?;
-        let wanted = own.iter().filter(|row| poll.which.takes(&row.model, Some(&row.tenant)));
-        let (mut rows, mut missing): (Vec<Value>, _) = (wanted.map(|row| json!(row)).collect(), Vec::new());
-        if !poll.which.here {
-            for (id, answer) in self.ask_others(with(json!(poll), json!({"q": "trace", "here": true}))).await {
-                missing.extend(answer.is_none().then(|| self.config.replica_name(id)));
-                let answer = answer.unwrap_or_default();
-                rows.extend(answer["rows"].as_array().into_iter().flatten().cloned());
-                dropped += answer["dropped"].as_u64().unwrap_or(0);
-            }
+        let findings = Findings::new(&totals, &tenants);
+        let view = totals_view(served.name(), &totals);
+        if which.tenant.is_some() {
+            return with(view, advisor.view(&findings.advice()));
         }
-        Ok(json!({"now_ms": unix_ms(now), "rows": rows, "dropped": dropped, "missing": missing}))
+        let view = with(view, curve_view(capacity, forecast, &advisor.full_file_systems));
+        with(view, advisor.view(&findings.of_cluster(capacity, forecast).advice()))
     }
 }
 
-fn totals_view(model: &str, totals: &Totals) -> Value {
-    let (cached, saved_us): (u64, u64) = (totals.hit_tokens.values().sum(), totals.saved_prefill_us.values().sum());
-    let tier = |(tier, tokens): (&String, &u64)| {
-        (tier.clone(), json!({"cached_tokens": tokens, "saved_prefill_us": totals.saved_prefill_us.get(tier)}))
+fn curve_view(capacity: &Capacity, forecast: Option<&Forecast>, full_file_systems: &[String]) -> Value {
+    let Some(forecast) = forecast else { return json!({"curve": [], "hit_rate_max": null, "warnings": []}) };
+    let point = |factor: f64| {
+        let (bytes, tokens) = ((capacity.bytes() * factor) as u64, (capacity.tokens() * factor) as u64);
+        json!({"factor": factor, "bytes": bytes, "tokens": tokens, "hit_rate": forecast.hit_rate(factor)})
     };
+    let points: Vec<Value> = SIZE_POWERS.map(|power| point(2f64.powi(power))).collect();
+    let mut warnings: Vec<Value> = forecast.doubts().into_iter().map(doubt_view).collect();
+    if !full_file_systems.is_empty() {
+        let nodes = advice::listed(full_file_systems);
+        let text =
+            format!("The file system is full on {nodes}, so the cache is smaller than configured. The curve counts what fits.");
+        warnings.push(json!({"kind": "file_system_full", "text": text}));
+    }
+    json!({"curve": points, "hit_rate_max": forecast.hit_rate(f64::INFINITY), "warnings": warnings})
+}
+
+fn doubt_view(doubt: Doubt) -> Value {
+    let (kind, text) = match doubt {
+        Doubt::FewRequests { requests } => ("few_requests", format!("The prediction rests on too few requests: {requests}.")),
+        Doubt::FarFromMeasured { predicted, measured } => {
+            let (predicted, measured) = (100.0 * predicted, 100.0 * measured);
+            let text = format!(
+                "The prediction for the present size is {predicted:.1} %, but {measured:.1} % was measured. Do not rely on the curve. \
+                 If the cache's size has changed, choose a shorter period."
+            );
+            ("far_from_measured", text)
+        }
+    };
+    json!({"kind": kind, "text": text})
+}
+
+fn totals_view(model: &str, totals: &Tally) -> Value {
+    let cached: u64 = totals.hit_tokens().map(|(_, tokens)| tokens).sum();
+    let saved_us: u64 = totals.saved_prefill_us().map(|(_, us)| us).sum();
+    let tiers = totals.hit_tokens().zip(totals.saved_prefill_us());
+    let tiers = tiers.map(|((tier, tokens), (_, us))| (tier, json!({"cached_tokens": tokens, "saved_prefill_us": us})));
     json!({
-    "model": model, "requests": totals.requests, "prompt_tokens": totals.prompt_tokens, "cached_tokens": cached,
-    "hit_rate": (totals.prompt_tokens > 0).then(|| cached as f64 / totals.prompt_tokens as f64), "saved_prefill_us": saved_us,
-    "tiers": totals.hit_tokens.iter().map(tier).collect::<Value>(), "missed_tokens": totals.missed_tokens,
+        "model": model, "requests": totals.requests, "prompt_tokens": totals.prompt_tokens, "cached_tokens": cached,
+        "hit_rate": (totals.prompt_tokens > 0).then(|| cached as f64 / totals.prompt_tokens as f64), "saved_prefill_us": saved_us,
+        "tiers": tiers.collect::<Value>(), "missed_tokens": totals.missed_tokens().collect::<Value>(),
     })
 }

@@ -106,7 +106,7 @@ impl Admin {
             let summary = with(record.summary(), json!({"gateway": self.config.flags.name}));
             let details = id.map(|_| {
 let attempts = record.attempts(|route| decided(&route.decision, route.fallback, &name));
-json!({"phases": record.phases(), "attempts": attempts, "cache_miss": record.miss.map(|own| miss::view(&own, &name))})
+json!({"phases": record.phases(), "attempts": attempts, "cache_miss": record.miss.as_ref().map(|own| miss::view(own, &name))})
 });
             with(summary, details.unwrap_or_default())
         };

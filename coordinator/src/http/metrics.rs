@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use millrace_api::adapters::Api;
 use millrace_control::health::Trouble;
+use millrace_control::history::Tally;
 use millrace_control::pause::Outcome;
 use millrace_control::queue::{QueueStats, SessionStats};
 use millrace_control::roles::Pools;
@@ -26,7 +27,6 @@ use prometheus::{Registry, TextEncoder};
 use super::usage::{self, Account, Accounts, Series};
 use crate::app::App;
 use crate::dispatch::{BeliefCounts, Usage};
-use crate::journal::cache::Totals;
 use crate::tenant::TenantId;
 use crate::traffic::Traffic;
 use millrace_log::{RaftStatus, Role};
@@ -314,9 +314,9 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(DRIFT_FOUND, |app| one(app.cluster.read().holders().drift().found));
     counter(DRIFT_REPAIRED, |app| one(app.cluster.read().holders().drift().repaired));
     gauge(REPLICAS_DIFFERING, |app| one(app.cluster.read().audit().differing().count() as u64));
-    counter(CACHE_MISSES, |app| of_cache(app, "cause", |totals| totals.missed_tokens));
+    counter(CACHE_MISSES, |app| of_cache(app, "cause", |totals| totals.missed_tokens().collect()));
     counter(CACHE_SAVED, |app| {
-        of_cache(app, "tier", |totals| totals.saved_prefill_us.into_iter().map(|(tier, us)| (tier, us / 1_000_000)).collect())
+        of_cache(app, "tier", |totals| totals.saved_prefill_us().map(|(tier, us)| (tier, us / 1_000_000)).collect())
     });
     counter(PAUSE_PREFILLS, pause_prefills);
     gauge(PAUSE_RUNNING, |app| one(app.dispatcher.gateway().routing.pauses.running() as u64));
@@ -388,11 +388,11 @@ fn series_of(trouble: Trouble) -> Option<(Metric, u64, Vec<KeyValue>)> {
     })
 }
 
-fn of_cache(app: &App, label: &'static str, read: fn(Totals) -> BTreeMap<String, u64>) -> Values {
-    let all = app.dispatcher.journal().cache.totals();
+fn of_cache(app: &App, label: &'static str, read: fn(Tally) -> BTreeMap<&'static str, u64>) -> Values {
+    let all = app.dispatcher.journal().cache.totals(0, |(_, tenant)| tenant.is_none());
     let of_model = |model: &str| {
-        let (model, mut totals) = (model.to_owned(), Totals::zero());
-        all.get(&(model.clone(), None)).into_iter().for_each(|own| totals.add(own));
+        let model = model.to_owned();
+        let totals = all.iter().find(|((name, _), _)| *name == model).map(|(_, (own, _))| own.clone()).unwrap_or_default();
         read(totals)
             .into_iter()
             .map(move |(name, value)| (value, vec![KeyValue::new("model", model.clone()), KeyValue::new(label, name)]))

@@ -11,15 +11,14 @@ use std::time::Instant;
 
 use millrace_checkpoint::TokenCache;
 use millrace_control::hash_cache::HashCache;
-use millrace_control::history::{Cause, Diagnosis, Found, History, Miss, Summary, Survey};
+use millrace_control::history::{Diagnosis, Explanation, Found, History, Summary, Survey, Tally, Timeline};
 use millrace_control::models::Models;
 use millrace_control::types::RequestSpec;
-use millrace_core::cluster::{Cluster, Command, Entry};
-use millrace_core::message::{Hits, Pooling, Tier};
-use millrace_core::route::Decision;
+use millrace_core::ids::{Epoch, NodeId};
+use millrace_core::message::{Evict, LossReport, Pooling, ShortLoad};
+use millrace_core::route::{CostModel, Decision, Speed};
 use millrace_net::telemetry::trace::unix_ms;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 pub(crate) use self::trace::{Recording, Row, Sharing};
@@ -41,8 +40,11 @@ pub(crate) struct CacheLog {
     pub(crate) tokens: TokenCache,
     hashes: HashCache,
     pub(crate) recording: Mutex<Recording>,
-    /// By model and tenant. `None` is all tenants, with deleted ones.
-    totals: Mutex<BTreeMap<(String, Option<TenantId>), Totals>>,
+    totals: Mutex<BTreeMap<Account, Timeline<Tally>>>,
+    /// By model.
+    speeds: Mutex<BTreeMap<String, Speed>>,
+    /// Milliseconds since 1970.
+    pub(crate) started_ms: u64,
     unsent: Mutex<(Vec<Arc<Summary>>, u64)>,
     has_unsent: Notify,
     cluster: SharedCluster,
@@ -51,19 +53,8 @@ pub(crate) struct CacheLog {
     is_enabled: bool,
 }
 
-/// Sums over prompts.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Totals {
-    pub requests: u64,
-    pub prompt_tokens: u64,
-    /// By tier.
-    pub hit_tokens: BTreeMap<String, u64>,
-    /// By tier: what the router predicts that the hits would have taken to compute.
-    pub saved_prefill_us: BTreeMap<String, u64>,
-    /// By cause.
-    pub missed_tokens: BTreeMap<String, u64>,
-}
+/// A model, and one of its tenants. `None` is all tenants, with deleted ones.
+pub(crate) type Account = (String, Option<TenantId>);
 
 /// A prompt that is on its way to its first token.
 #[derive(Debug)]
@@ -71,6 +62,8 @@ pub(crate) struct Prompt {
     pub summary: Summary,
     pub survey: Survey,
     pub found: Found,
+    /// Known from the first token on.
+    pub short_loads: Vec<ShortLoad>,
 }
 
 /// What the first token has shown of a [`Prompt`].
@@ -83,7 +76,7 @@ pub(super) struct Outcome<'a> {
 }
 
 pub(super) struct Explained {
-    pub miss: Miss,
+    pub miss: Explanation,
     pub diagnosis: Option<Diagnosis>,
     /// `None` unless a trace is being recorded.
     pub sharing: Option<Sharing>,
@@ -98,6 +91,8 @@ impl Default for CacheLog {
             hashes: HashCache::new(HASH_CACHE_BYTES_MAX.min(memory_bytes / 32) as usize),
             recording: Mutex::default(),
             totals: Mutex::default(),
+            speeds: Mutex::default(),
+            started_ms: unix_ms(Instant::now()),
             unsent: Mutex::default(),
             has_unsent: Notify::new(),
             cluster: SharedCluster::default(),
@@ -123,33 +118,38 @@ impl CacheLog {
 
     /// `None` before the request's tenant has a key.
     pub(crate) fn prompt(&self, spec: &RequestSpec, model: &str, block_tokens: u16, survey: Survey) -> Option<Prompt> {
-        let (summary, mut found) = (Summary::of(spec, model, block_tokens, &survey)?, Found::default());
+        let mut summary = Summary::of(spec, model, block_tokens, &survey)?;
+        let mut found = Found::default();
         found.has_states = self.with_states.contains(model);
         found.bypasses_cache =
             spec.options.logits.prompt_logprobs.is_some() || spec.options.pooling.is_some_and(|pooling| pooling != Pooling::Last);
-        Some(Prompt { summary, survey, found })
+        if self.is_enabled {
+            found.start = self.history.lock().start(unix_ms(Instant::now()), &summary);
+            summary.find_anchors(spec, found.start);
+        }
+        Some(Prompt { summary, survey, found, short_loads: Vec::new() })
     }
 
     /// Changes nothing.
-    pub(crate) fn explain(&self, Prompt { summary, survey, found }: &Prompt) -> Miss {
-        if self.is_enabled {
-            return self.history.lock().explain(summary, survey, *found);
+    pub(crate) fn explain(&self, Prompt { summary, survey, found, short_loads }: &Prompt) -> Explanation {
+        if !self.is_enabled {
+            return Explanation::bypassed(summary.tokens);
         }
-        let mut miss = Miss::default();
-        miss.tokens[Cause::Bypassed as usize] = summary.tokens;
-        miss
+        self.history.lock().explain(summary, survey, *found, short_loads)
     }
 
     /// Explains a prompt that has been computed, counts it, and adds it to the history.
     pub(super) fn computed(&self, prompt: Prompt, outcome: &Outcome) -> Explained {
         let miss = self.explain(&prompt);
-        let is_recording = self.recording.lock().is_on(Instant::now());
+        let now = Instant::now();
+        let is_recording = self.recording.lock().is_on(now);
         let sharing = is_recording.then(|| Sharing::of(&prompt));
-        let Prompt { mut summary, survey, found } = prompt;
-        (summary.at_ms, summary.reusable_tokens) = (unix_ms(Instant::now()), miss.reusable_tokens);
-        let own = Totals::of(summary.tokens, found.cached_tokens, &miss, outcome);
+        let Prompt { mut summary, survey, found, .. } = prompt;
+        summary.note_outcome(unix_ms(now), &miss);
+        let speed = self.measured_speed(&summary.model, outcome.decision.prefill_speed);
+        let own = Tally::of(summary.tokens, &miss, outcome.tiers, speed);
         for tenant in [None, Some(outcome.tenant.clone())] {
-            self.totals.lock().entry((summary.model.clone(), tenant)).or_default().add(&own);
+            *self.totals.lock().entry((summary.model.clone(), tenant)).or_default().at(summary.at_ms) += &own;
         }
         if !self.is_enabled {
             return Explained { miss, diagnosis: None, sharing };
@@ -173,29 +173,33 @@ impl CacheLog {
         std::mem::take(&mut *self.unsent.lock()).0
     }
 
-    /// Notes the evictions in an entry of the log, which `cluster` has not applied yet.
-    pub(crate) fn before_entry(&self, cluster: &Cluster, entry: &Entry) {
-        let Entry::Command(Command::Deltas(deltas)) = entry else { return };
-        let now_ms = unix_ms(Instant::now());
-        for delta in deltas {
-            let mut history = self.history.lock();
-            for block in delta.ops.iter().filter(|op| op.tier().is_none()).map(|op| op.block()) {
-                let tier = || {
-                    cluster
-                        .holders()
-                        .tiers_of(block)
-                        .into_iter()
-                        .find(|(node, _)| *node == delta.node)
-                        .map_or(Tier::Device, |(_, tier)| tier)
-                };
-                history.evicted(now_ms, delta.node, block, tier);
-            }
-        }
+    /// The cluster has run before this process, so its nodes may have prompts that the history lacks.
+    pub(crate) fn note_restart(&self) {
+        *self.history.lock() = History::after_restart(self.started_ms);
     }
 
-    /// The totals of each model, with those of each of its tenants.
-    pub(crate) fn totals(&self) -> BTreeMap<(String, Option<TenantId>), Totals> {
-        self.totals.lock().clone()
+    pub(crate) fn lost(&self, process: (NodeId, Epoch), report: &LossReport) {
+        self.history.lock().lost(unix_ms(Instant::now()), process, report);
+    }
+
+    pub(crate) fn deleted(&self, what: &Evict) {
+        self.history.lock().deleted(unix_ms(Instant::now()), what);
+    }
+
+    /// The sums from `from_ms` on of the accounts that are wanted, each with the time at which it really begins.
+    pub(crate) fn totals(&self, from_ms: u64, is_wanted: impl Fn(&Account) -> bool) -> Vec<(Account, (Tally, u64))> {
+        let totals = self.totals.lock();
+        let wanted = totals.iter().filter(|(account, _)| is_wanted(account));
+        wanted.map(|(account, timeline)| (account.clone(), timeline.since(from_ms.max(self.started_ms)))).collect()
+    }
+
+    /// The last speed that a node of the model has measured. The router takes a default for one that has only just started.
+    fn measured_speed(&self, model: &str, predicted: Speed) -> Option<Speed> {
+        let mut speeds = self.speeds.lock();
+        if predicted.prefill_ns_per_token != CostModel::default().prefill_ns_per_token {
+            speeds.insert(model.to_owned(), predicted);
+        }
+        speeds.get(model).copied()
     }
 
     pub(crate) fn forget_deleted_tenants(&self) {
@@ -209,43 +213,11 @@ impl CacheLog {
     }
 
     /// [`miss::view`] with the names that nodes have now.
-    pub(crate) fn describe(&self, miss: &Miss) -> serde_json::Value {
-        miss::view(miss, &|node| self.cluster.read().node(node).map_or_else(|| node.to_string(), |node| node.name.clone()))
-    }
-}
-
-impl Totals {
-    /// With every tier and cause, so that their series begin at 0.
-    pub(crate) fn zero() -> Self {
-        let tiers: BTreeMap<_, _> = Hits::default().by_tier().into_iter().map(|(tier, _)| (tier.to_owned(), 0)).collect();
-        let missed_tokens = Cause::ALL.into_iter().map(|cause| (cause.as_str().to_owned(), 0)).collect();
-        Self { hit_tokens: tiers.clone(), saved_prefill_us: tiers, missed_tokens, ..Self::default() }
+    pub(crate) fn describe(&self, miss: &Explanation) -> serde_json::Value {
+        miss::view(miss, &|node| self.node_name(node))
     }
 
-    fn of(tokens: u32, cached_tokens: u32, miss: &Miss, outcome: &Outcome) -> Self {
-        let (tokens, cached, speed) = (u64::from(tokens), u64::from(cached_tokens), &outcome.decision.prefill_speed);
-        let saved_us = speed.prompt_us(0, tokens).saturating_sub(speed.prompt_us(cached, tokens));
-        let (mut totals, mut left) = (Self { requests: 1, prompt_tokens: tokens, ..Self::default() }, cached);
-        for (tier, hits) in outcome.tiers.iter().copied().filter(|(tier, _)| *tier != "memory").chain([("memory", cached)]) {
-            let hits = hits.min(left);
-            left -= hits;
-            totals.hit_tokens.insert(tier.to_owned(), hits);
-            totals.saved_prefill_us.insert(tier.to_owned(), saved_us.saturating_mul(hits) / cached.max(1));
-        }
-        totals.missed_tokens =
-            Cause::ALL.into_iter().zip(miss.tokens).map(|(cause, tokens)| (cause.as_str().to_owned(), tokens.into())).collect();
-        totals
-    }
-
-    pub(crate) fn add(&mut self, other: &Self) {
-        self.requests += other.requests;
-        self.prompt_tokens += other.prompt_tokens;
-        for (sums, parts) in [
-            (&mut self.hit_tokens, &other.hit_tokens),
-            (&mut self.saved_prefill_us, &other.saved_prefill_us),
-            (&mut self.missed_tokens, &other.missed_tokens),
-        ] {
-            parts.iter().for_each(|(name, part)| *sums.entry(name.clone()).or_default() += part);
-        }
+    pub(crate) fn node_name(&self, node: NodeId) -> String {
+        self.cluster.read().node(node).map_or_else(|| node.to_string(), |node| node.name.clone())
     }
 }

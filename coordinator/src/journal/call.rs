@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
-use millrace_control::history::Diagnosis;
+use millrace_control::history::{Diagnosis, Explanation};
 use millrace_control::models::Served;
 use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
@@ -83,7 +83,7 @@ impl Call {
 
     /// Known from the first token on.
     pub(crate) fn cache_miss(&self) -> Option<serde_json::Value> {
-        let miss = self.record.lock().miss?;
+        let miss = self.record.lock().miss.clone()?;
         Some(self.journal.cache.describe(&miss))
     }
 
@@ -184,7 +184,8 @@ impl Call {
         let record = &mut *self.record.lock();
         let Some(choice) = record.choice(request.id()) else { return };
         let id = if choice == 0 { record.id } else { request.id() };
-        prompt.summary.place(id.0, placement.prefill.node, placement.prefill.epoch);
+        let keeper = placement.assignment.ticket.decode.as_ref().unwrap_or(&placement.prefill);
+        prompt.summary.place(id.0, keeper.node, keeper.epoch);
         prompt.found.node = Some(placement.prefill.node);
         record.choices[choice].prompt = Some(Box::new(prompt));
     }
@@ -202,7 +203,7 @@ impl Call {
         let explained = self.journal.cache.computed(*prompt, &outcome);
         choice.sharing = explained.sharing;
         record.diagnosis = record.diagnosis.or(explained.diagnosis);
-        record.miss = record.miss.into_iter().chain([explained.miss]).max_by_key(|miss| miss.tokens.iter().sum::<u32>());
+        record.miss = record.miss.take().into_iter().chain([explained.miss]).max_by_key(Explanation::computed_tokens);
     }
 
     /// The attempt that was just placed could not be sent.
@@ -221,6 +222,9 @@ impl Call {
     /// What the node `from` says, before the request hears it. KV transfers come through [`Journal::transferred`].
     pub(crate) fn heard(&self, now: Instant, request: &RequestState, from: NodeId, event: &NodeEvent) {
         let record = &mut *self.record.lock();
+        if let NodeEvent::Token(scored) = event {
+            record.note_short_loads(scored);
+        }
         let Some(attempt) = record.running(event.attempt()) else { return };
         match event {
             NodeEvent::Hits(_, hits) => attempt.tiers = hits.by_tier().to_vec(),
@@ -327,6 +331,16 @@ impl Record {
     fn running(&mut self, id: AttemptId) -> Option<&mut Attempt> {
         let attempt = self.choices[self.choice(id.request)?].attempt?;
         Some(&mut self.attempts[attempt]).filter(|attempt| attempt.id == id)
+    }
+
+    fn note_short_loads(&mut self, scored: &ScoredToken) {
+        let id = scored.token.attempt;
+        if scored.short_loads.is_empty() || self.running(id).is_none() {
+            return;
+        }
+        if let Some(prompt) = self.choice(id.request).and_then(|choice| self.choices[choice].prompt.as_mut()) {
+            prompt.short_loads.clone_from(&scored.short_loads);
+        }
     }
 
     fn token(&mut self, now: Instant, choice: usize, index: u32) {

@@ -55,7 +55,7 @@ impl Record {
         span.count("gen_ai.usage.input_tokens", self.totals.prompt_tokens);
         span.count("gen_ai.usage.cache_read.input_tokens", self.totals.cached_tokens);
         span.count("gen_ai.usage.cache_creation.input_tokens", self.totals.written_tokens);
-        self.miss.iter().for_each(|miss| span.set("millrace.cache.miss_cause", miss.cause().as_str()));
+        self.miss.iter().for_each(|miss| span.set("millrace.cache.miss_cause", super::cache::miss::cause_name(miss)));
         span.count("gen_ai.usage.output_tokens", self.totals.output_tokens);
         span.count("millrace.retries", self.totals.retries);
         span.set("millrace.resumed", self.resumed);

@@ -33,7 +33,7 @@ impl Record {
             "choices": totals.choices,
             "prompt_tokens": totals.prompt_tokens,
             "cached_tokens": totals.cached_tokens,
-            "miss_cause": self.miss.map(|miss| miss.cause().as_str()),
+            "miss_cause": self.miss.as_ref().map(super::cache::miss::cause_name),
             "output_tokens": totals.output_tokens,
             "kv_bytes": totals.kv_bytes,
             "transfers": transfers.collect::<Vec<_>>(),

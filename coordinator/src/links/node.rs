@@ -68,6 +68,7 @@ impl Served {
         match output {
             LinkOutput::Event(from, event) => links.dispatcher.deliver(from, event),
             LinkOutput::Transferred(stats) => links.dispatcher.count_transfer(&stats),
+            LinkOutput::Losses(process, report) => links.dispatcher.journal().cache.lost(process, &report),
             LinkOutput::Report(reported) => {
                 if links.reports.try_send(reported).is_err() {
                     debug!(node, "cache changes are dropped: too many wait");

@@ -1,4 +1,4 @@
-// Charts of the last 15 minutes. Each headline is of the last minute.
+// Charts of the last 15 minutes, or since the first request in them. Each headline is of the last minute.
 
 import { $, duration, html, size, span, sum, svg } from "./common.js";
 
@@ -63,7 +63,8 @@ function pathOf(values, top) {
 }
 
 function plot(chart, slices) {
-  const lines = Object.entries(chart.lines).map(([name, value]) => [name, slices.map(value)]);
+  const minutes = (slices.length * BUCKET_MS) / 60_000;
+  const lines = Object.entries(chart.lines).map(([name, value]) => [name, slices.map((slice) => (slice.seconds ? value(slice) : null))]);
   const most = Math.max(...lines.flatMap(([, values]) => values));
   const top = chart.top ?? (most > 0 ? (chart.round ?? roundUp)(most) : 1);
   const tip = (slice, x) => {
@@ -72,30 +73,34 @@ function plot(chart, slices) {
   };
   const area = svg(
     "svg",
-    { viewBox: `0 0 ${BUCKETS} 1`, preserveAspectRatio: "none", role: "img", "aria-label": `${chart.title}, last 15 minutes` },
-    svg("path", { class: "grid", d: [0, 0.5, 1].map((y) => `M0,${y}H${BUCKETS}`).join("") }),
+    { viewBox: `0 0 ${slices.length} 1`, preserveAspectRatio: "none", role: "img", "aria-label": `${chart.title}, last ${minutes} minutes` },
+    svg("path", { class: "grid", d: [0, 0.5, 1].map((y) => `M0,${y}H${slices.length}`).join("") }),
     lines.map(([name, values]) => svg("path", { class: name, d: pathOf(values, top) })),
     slices.map(tip),
   );
   const labels = (kind, texts) => html("div", { class: kind }, texts.map((text) => span("", text)));
   const ticks = most > 0 || chart.top ? [chart.format(top), chart.format(top / 2), "0"] : ["", "", "0"];
   const key = lines.length > 1 && html("div", { class: "key" }, lines.toReversed().map(([name]) => span(name, name)));
-  return html("div", { class: "chart" }, labels("y", ticks), area, labels("x", ["−15 min", "−7.5 min", "now"]), key);
+  return html("div", { class: "chart" }, labels("y", ticks), area, labels("x", [`−${minutes} min`, `−${minutes / 2} min`, "now"]), key);
 }
 
 export function drawCharts({ now_ms: now, history }) {
   const byTime = Map.groupBy(history, (bucket) => bucket.at_ms);
-  const slices = Array.from({ length: BUCKETS }, (_, index) => {
-    const at_ms = now - (now % BUCKET_MS) - (BUCKETS - 1 - index) * BUCKET_MS;
+  const newest = now - (now % BUCKET_MS);
+  const first = Math.min(newest, ...byTime.keys());
+  const length = Math.min(BUCKETS, HEADLINE_BUCKETS * Math.ceil((newest - first + BUCKET_MS) / BUCKET_MS / HEADLINE_BUCKETS));
+  const slices = Array.from({ length }, (_, index) => {
+    const at_ms = newest - (length - 1 - index) * BUCKET_MS;
     // The newest bucket is not full yet; its first moments would give wild rates.
-    return { at_ms, buckets: byTime.get(at_ms) ?? [], seconds: Math.max(BUCKET_MS / 2, Math.min(BUCKET_MS, now - at_ms)) / 1000 };
+    const seconds = at_ms < first ? 0 : Math.max(BUCKET_MS / 2, Math.min(BUCKET_MS, now - at_ms)) / 1000;
+    return { at_ms, buckets: byTime.get(at_ms) ?? [], seconds };
   });
   const recent = slices.slice(-HEADLINE_BUCKETS);
   const minute = { buckets: recent.flatMap((slice) => slice.buckets), seconds: sum(recent, (slice) => slice.seconds) };
   const card = (chart) => {
     const value = Object.values(chart.lines).at(-1)(minute);
     const headline = html("strong", {}, value == null ? "–" : (chart.headline?.(minute) ?? chart.format(value)));
-    return html("div", { class: "card" }, html("h2", {}, chart.title), headline, chart.note?.(minute), plot(chart, slices));
+    return html("div", { class: "card" }, html("h2", {}, chart.title, span("period", ", last minute")), headline, chart.note?.(minute), plot(chart, slices));
   };
   $("figures").replaceChildren(...CHARTS.map(card));
 }

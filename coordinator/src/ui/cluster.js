@@ -108,5 +108,7 @@ export function drawCluster(state) {
   const sizes = ["prefill", "decode"].map((kind) => drawPool(kind, nodes, state.models.length > 1));
   const large = Math.max(...sizes) > LARGE_CARDS_MAX;
   $("topology").classList.toggle("large", large);
+  // Decode nodes compute their own prompts in a cluster without prefill nodes.
+  $("topology").classList.toggle("aggregated", sizes[0] === 0);
   if (!large) drawFlows(state);
 }

@@ -78,9 +78,15 @@ async function pollHistory() {
   if (!history) return $("load").replaceChildren();
   drawCharts(history);
   drawLoad(loadOf(history));
-  await get("/ui/cache").then(drawCache, () => null);
+  await pollCache();
 }
 
+function pollCache() {
+  const seconds = $("period").value;
+  return get(seconds ? `/ui/cache?period_s=${seconds}` : "/ui/cache").then(drawCache, () => null);
+}
+
+$("period").addEventListener("change", pollCache);
 $("keys-toggle").addEventListener("click", () => ($("keys").hidden = !$("keys").hidden));
 $("keys").addEventListener("submit", (event) => {
   event.preventDefault();

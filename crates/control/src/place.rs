@@ -156,7 +156,8 @@ impl Gateway {
         (assignment.ticket.decode, assignment.options.reads) = (decode, advice);
         self.add_limits(now, request, &mut assignment, split);
         self.accept_offer(now, request);
-        Ok(Placement { prefill, assignment, route, survey: Survey { names, holdings } })
+        let survey = Survey { names, holdings, plan: route.reads.reach };
+        Ok(Placement { prefill, assignment, route, survey })
     }
 
     /// The node that would decode a running request if it left its own now. Starts nothing. O(tokens).
@@ -390,7 +391,7 @@ impl Gateway {
         let key = spec.key_in(&self.cluster.read())?;
         let names = self.block_hashes(key, spec, &spec.tokens);
         let holdings = self.candidates(now, &self.cluster.read(), &names).0.iter().map(Holding::of).collect();
-        Some(Survey { names, holdings })
+        Some(Survey { names, holdings, plan: None })
     }
 }
 

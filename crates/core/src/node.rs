@@ -25,6 +25,7 @@ mod io;
 mod leaving;
 mod listing;
 mod loads;
+mod losses;
 mod migrating;
 mod note;
 mod overlap;

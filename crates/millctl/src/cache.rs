@@ -30,17 +30,9 @@ pub enum Cache {
         #[arg(conflicts_with_all = ["prompt", "tokens", "messages"])]
         api: Option<String>,
     },
-    /// Show the hit rate, prefill time saved, misses by cause, and the hit rate at other cache sizes
-    #[command(after_help = "Example:\n  millctl cache report --tenant acme")]
-    Report {
-        #[command(flatten)]
-        model: OfModel,
-        /// Only this tenant, without the other sizes
-        #[arg(long)]
-        tenant: Option<String>,
-        #[command(flatten)]
-        ask: Ask,
-    },
+    /// Show the hit rate, misses by cause, the hit rate at other cache sizes, and what would raise it
+    #[command(after_help = "Examples:\n  millctl cache report --tenant acme\n  millctl cache report --period 1h --gpu-price 2.5")]
+    Report(report::Report),
     /// Record the traffic as a trace of hashes without text, for millload
     #[command(after_help = "Example:\n  millctl cache record trace.jsonl --duration 1h")]
     Record(record::Record),
@@ -143,9 +135,7 @@ pub async fn run(command: Cache) -> Result<()> {
         Cache::Stat { model, ask } => ask.show(model.select(json!({"q": "cache_stat"})), stat).await,
         Cache::Lookup { prompt, request: None, .. } => prompt.ask.show(prompt.query("cache_lookup")?, lookup).await,
         Cache::Lookup { prompt, request: Some(request), api } => lookup_request(&prompt, &request, api.as_deref()).await,
-        Cache::Report { model, tenant, ask } => {
-            ask.show(model.select(json!({"q": "cache_report", "tenant": tenant})), report::page).await
-        }
+        Cache::Report(args) => report::run(args).await,
         Cache::Record(args) => record::run(args).await,
         Cache::Pin { model, form, tenant, label, ttl, change } => {
             let mut query = json!({"q": "cache", "op": "pin", "tenant": tenant, "label": label, "ttl_s": ttl});

@@ -211,6 +211,16 @@ bugs! {
     BreakpointIgnored,
     /// The next turn supersedes the state at the end of a prefix that a client has marked.
     MarkedStateSuperseded,
+    /// A node reports a block's move from its pool to its disk as an eviction.
+    MoveCalledEviction,
+    /// A node reports an operator's deletion as an eviction.
+    DeletionCalledEviction,
+    /// A gateway explains every load that fell short as an eviction.
+    ShortLoadCalledEviction,
+    /// A gateway says that the router passed over a node that is lost.
+    LostNodePassedOver,
+    /// A gateway calls blocks new if no node has them now.
+    LostHistoryCalledNew,
 }
 
 bugs! {

@@ -270,8 +270,8 @@ fn session_frames(ticket: &Ticket) -> [Frame; 4] {
     [Frame::Assignment(assignment), Frame::NodeDetails(details), Frame::ReportCacheUse, Frame::CacheUse(cache)]
 }
 
-fn loss_frames(ticket: &Ticket, token: &Frame) -> [Frame; 6] {
-    use millrace_core::message::{CacheUse, FaultKind, LoadEnd, LoadSource, ShortLoad, StorageFault};
+fn loss_frames(ticket: &Ticket, token: &Frame) -> [Frame; 7] {
+    use millrace_core::message::{CacheUse, FaultKind, LoadEnd, LoadSource, LossReason, LostBlocks, ShortLoad, StorageFault};
     let mut short = ShortLoad::new(LoadEnd::SlowStorage, LoadSource::Disk, 3..8);
     short.is_gap = true;
     short.read_bytes_per_s = 1_000;
@@ -285,6 +285,11 @@ fn loss_frames(ticket: &Ticket, token: &Frame) -> [Frame; 6] {
     fault.age_s = 7;
     let mut cache = CacheUse::default();
     cache.storage_faults = vec![fault];
+    let mut lost = LostBlocks::new(LossReason::Deleted, true);
+    lost.push(&block(3));
+    let mut losses = CacheUse::default();
+    losses.losses.groups = vec![lost];
+    losses.losses.is_all_written = true;
     [
         Frame::ScoredToken(scored),
         Frame::FetchRequest(request),
@@ -292,6 +297,7 @@ fn loss_frames(ticket: &Ticket, token: &Frame) -> [Frame; 6] {
         Frame::ShortFetch(ticket.attempt, short),
         Frame::Unwritten(ticket.attempt),
         Frame::WillWrite(block(4), 2),
+        Frame::CacheUse(losses),
     ]
 }
 

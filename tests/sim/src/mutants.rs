@@ -90,6 +90,18 @@ const fn misses_hits(bug: TierBug) -> bool {
             | TierBug::UnwrittenEvicted
             | TierBug::DeletionEndsLoads
             | TierBug::LoadEndsAtGap
+    ) || explains_falsely(bug)
+}
+
+/// Whether a bug only makes a gateway state a false cause for a miss.
+const fn explains_falsely(bug: TierBug) -> bool {
+    matches!(
+        bug,
+        TierBug::MoveCalledEviction
+            | TierBug::DeletionCalledEviction
+            | TierBug::ShortLoadCalledEviction
+            | TierBug::LostNodePassedOver
+            | TierBug::LostHistoryCalledNew
     )
 }
 
@@ -139,6 +151,7 @@ impl Mutant {
             Self::Tier(TierBug::ReadOvertakesWrite) => &["I6"],
             Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
             Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],
+            Self::Tier(bug) if explains_falsely(bug) => &["I23"],
             Self::Tier(bug) if misses_hits(bug) || loses_states(bug) => &["I22"],
             Self::Tier(_) => &["I2"],
             Self::Role(_) => &["I17"],

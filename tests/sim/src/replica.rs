@@ -265,7 +265,7 @@ impl Replica {
                     assert!(retry, "I3: a node is refused for good: {reason}")
                 }
                 // The network decides what is acknowledged; see `World::end_message`.
-                SteppedOutput::Link(_, LinkOutput::Ping | LinkOutput::Transferred(_)) => {}
+                SteppedOutput::Link(_, LinkOutput::Ping | LinkOutput::Transferred(_) | LinkOutput::Losses(..)) => {}
                 SteppedOutput::Link(_, LinkOutput::Close(reason)) => panic!("I6: replica {} ends a link: {reason}", self.id),
                 SteppedOutput::Share(list) => self.acts.push(Act::Share(list)),
                 SteppedOutput::Stop => panic!("I6: the state of replica {} is not the majority's", self.id),

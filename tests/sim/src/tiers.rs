@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use millrace_core::device::DeviceReport;
 use millrace_core::engine::{EngineError, StepInput};
 use millrace_core::ids::{Epoch, ReplicaId, Time};
-use millrace_core::message::{Evict, Frame, Hits, Join, Role};
+use millrace_core::message::{Evict, Frame, Hits, Join, NodeDetails, Role};
 use millrace_core::node::{LinkNo, NodeInput, NodeSetup, PeerLink, SpanJob};
 use millrace_core::version::Version;
 
@@ -133,6 +133,8 @@ struct World {
     storage: Storage,
     gateway: Gateway,
     calm: bool,
+    /// Whether nodes report their sessions and losses.
+    reports_cache_use: bool,
     reached: Reached,
 }
 
@@ -197,7 +199,21 @@ impl World {
     fn of_plan(plan: Plan, storage: Storage, random: Random) -> Self {
         let gateway = Gateway::new(&plan);
         let (hardware, queue, links, hosts, reached) = Default::default();
-        Self { plan, hardware, random, now: Time(1), queue, serial: 0, hosts, links, storage, gateway, calm: false, reached }
+        Self {
+            plan,
+            hardware,
+            random,
+            now: Time(1),
+            queue,
+            serial: 0,
+            hosts,
+            links,
+            storage,
+            gateway,
+            calm: false,
+            reports_cache_use: false,
+            reached,
+        }
     }
 
     fn after(&mut self, us: u64, event: Event) {
@@ -266,6 +282,11 @@ impl World {
         self.tell(host, NodeInput::UplinkUp(ReplicaId(1), uplink));
         let version = self.links[&uplink].version;
         self.coordinate(|coordinator, now| coordinator.connect(now, uplink, &join, version));
+        let mut details = NodeDetails::default();
+        details.reports_cache_use = true;
+        if self.reports_cache_use {
+            self.coordinate(|coordinator, now| coordinator.receive(now, uplink, Frame::NodeDetails(details)));
+        }
     }
 
     fn storage_task(&mut self, host: Host, life: Life, task: Task) {

@@ -1,58 +1,128 @@
-//! A cache miss as JSON, with a sentence that every client can show.
+//! A cache miss as JSON, with sentences that every client can show.
 
 use std::time::Instant;
 
-use millrace_control::history::{Cause, Change, Miss, Part};
+use bytesize::ByteSize;
+use millrace_control::history::{Cause, Change, Explanation, Part, Place, Reason};
 use millrace_core::ids::NodeId;
-use millrace_core::message::Tier;
 use millrace_net::telemetry::trace::unix_ms;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-type Name<'a> = &'a dyn Fn(NodeId) -> String;
+pub(crate) type Name<'a> = &'a dyn Fn(NodeId) -> String;
 
-pub(crate) fn view(miss: &Miss, name: Name) -> Value {
-    let mut causes: Vec<_> = Cause::ALL.into_iter().zip(miss.tokens).filter(|(_, tokens)| *tokens > 0).collect();
-    causes.sort_by_key(|(cause, _)| *cause != miss.cause());
-    let sentences: Vec<String> = causes.iter().map(|(cause, tokens)| sentence(miss, *cause, *tokens, name)).collect();
-    let changed = miss.change.map(|change| {
-        let message = if let Part::Message(index) = change.part { Some(index) } else { None };
-        json!({"part": change.part.as_str(), "message": message, "same_tokens": change.same_tokens,
-"earlier_tokens": change.earlier_tokens, "earlier_at_ms": change.earlier_at_ms})
-    });
+pub(crate) fn view(miss: &Explanation, name: Name) -> Value {
+    let reasons = miss.reasons();
+    let mut tokens = Map::new();
+    for (reason, count) in &reasons {
+        let sum = tokens.entry(released_cause(reason).as_str()).or_insert(json!(0));
+        *sum = json!(sum.as_u64().unwrap_or(0) + u64::from(*count));
+    }
+    let first = |cause: Cause| reasons.iter().map(|(reason, _)| reason).find(|reason| released_cause(reason) == cause);
+    let evicted = first(Cause::Evicted)
+        .map(|reason| json!({"at_ms": reason.at_ms, "node": reason.node.map(name), "tier": reason.place.map(Place::as_str)}));
+    let sentences: Vec<String> = reasons.iter().map(|(reason, count)| sentence(miss, reason, *count, name)).collect();
     json!({
-    "cause": miss.cause().as_str(),
-    "tokens": causes.iter().map(|(cause, tokens)| (cause.as_str(), *tokens)).collect::<Value>(),
-    "changed": changed,
-    "evicted": miss.eviction.map(|eviction| json!({"at_ms": eviction.at_ms, "node": name(eviction.node), "tier": tier_name(eviction.tier)})),
-    "passed_over": miss.holder.map(name),
-    "explanation": sentences.join(" "),
+        "cause": cause_name(miss),
+        "tokens": tokens,
+        "reasons": reasons.iter().map(|(reason, count)| reason_view(reason, *count, name)).collect::<Value>(),
+        "changed": miss.change.map(|change| change_view(miss, change)),
+        "evicted": evicted,
+        "passed_over": first(Cause::PassedOver).and_then(|reason| reason.node).map(name),
+        "explanation": sentences.join(" "),
     })
 }
 
-fn sentence(miss: &Miss, cause: Cause, tokens: u32, name: Name) -> String {
-    let (count, was) = if tokens == 1 { ("1 token".to_owned(), "was") } else { (format!("{tokens} tokens"), "were") };
-    match (cause, miss.change, miss.eviction, miss.holder) {
-        (Cause::Changed, Some(change), ..) => {
-            format!(
-                "{count} missed because {} changed; the prompt matches the previous one for {} tokens.",
-                part_name(change),
-                change.same_tokens
-            )
-        }
-        (Cause::Evicted, _, Some(eviction), _) => {
-            let seconds = unix_ms(Instant::now()).saturating_sub(eviction.at_ms) / 1000;
-            format!("{count} {was} evicted from {} on {}, {seconds} s ago.", tier_name(eviction.tier), name(eviction.node))
-        }
-        (Cause::Evicted, ..) => format!("{count} {was} cached earlier, and evicted or lost with a node."),
-        (Cause::PassedOver, .., Some(holder)) => format!("{count} {was} cached on {}, which the router passed over.", name(holder)),
-        (Cause::NoState, ..) => format!("{count} had no recurrent state or sliding window to continue from."),
-        (Cause::Bypassed, ..) => format!("{count} bypassed the cache: it is off, or the request needs every position computed."),
-        _ => format!("{count} {was} new."),
+/// The main cause, as a request's record names it.
+pub(crate) fn cause_name(miss: &Explanation) -> &'static str {
+    match miss.cause() {
+        Cause::Deleted => miss.reasons().first().map_or(Cause::Deleted, |(reason, _)| released_cause(reason)).as_str(),
+        cause => cause.as_str(),
     }
 }
 
-fn part_name(change: Change) -> String {
-    match change.part {
+/// Programs written against 0.4 expect `evicted` after `cache evict --all`.
+const fn released_cause(reason: &Reason) -> Cause {
+    if reason.is_flush { Cause::Evicted } else { reason.cause }
+}
+
+fn reason_view(reason: &Reason, tokens: u32, name: Name) -> Value {
+    json!({
+        "cause": reason.cause.as_str(),
+        "tokens": tokens,
+        "node": reason.node.map(name),
+        "tier": reason.place.map(Place::as_str),
+        "at_ms": reason.at_ms,
+        "read_bytes_per_s": (reason.read_bytes_per_s > 0).then_some(reason.read_bytes_per_s),
+    })
+}
+
+fn change_view(miss: &Explanation, change: Change) -> Value {
+    json!({
+        "part": change.part.as_str(),
+        "message": if let Part::Message(index) = change.part { Some(index) } else { None },
+        "reordered": change.is_reordered,
+        "same_tokens": change.same_tokens,
+        "would_hit_tokens": would_hit_tokens(miss),
+        "earlier_tokens": change.earlier_tokens,
+        "earlier_at_ms": change.earlier_at_ms,
+    })
+}
+
+/// The tokens before the first one that is new or changed, and the changed ones.
+fn would_hit_tokens(miss: &Explanation) -> u32 {
+    let first = miss.spans.iter().find(|span| matches!(span.reason.cause, Cause::New | Cause::Changed));
+    first.map_or(0, |span| span.tokens.start) + miss.tokens_of(Cause::Changed)
+}
+
+fn sentence(miss: &Explanation, reason: &Reason, tokens: u32, name: Name) -> String {
+    let (count, was) = if tokens == 1 { ("1 token".to_owned(), "was") } else { (format!("{tokens} tokens"), "were") };
+    let node = reason.node.map_or_else(|| "another node".to_owned(), name);
+    let place = place_name(reason.place, &node);
+    let ago =
+        reason.at_ms.map(|at_ms| format!(", {} s ago", unix_ms(Instant::now()).saturating_sub(at_ms) / 1000)).unwrap_or_default();
+    match reason.cause {
+        Cause::New => format!("{count} {was} new."),
+        Cause::Changed => miss.change.map_or_else(String::new, |change| change_sentence(miss, change, &count)),
+        Cause::Evicted => format!("{count} {was} evicted from {place} to make room{ago}."),
+        Cause::PassedOver => format!("{count} {was} cached on {node}, which the router passed over."),
+        Cause::NoState => format!("{count} had no recurrent state or sliding window to continue from."),
+        Cause::Bypassed => format!("{count} bypassed the cache: it is off, or the request needs every position computed."),
+        Cause::SlowStorage => {
+            let rate = ByteSize(reason.read_bytes_per_s).display().si();
+            format!("{count} {was} in {place}, which reads only {rate}/s, so computing was faster.")
+        }
+        Cause::StorageDown if reason.place == Some(Place::Memory) => {
+            format!("{count} left {place} while that node's storage was down{ago}.")
+        }
+        Cause::StorageDown => format!("{count} could not be read, because {place} was down."),
+        Cause::Damaged => format!("{count} {was} damaged or missing in {place}."),
+        Cause::Deleted if reason.is_flush => {
+            format!("{count} {was} evicted from {place} by an operator's `cache evict --all`{ago}.")
+        }
+        Cause::Deleted if reason.place.is_some() => format!("{count} {was} deleted from {place} by an operator{ago}."),
+        Cause::Deleted => format!("{count} {was} deleted by an operator."),
+        Cause::Unwritten => format!("{count} left the memory of {node} before storage had written them{ago}."),
+        Cause::HolderBusy => format!("{count} {was} cached on {node}, which was too busy to send them."),
+        Cause::NodeLost => format!("{count} {was} cached on {node}, which has since stopped, restarted or become unreachable."),
+        Cause::Stalled => format!("{count} did not arrive in time from {place}."),
+        Cause::TransferFailed => format!("{count} {was} cached on {node}, and the KV transfer from there failed."),
+        Cause::InFlight => format!("{count} {was} being computed for another request at the same time."),
+        _ => format!("{count} may have been cached earlier; the gateway cannot tell why they missed."),
+    }
+}
+
+fn change_sentence(miss: &Explanation, change: Change, count: &str) -> String {
+    let what = if change.is_reordered {
+        "the tools are in another order".to_owned()
+    } else {
+        format!("{} changed", part_name(change.part))
+    };
+    let (same, would_hit) = (change.same_tokens, would_hit_tokens(miss));
+    format!("{count} missed because {what}, after the first {same} tokens. Without that, {would_hit} tokens would hit.")
+}
+
+pub(crate) fn part_name(part: Part) -> String {
+    match part {
         Part::Model => "the model or adapter".into(),
         Part::Salt => "cache_salt".into(),
         Part::Tools => "the tools".into(),
@@ -63,6 +133,11 @@ fn part_name(change: Change) -> String {
     }
 }
 
-const fn tier_name(tier: Tier) -> &'static str {
-    if matches!(tier, Tier::Disk) { "disk" } else { "memory" }
+pub(crate) fn place_name(place: Option<Place>, node: &str) -> String {
+    match place {
+        Some(Place::Memory) => format!("memory on {node}"),
+        Some(Place::Disk) => format!("the disk tier of {node}"),
+        Some(_) => "shared storage".to_owned(),
+        None => node.to_owned(),
+    }
 }

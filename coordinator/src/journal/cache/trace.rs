@@ -35,7 +35,7 @@ pub(crate) struct Sharing {
 }
 
 impl Sharing {
-    pub(super) fn of(Prompt { summary, survey, found }: &Prompt) -> Self {
+    pub(super) fn of(Prompt { summary, survey, found, .. }: &Prompt) -> Self {
         Self { hash_ids: survey.hash_ids(summary), fine_blocks: survey.fine_blocks(summary), cached_tokens: found.cached_tokens }
     }
 

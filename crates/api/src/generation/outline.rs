@@ -13,10 +13,18 @@ pub(super) fn of(chat: &Chat) -> Outline {
     let mut outline = Outline::default();
     outline.system = messages[..systems].iter().fold(0, |all, message| hash(&of_message(message).to_le_bytes(), all));
     outline.messages = messages[systems..].iter().map(of_message).collect();
-    outline.tools = crate::chat::shown_tools(&chat.tools).iter().fold(0, whole);
+    let tools = crate::chat::shown_tools(&chat.tools);
+    outline.tools = tools.iter().fold(0, whole);
+    outline.tool_set = tools.iter().map(name_hash).fold(0, u64::wrapping_add);
     let variables = chat.template_kwargs.iter().map(|(name, value)| whole(hash(name.as_bytes(), 0), value));
     outline.settings = variables.chain(chat.documents.iter().map(|documents| whole(1, documents))).fold(0, u64::wrapping_add);
     outline
+}
+
+/// A tool's name and description. To hash its schema a second time would cost every turn more than it tells.
+fn name_hash(tool: &Value) -> u64 {
+    let function = tool.get("function").unwrap_or(tool);
+    whole(whole(0, &function["name"]), &function["description"])
 }
 
 /// Clients change the order of fields, and write a text as a string or as a part. Neither changes the prompt.

@@ -165,7 +165,7 @@ impl InMemory {
             LinkOutput::Ping => self.stepped.feed(now, link, LinkInput::Acknowledged),
             // All replicas serve the same models.
             LinkOutput::AskReplicas(_) => self.stepped.feed(now, link, LinkInput::ReplicasAccept(Vec::new())),
-            LinkOutput::Transferred(_) | LinkOutput::OrderResult(_) | LinkOutput::Refused { .. } => {}
+            LinkOutput::Transferred(_) | LinkOutput::Losses(..) | LinkOutput::OrderResult(_) | LinkOutput::Refused { .. } => {}
             other => panic!("{other:?} is not simulated"),
         }
     }

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use millrace_core::cluster::{Command, Eviction, NodeState};
 use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{CacheReport, Frame, HandoverStats, Hello, ImageRequest, Message, Role, RoleChange, Source};
+use millrace_core::message::{
+    CacheReport, Frame, HandoverStats, Hello, ImageRequest, LossReport, Message, Role, RoleChange, Source,
+};
 use millrace_core::route::policy::Policy;
 use millrace_core::version::Version;
 use tracing::{debug, info, warn};
@@ -62,6 +64,8 @@ pub enum LinkOutput {
     Transferred(HandoverStats),
     /// Feed this to [`CacheReports`](super::CacheReports).
     Report(Reported),
+    /// Pass this to [`History::lost`](crate::history::History::lost).
+    Losses((NodeId, Epoch), LossReport),
     /// The node's answer to an operator's cache order.
     OrderResult(CacheReport),
     /// Send the node this piece of an image.
@@ -232,9 +236,11 @@ impl NodeLink {
             }
             Frame::CacheUse(mut cache) => {
                 let sessions = std::mem::take(&mut cache.sessions);
+                let losses = std::mem::take(&mut cache.losses);
                 nodes.reported_cache(name, self.id, cache);
-                if let Some((node, _)) = self.member() {
+                if let Some((node, epoch)) = self.member() {
                     self.shared.gateway.hear_sessions(now, node, sessions);
+                    self.outputs.push_back(LinkOutput::Losses((node, epoch), losses));
                 }
             }
             Frame::Tiers(tiers) => nodes.reported_tiers(name, self.id, tiers),

@@ -2,10 +2,13 @@
 
 use millrace_core::identity::{Chain, Fingerprint, TenantKey};
 use millrace_core::ids::{BlockHash, Epoch, NodeId, TokenId};
+use millrace_core::message::StoreLoad;
 use millrace_core::route::Candidate;
+use millrace_core::route::reads::Reach;
 use millrace_core::sampling::mix;
 use serde::{Deserialize, Serialize};
 
+use super::anchors::Anchors;
 use crate::types::RequestSpec;
 
 /// The tokens of a hash id in a trace, and the most between two marks.
@@ -20,6 +23,8 @@ const ENDING_TOKENS: usize = 64;
 #[non_exhaustive]
 pub struct Outline {
     pub tools: u64,
+    /// The same for any order of the tools.
+    pub tool_set: u64,
     /// The system messages at the start.
     pub system: u64,
     /// What else the template gets.
@@ -34,6 +39,8 @@ pub struct Outline {
 pub struct Survey {
     pub names: Vec<BlockHash>,
     pub holdings: Vec<Holding>,
+    /// What the router expected the request's node to find or to load.
+    pub plan: Option<Reach>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -43,11 +50,46 @@ pub struct Holding {
     pub epoch: Epoch,
     /// Leading blocks.
     pub blocks: u32,
+    /// The node has stopped answering, although its lease has not ended.
+    pub is_lost: bool,
+    pub(super) disk: TierState,
+    pub(super) shared: TierState,
+}
+
+/// The state of one of a node's storage tiers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TierState {
+    Absent,
+    /// It has failed, or is not open yet.
+    Down,
+    HasRoom,
+    /// It is near enough to its size to evict.
+    Full,
 }
 
 impl Holding {
-    pub(crate) const fn of(Candidate { view, .. }: &Candidate) -> Self {
-        Self { node: view.node, epoch: view.epoch, blocks: view.prefix_blocks }
+    pub(crate) fn of(Candidate { view, tiers, .. }: &Candidate) -> Self {
+        let load = tiers.as_ref().map(|tiers| &tiers.load);
+        Self {
+            node: view.node,
+            epoch: view.epoch,
+            blocks: view.prefix_blocks,
+            is_lost: !view.usable && tiers.as_ref().is_none_or(|tiers| !tiers.serves),
+            disk: TierState::of(load.and_then(|load| load.disk.as_ref())),
+            shared: TierState::of(load.and_then(|load| load.shared.as_ref())),
+        }
+    }
+}
+
+impl TierState {
+    const fn of(store: Option<&StoreLoad>) -> Self {
+        match store {
+            None => Self::Absent,
+            Some(store) if !store.up => Self::Down,
+            // A sweep leaves an eighth of shared storage free, and deletes whole runs.
+            Some(store) if store.bytes >= store.bytes_max / 4 * 3 => Self::Full,
+            Some(_) => Self::HasRoom,
+        }
     }
 }
 
@@ -64,8 +106,11 @@ pub struct Summary {
     pub at_ms: u64,
     pub tokens: u32,
     /// What a cache without a limit would have hit.
-    pub reusable_tokens: u32,
-    /// The node that computed it, and that node's epoch.
+    pub(super) reusable_tokens: u32,
+    pub(super) cached_tokens: u32,
+    /// The reusable tokens that missed for a known cause other than the cache's size.
+    pub(super) unused_tokens: u32,
+    /// The node that keeps its blocks, and that node's epoch. It is the decode node of a disaggregated request.
     pub(super) node: [u64; 2],
     pub(super) block_tokens: u32,
     /// The names of the blocks at [`depths`], and of the last full one.
@@ -75,10 +120,13 @@ pub struct Summary {
     pub(super) adapter: u64,
     pub(super) salt: u64,
     pub(super) tools: u64,
+    pub(super) tool_set: u64,
     pub(super) system: u64,
     pub(super) settings: u64,
     /// Empty unless it is a chat.
     pub(super) messages: Vec<u32>,
+    /// Those of the text that the history did not know. A summary in the history has none.
+    pub(super) anchors: Anchors,
 }
 
 impl Summary {
@@ -103,12 +151,13 @@ impl Summary {
         };
         if let Some(outline) = &spec.outline {
             [summary.tools, summary.system, summary.settings] = [outline.tools, outline.system, outline.settings].map(keyed);
+            summary.tool_set = keyed(outline.tool_set);
             summary.messages = outline.messages.iter().map(|message| keyed(*message) as u32).collect();
         }
         Some(summary)
     }
 
-    /// Names the response, and the node that computes the prompt.
+    /// Names the response, and the node that will keep the prompt's blocks.
     pub fn place(&mut self, id: u128, node: NodeId, epoch: Epoch) {
         (self.id, self.node) = ([(id >> 64) as u64, id as u64], [node.0.into(), epoch.0]);
     }
@@ -124,6 +173,21 @@ impl Summary {
     /// Each mark's name, and the tokens up to its end.
     pub(super) fn marks(&self) -> impl Iterator<Item = (u64, u32)> {
         self.marks.iter().copied().zip(depths(self.block_tokens).map(|depth| depth.saturating_mul(self.block_tokens)))
+    }
+
+    /// The tokens up to the end of the first mark after so many tokens, whether or not this prompt is as long.
+    pub(super) fn next_mark(&self, tokens: u32) -> u32 {
+        let mut ends = depths(self.block_tokens).map(|depth| depth.saturating_mul(self.block_tokens));
+        ends.find(|end| *end > tokens).unwrap_or(u32::MAX)
+    }
+
+    pub(super) const fn keeper(&self) -> (NodeId, Epoch) {
+        (NodeId(self.node[0] as u32), Epoch(self.node[1]))
+    }
+
+    /// The tokens that could hit. The last token is always computed, and with it its block.
+    pub(super) fn usable_tokens(&self) -> u32 {
+        self.tokens.saturating_sub(1) / self.block_tokens.max(1) * self.block_tokens
     }
 
     /// The tokens of its full blocks.

@@ -1,145 +1,348 @@
-//! Causes of misses, and the curve beside an exact LRU cache.
+//! Causes of misses, the curve beside an exact LRU cache, and advice.
+
+mod advice;
+mod changes;
 
 use std::collections::BTreeMap;
 
 use millrace_core::identity::{Chain, Fingerprint, TenantKey, block_names};
-use millrace_core::ids::Epoch;
+use millrace_core::ids::{BlockHash, Epoch, NodeId};
+use millrace_core::message::{Evict, LoadEnd, LoadSource, LossReason, LossReport, LostBlocks, ShortLoad};
+use millrace_core::route::reads::Reach;
 use millrace_core::sampling::{Sampling, mix};
 
+use super::summary::TierState;
 use super::*;
 use crate::types::RequestSpec;
 
 const BLOCK: u16 = 16;
 const HERE: NodeId = NodeId(1);
 const THERE: NodeId = NodeId(2);
+/// The time between two requests.
+const GAP_MS: u64 = 10_000;
 
-/// A chat whose system prompt and messages have 160 tokens each, and whose template adds 5.
+/// A chat whose template adds 5 tokens. Its nodes are as [`Chat::holding`] has them.
 #[derive(Clone, Default)]
 struct Chat {
     tenant: u8,
     salt: &'static str,
-    system: u32,
-    messages: Vec<u32>,
+    /// The tokens of the system prompt, and of each message.
+    system: Vec<u32>,
+    messages: Vec<Vec<u32>>,
     /// Blocks that the KV index has on the two nodes.
     held: [u32; 2],
+    change_there: Option<fn(&mut Holding)>,
+    plan: Option<Reach>,
+    short_loads: Vec<ShortLoad>,
     found: Found,
 }
 
+/// Tokens that no other `number` has.
+fn text(number: u32, tokens: u32) -> Vec<u32> {
+    (0..tokens).map(|at| (mix(u64::from(number) << 32 | u64::from(at)) % 50_000) as u32).collect()
+}
+
 impl Chat {
+    /// The system prompt and each message have 160 tokens.
     fn of(messages: &[u32]) -> Self {
-        Self { messages: messages.into(), found: Found { node: Some(HERE), ..Found::default() }, ..Self::default() }
+        let messages = messages.iter().map(|number| text(*number, 160)).collect();
+        Self { system: text(0, 160), messages, found: Found { node: Some(HERE), ..Found::default() }, ..Self::default() }
     }
 
     fn hitting(self, cached_tokens: u32) -> Self {
-        Self { found: Found { cached_tokens, ..self.found }, ..self }
+        let held = [self.held[0].max(cached_tokens / u32::from(BLOCK)), self.held[1]];
+        Self { found: Found { cached_tokens, ..self.found }, held, ..self }
     }
 
-    fn read(&self) -> (Summary, Survey) {
-        let tokens = [self.system].into_iter().chain(self.messages.iter().copied()).flat_map(|part| [part; 160]).chain([9999; 5]);
+    fn on(self, node: NodeId) -> Self {
+        Self { found: Found { node: Some(node), ..self.found }, ..self }
+    }
+
+    fn holding(&self, node: NodeId, blocks: u32) -> Holding {
+        let mut holding =
+            Holding { node, epoch: Epoch(1), blocks, is_lost: false, disk: TierState::HasRoom, shared: TierState::Absent };
+        if let Some(change) = self.change_there.filter(|_| node == THERE) {
+            change(&mut holding);
+        }
+        holding
+    }
+
+    fn read(&self) -> (RequestSpec, Summary, Survey) {
+        let tokens = [self.system.clone(), self.messages.concat(), vec![9999; 5]].concat();
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 1, eos: Vec::new(), ignore_eos: true };
-        let (mut spec, key) = (RequestSpec::new("t".into(), tokens.collect(), sampling), TenantKey([self.tenant; 32]));
-        let outline = Outline {
-            system: self.system.into(),
-            messages: self.messages.iter().map(|part| u64::from(*part)).collect(),
-            ..Outline::default()
-        };
-        (spec.tenant_key, spec.cache_salt, spec.outline) = (Some(key), self.salt.into(), Some(outline.into()));
+        let key = TenantKey([self.tenant; 32]);
+        let hash = |tokens: &Vec<u32>| tokens.iter().fold(0, |hash, token| mix(hash ^ u64::from(*token)));
+        let outline =
+            Outline { system: hash(&self.system), messages: self.messages.iter().map(hash).collect(), ..Outline::default() };
+        let mut spec = RequestSpec::new("t".into(), tokens, sampling);
+        spec.tenant_key = Some(key);
+        spec.cache_salt = self.salt.into();
+        spec.outline = Some(outline.into());
         let mut names = block_names(&Chain::new(key, &Fingerprint::default(), &spec.cache_salt), &spec.tokens, BLOCK.into());
-        names.pop();
-        let holdings = [HERE, THERE].into_iter().zip(self.held).map(|(node, blocks)| Holding { node, epoch: Epoch(1), blocks });
-        let survey = Survey { names, holdings: holdings.collect() };
-        (Summary::of(&spec, "m", BLOCK, &survey).unwrap(), survey)
+        names.truncate(spec.tokens.len() / usize::from(BLOCK));
+        let holdings = [HERE, THERE].into_iter().zip(self.held).map(|(node, blocks)| self.holding(node, blocks));
+        let survey = Survey { names, holdings: holdings.collect(), plan: self.plan };
+        let summary = Summary::of(&spec, "m", BLOCK, &survey).unwrap();
+        (spec, summary, survey)
     }
 
-    fn run(&self, history: &mut History, id: u128) -> Miss {
-        let (mut summary, survey) = self.read();
-        let miss = history.explain(&summary, &survey, self.found);
-        assert_eq!(miss.tokens.iter().sum::<u32>() + self.found.cached_tokens, summary.tokens);
-        summary.place(id, self.found.node.unwrap(), Epoch(1));
-        (summary.at_ms, summary.reusable_tokens) = (id as u64, miss.reusable_tokens);
+    fn blocks(&self) -> Vec<BlockHash> {
+        self.read().2.names
+    }
+
+    fn run(&self, history: &mut History) -> Explanation {
+        self.run_beside(history, |_| {})
+    }
+
+    /// `meanwhile` happens between its placement and its first token.
+    fn run_beside(&self, history: &mut History, meanwhile: impl FnOnce(&mut History)) -> Explanation {
+        let (spec, mut summary, survey) = self.read();
+        let start = history.start((history.clock + 1) * GAP_MS, &summary);
+        summary.find_anchors(&spec, start);
+        meanwhile(history);
+        let explanation = history.explain(&summary, &survey, Found { start, ..self.found }, &self.short_loads);
+        assert_eq!(explanation.computed_tokens() + self.found.cached_tokens, summary.tokens);
+        summary.place((history.clock + 1).into(), self.found.node.unwrap(), Epoch(1));
+        summary.note_outcome(start.at_ms, &explanation);
         history.add(summary.into());
-        miss
+        explanation
     }
 }
 
-fn after(first: &Chat, second: &Chat) -> Miss {
+fn lose(history: &mut History, node: NodeId, reason: LossReason, blocks: &[BlockHash]) {
+    let mut group = LostBlocks::new(reason, true);
+    for block in blocks {
+        group.push(block);
+    }
+    let mut report = LossReport::default();
+    report.groups.push(group);
+    history.lost(77, (node, Epoch(1)), &report);
+}
+
+/// The causes in the order of the prompt, as in `evicted 480 on 2, new 165`.
+fn told(explanation: &Explanation) -> String {
+    let tell = |span: &Span| {
+        let node = span.reason.node.map(|node| format!(" on {}", node.0)).unwrap_or_default();
+        format!("{} {}{node}", span.reason.cause.as_str(), span.tokens.len())
+    };
+    explanation.spans.iter().map(tell).collect::<Vec<_>>().join(", ")
+}
+
+/// What the second chat is told after the first has run and `between` has happened.
+fn after(first: &Chat, between: impl FnOnce(&mut History), second: &Chat) -> String {
     let mut history = History::default();
-    assert_eq!(first.run(&mut history, 1).cause(), Cause::New);
-    second.run(&mut history, 2)
+    assert_eq!(first.run(&mut history).cause(), Cause::New);
+    between(&mut history);
+    told(&second.run(&mut history))
+}
+
+fn fetch(own_blocks: u32, holder_blocks: u32) -> Option<Reach> {
+    let mut plan = Reach::default();
+    plan.memory_blocks = own_blocks;
+    plan.peer_blocks = holder_blocks - own_blocks;
+    plan.holder = Some(THERE);
+    Some(plan)
 }
 
 #[test]
-fn each_cause_gets_its_tokens() {
-    let (first, next) = (Chat::of(&[1, 2, 3]), Chat::of(&[1, 2, 3, 4]));
-    assert_eq!(after(&first, &next.clone().hitting(640)).tokens, [165, 0, 0, 0, 0, 0]);
-    assert_eq!(after(&first, &Chat::of(&[7]).hitting(160)).tokens, [165, 0, 0, 0, 0, 0], "another conversation is no change");
-    let passed = after(&first, &Chat { held: [10, 40], ..next.clone().hitting(160) });
-    assert_eq!((passed.tokens, passed.holder), ([165, 0, 0, 480, 0, 0], Some(THERE)));
-    let unreported = after(&first, &Chat { found: Found { node: Some(THERE), ..next.found }, ..next.clone() });
-    assert_eq!((unreported.cause(), unreported.holder), (Cause::PassedOver, Some(HERE)));
-    let stateless = Chat { held: [40, 0], found: Found { has_states: true, ..next.found }, ..next.clone() };
-    assert_eq!(after(&first, &stateless.hitting(320)).tokens, [165, 0, 0, 0, 320, 0]);
-    let scored = Chat { held: [40, 0], found: Found { bypasses_cache: true, ..next.found }, ..next };
-    assert_eq!(after(&first, &scored).cause(), Cause::Bypassed);
-}
-
-#[test]
-fn a_change_has_its_part_and_its_place() {
-    let first = Chat::of(&[1, 2, 3]);
-    for (second, part, same_tokens) in [
-        (Chat { system: 5, ..Chat::of(&[1, 2, 3, 4]) }, Part::System, 0),
-        (Chat { salt: "s", ..first.clone() }, Part::Salt, 0),
-        (Chat::of(&[1, 8, 3, 4]).hitting(320), Part::Message(1), 320),
-        (Chat::of(&[2, 3, 4, 5]).hitting(160), Part::Message(0), 160),
-    ] {
-        let miss = after(&first, &second);
-        assert_eq!(miss.change.map(|change| (change.part, change.same_tokens)), Some((part, same_tokens)));
-        assert_eq!((miss.cause(), miss.tokens[Cause::Changed as usize]), (Cause::Changed, 640 - same_tokens));
+fn the_list_of_causes_is_in_the_order_of_their_numbers_and_serde_uses_their_names() {
+    for (number, cause) in Cause::ALL.iter().enumerate() {
+        assert_eq!(*cause as usize, number);
+        let name = serde::de::value::StrDeserializer::<serde::de::value::Error>::new(cause.as_str());
+        assert_eq!(serde::Deserialize::deserialize(name), Ok(*cause));
     }
 }
 
 #[test]
-fn an_eviction_has_its_time_and_tier_and_no_tenant_learns_of_another() {
-    let (mut history, chat) = (History::default(), Chat::of(&[1, 2, 3]));
-    chat.run(&mut history, 1);
-    chat.read().1.names[10..].iter().for_each(|name| history.evicted(77, THERE, name, || Tier::Disk));
+fn the_index_and_the_plan_say_what_was_passed_over() {
+    let first = Chat::of(&[1, 2, 3]).on(THERE);
+    let next = Chat { held: [10, 40], ..Chat::of(&[1, 2, 3, 4]) }.hitting(160);
+    let told = |second: Chat| after(&first, |_| {}, &second);
+    assert_eq!(told(next.clone().hitting(640)), "new 165");
+    assert_eq!(told(next.clone()), "passed_over 480 on 2, new 165");
+    assert_eq!(told(Chat { plan: fetch(10, 40), ..next.clone() }), "unknown 480, new 165", "the router did choose it");
+    assert_eq!(told(Chat { change_there: Some(|there| there.is_lost = true), ..next.clone() }), "node_lost 480 on 2, new 165");
+    let own = Chat { held: [40, 0], ..next };
+    assert_eq!(told(Chat { found: Found { has_states: true, ..own.found }, ..own.clone() }), "no_state 480, new 165");
+    assert_eq!(told(Chat { found: Found { bypasses_cache: true, cached_tokens: 0, ..own.found }, ..own }), "bypassed 640, new 165");
+}
+
+#[test]
+fn a_short_load_has_the_cause_that_its_node_states() {
+    let first = Chat::of(&[1, 2, 3]).on(THERE);
+    let next = Chat { held: [10, 40], plan: fetch(10, 40), ..Chat::of(&[1, 2, 3, 4]) }.hitting(160);
+    for (end, cause) in [
+        (LoadEnd::SlowStorage, "slow_storage"),
+        (LoadEnd::StorageDown, "storage_down"),
+        (LoadEnd::Damaged, "damaged"),
+        (LoadEnd::Deleted, "deleted"),
+        (LoadEnd::HolderBusy, "holder_busy"),
+        (LoadEnd::HolderLost, "node_lost"),
+        (LoadEnd::Stalled, "stalled"),
+        (LoadEnd::TransferFailed, "transfer_failed"),
+    ] {
+        let end_block = if end == LoadEnd::Damaged { 40 } else { 50 };
+        let second = Chat { short_loads: vec![ShortLoad::new(end, LoadSource::Peer, 10..end_block)], ..next.clone() };
+        assert_eq!(after(&first, |_| {}, &second), format!("{cause} 480 on 2, new 165"));
+    }
+    let lacking = Chat { short_loads: vec![ShortLoad::new(LoadEnd::Evicted, LoadSource::Peer, 10..40)], ..next };
+    assert_eq!(after(&first, |_| {}, &lacking), "unknown 480, new 165", "a holder only knows that it lacks them");
+    let unwritten = |history: &mut History| lose(history, THERE, LossReason::Unwritten, &first.blocks());
+    assert_eq!(after(&first, unwritten, &lacking), "unwritten 480 on 2, new 165");
+}
+
+#[test]
+fn a_gap_is_explained_where_it_is() {
+    let mut gap = ShortLoad::new(LoadEnd::Damaged, LoadSource::Disk, 5..9);
+    gap.is_gap = true;
+    let first = Chat::of(&[1, 2, 3]);
+    let second = Chat { short_loads: vec![gap], ..Chat::of(&[1, 2, 3, 4]) }.hitting(26 * 16);
+    let evict = |history: &mut History| lose(history, HERE, LossReason::Evicted, &first.blocks()[30..]);
+    assert_eq!(after(&first, evict, &second), "damaged 64 on 1, evicted 160 on 1, new 165");
+}
+
+#[test]
+fn a_block_that_no_node_lists_has_the_fate_of_its_keeper() {
+    let first = Chat::of(&[1, 2, 3]).on(THERE);
+    let next = Chat::of(&[1, 2, 3, 4]).hitting(160);
+    let there = |change: fn(&mut Holding)| Chat { change_there: Some(change), ..next.clone() };
+    let blocks = first.blocks();
+    let lost =
+        |node: NodeId, reason: LossReason| move |history: &mut History| lose(history, node, reason, &Chat::of(&[1, 2, 3]).blocks());
+    assert_eq!(after(&first, lost(THERE, LossReason::Evicted), &next), "evicted 480 on 2, new 165");
+    assert_eq!(after(&first, lost(HERE, LossReason::Evicted), &next), "unknown 480, new 165", "only a copy was evicted");
+    assert_eq!(after(&first, lost(HERE, LossReason::Evicted), &there(|there| there.is_lost = true)), "node_lost 480 on 2, new 165");
+    assert_eq!(after(&first, |_| {}, &there(|there| there.disk = TierState::Down)), "storage_down 480 on 2, new 165");
+
+    let restarted = there(|there| there.epoch = Epoch(2));
+    assert_eq!(after(&first, |_| {}, &restarted), "node_lost 480 on 2, new 165");
+    let mut written = LossReport::default();
+    written.is_all_written = true;
+    assert_eq!(after(&first, |history| history.lost(1, (THERE, Epoch(1)), &written), &restarted), "unknown 480, new 165");
+
+    let to_shared = lost(THERE, LossReason::OnSharedStorage);
+    assert_eq!(after(&first, to_shared, &there(|there| there.shared = TierState::HasRoom)), "unknown 480, new 165");
+    assert_eq!(after(&first, to_shared, &there(|there| there.shared = TierState::Full)), "evicted 480, new 165");
+    for what in [Evict::All, Evict::Owner(TenantKey([0; 32]).owner()), Evict::Prompt(blocks)] {
+        let delete = |history: &mut History| {
+            to_shared(history);
+            history.deleted(99, &what);
+        };
+        assert!(after(&first, delete, &next).starts_with("deleted 480"), "{what:?}");
+    }
+}
+
+#[test]
+fn a_prompt_that_ends_meanwhile_was_in_flight() {
+    let mut history = History::default();
+    let beside = |history: &mut History| assert_eq!(told(&Chat::of(&[1]).on(THERE).run(history)), "new 325");
+    assert_eq!(told(&Chat::of(&[2]).run_beside(&mut history, beside)), "in_flight 160, new 165");
+}
+
+#[test]
+fn a_long_history_is_known_to_its_last_block_and_a_branch_to_its_last_sample() {
+    let first = Chat { system: text(0, 100_100), ..Chat::of(&[1]) };
+    let evict = |history: &mut History| lose(history, HERE, LossReason::Evicted, &first.blocks());
+    let next = Chat { system: first.system.clone(), ..Chat::of(&[1, 2]) };
+    assert_eq!(after(&first, evict, &next), "evicted 100256 on 1, new 169");
+    let branch = Chat { system: text(0, 60_000), ..Chat::of(&[7, 8, 9, 10]) };
+    assert_eq!(after(&first, evict, &branch), "evicted 59904 on 1, unknown 496, new 245");
+}
+
+#[test]
+fn a_copy_explains_as_its_original_and_a_lost_history_does_not_say_new() {
+    let mut history = History::default();
+    let chats = Vec::from_iter((1..400).map(|number| Chat::of(&[number])));
+    for chat in &chats {
+        chat.run(&mut history);
+    }
+    lose(&mut history, HERE, LossReason::Evicted, &chats[0].blocks()[10..]);
+    let mut copy = History::default();
+    let mut pages = 0;
+    let mut cursor = Some(0);
+    while let Some(page) = cursor.map(|cursor| history.page(cursor)) {
+        cursor = page.next_cursor();
+        copy.add_page(page);
+        pages += 1;
+    }
+    assert!(pages > 1);
+    let next = Chat::of(&[1, 1000]).hitting(160);
+    assert_eq!(told(&next.run(&mut History::after_restart(0))), "unknown 320, new 5");
+    let mut restarted = History::after_restart(0);
+    restarted.replace_with(copy);
+    assert_eq!(told(&next.run(&mut restarted)), "evicted 160 on 1, new 165");
+    next.run(&mut history);
+    let shares = |history: &History| [1e3, 1e6].map(|tokens| history.curve("m").unwrap().since(0).held_share(tokens));
+    assert_eq!(shares(&restarted), shares(&history));
+}
+
+#[test]
+fn no_tenant_learns_of_another() {
+    let mut history = History::default();
+    let chat = Chat::of(&[1, 2, 3]);
+    chat.run(&mut history);
+    lose(&mut history, HERE, LossReason::Evicted, &chat.blocks()[10..]);
     let other = Chat { tenant: 1, ..chat.clone() };
-    let (summary, survey) = other.read();
+    let (_, summary, survey) = other.read();
     assert_eq!(history.diagnose(&summary, &survey, 0, 1), Diagnosis::NotFound);
-    assert_eq!(other.run(&mut history, 2).tokens[0], 645);
-    let (summary, survey) = chat.read();
+    assert_eq!(told(&other.run(&mut history)), "new 645");
+    let (_, summary, survey) = chat.read();
     assert_eq!([640, 160].map(|cached| history.diagnose(&summary, &survey, cached, 1)), [Diagnosis::Hit, Diagnosis::Unchanged]);
-    let miss = chat.clone().hitting(160).run(&mut history, 3);
-    assert_eq!((miss.tokens, miss.eviction), ([5, 0, 480, 0, 0, 0], Some(Eviction { at_ms: 77, node: THERE, tier: Tier::Disk })));
+    let reason = chat.clone().hitting(160).run(&mut history).spans[0].reason;
+    assert_eq!((reason.cause, reason.at_ms, reason.place), (Cause::Evicted, Some(77), Some(Place::Disk)));
     history.retain_tenants(|_| false);
-    assert_eq!(chat.run(&mut history, 4).cause(), Cause::New);
+    assert_eq!(told(&chat.run(&mut history)), "new 645");
+}
+
+/// The prompts of 24 sessions, of which some are busier than others.
+fn sessions() -> Vec<Chat> {
+    let mut sessions = vec![Vec::new(); 24];
+    let turn = |turn: u64| {
+        let session = &mut sessions[(mix(turn) % 24).min(mix(!turn) % 24) as usize];
+        session.truncate(if mix(turn << 20).is_multiple_of(25) { 0 } else { usize::MAX });
+        session.push(turn as u32 + 1);
+        Chat::of(session)
+    };
+    (0..500).map(turn).collect()
+}
+
+/// Runs the chats on one node with an exact LRU cache of so many blocks.
+fn run_in_lru(chats: &[Chat], capacity_blocks: usize) -> (History, Tally) {
+    let mut history = History::default();
+    let mut tally = Tally::default();
+    let mut used = BTreeMap::new();
+    let mut by_age = BTreeMap::new();
+    let mut clock = 0;
+    for chat in chats {
+        let blocks = chat.blocks();
+        let hits = blocks.iter().take_while(|block| used.contains_key(*block)).count();
+        let explanation = chat.clone().hitting(16 * hits as u32).run(&mut history);
+        tally += &Tally::of(chat.read().1.tokens, &explanation, &[], None);
+        for block in blocks.iter().rev() {
+            clock += 1;
+            used.insert(*block, clock).map(|old| by_age.remove(&old));
+            by_age.insert(clock, *block);
+        }
+        let evicted = Vec::from_iter((capacity_blocks..used.len()).map(|_| by_age.pop_first().unwrap().1));
+        for block in &evicted {
+            used.remove(block);
+        }
+        lose(&mut history, HERE, LossReason::Evicted, &evicted);
+    }
+    (history, tally)
+}
+
+fn hit_rate(tally: &Tally) -> f64 {
+    tally.hit_tokens().map(|(_, tokens)| tokens).sum::<u64>() as f64 / tally.prompt_tokens as f64
 }
 
 #[test]
 fn the_curve_is_that_of_an_lru_cache_of_all_blocks() {
-    let (mut history, mut sessions, mut prompts) = (History::default(), vec![Vec::new(); 24], Vec::new());
-    for turn in 0..500 {
-        let session = &mut sessions[(mix(turn) % 24).min(mix(!turn) % 24) as usize];
-        session.truncate(if mix(turn << 20).is_multiple_of(25) { 0 } else { usize::MAX });
-        session.push(turn as u32 + 1);
-        Chat::of(session).run(&mut history, turn.into());
-        prompts.push(Chat::of(session).read().1.names);
-    }
+    let chats = sessions();
+    let reuses = run_in_lru(&chats, 1000).0.curve("m").unwrap().since(0);
     for capacity in [500, 1000, 2000, 4000] {
-        let (mut used, mut by_age, mut clock, mut hits, mut tokens) = (BTreeMap::new(), BTreeMap::new(), 0, 0, 0);
-        for names in &prompts {
-            (hits, tokens) =
-                (hits + 16 * names.iter().take_while(|name| used.contains_key(*name)).count(), tokens + 16 * names.len() + 5);
-            for name in names.iter().rev() {
-                clock += 1;
-                used.insert(*name, clock).map(|old| by_age.remove(&old));
-                by_age.insert(clock, *name);
-            }
-            while used.len() > capacity {
-                used.remove(&by_age.pop_first().unwrap().1);
-            }
-        }
-        let (exact, predicted) = (hits as f64 / tokens as f64, history.curve("m").unwrap().hit_rate(16.0 * capacity as f64));
+        let exact = hit_rate(&run_in_lru(&chats, capacity).1);
+        let predicted = reuses.held_share(16.0 * capacity as f64);
         assert!((exact - predicted).abs() < 0.02, "{capacity} blocks: {predicted} for {exact}");
     }
 }

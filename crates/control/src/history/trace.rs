@@ -67,7 +67,7 @@ mod tests {
         let summary = Summary { tokens, block_tokens: 16, ending: tokens.into(), ..Summary::default() };
         let mut blocks = Vec::new();
         let mut end = 0;
-        for run in (Survey { names, holdings: Vec::new() }).fine_blocks(&summary) {
+        for run in (Survey { names, ..Survey::default() }).fine_blocks(&summary) {
             for id in run.hash_ids {
                 end = tokens.min(end + run.block_size);
                 blocks.push((end, id));

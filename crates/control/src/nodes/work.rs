@@ -45,7 +45,7 @@ impl Nodes {
     }
 
     /// What a member last reported of its cache. Nodes of release 0.4 and older report none.
-    pub(crate) fn cache(&self, node: &Node) -> Option<CacheUse> {
+    pub fn cache(&self, node: &Node) -> Option<CacheUse> {
         self.table.read().process(&node.name, node.epoch)?.cache.clone()
     }
 

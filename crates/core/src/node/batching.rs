@@ -61,6 +61,9 @@ impl Node {
         self.note_token(token.prefill.is_some());
         scored.short_loads = self.count_hits(token);
         let (attempt, first_token, finished) = (token.attempt, token.token, token.finish.is_some());
+        if token.prefill.is_some() {
+            self.report_losses_now();
+        }
         self.tell_gateway(attempt, Frame::ScoredToken(scored));
         if self.leaving.contains_key(&attempt) {
             self.send_input(attempt, send::Input::Computed { first_token, finished });

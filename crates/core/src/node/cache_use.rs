@@ -1,17 +1,18 @@
-//! Reports how full the cache is, and the turns of its sessions, to the gateways that ask for it.
+//! Reports how full the cache is, what it has lost, and the turns of its sessions, to the gateways that ask for it.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::iter::from_fn;
 
 use super::ages::Ages;
+use super::losses::Losses;
 use super::sessions::SessionKey;
 use super::{LinkNo, Node, NodeOutput};
 use crate::ids::{ReplicaId, Time};
 use crate::message::{CacheLoad, CacheUse, Frame};
 use crate::tier::{Medium, Store};
 
-/// The time between two reports: after a turn has begun or ended, and otherwise.
+/// The time between two reports: after a turn has begun or ended or a block was lost, and otherwise.
 const CHANGED_US: u64 = 10_000;
 const UNCHANGED_US: u64 = 500_000;
 /// Sessions in one frame.
@@ -26,6 +27,9 @@ pub(super) struct CacheUseReports {
     repeated: Time,
     pool_ages: Ages,
     disk_ages: Ages,
+    pub(super) losses: Losses,
+    /// What the last report said of that.
+    was_all_written: bool,
 }
 
 impl CacheUseReports {
@@ -41,7 +45,12 @@ impl CacheUseReports {
 
     /// Reports without a change are left to the turns that heartbeats cause.
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.links.values().any(|(_, unreported)| !unreported.is_empty()).then(|| self.sent.after(CHANGED_US))
+        let has_news = self.links.values().any(|(_, unreported)| !unreported.is_empty() || !self.losses.is_empty());
+        has_news.then(|| self.sent.after(CHANGED_US))
+    }
+
+    pub(super) fn is_asked_for(&self) -> bool {
+        !self.links.is_empty()
     }
 }
 
@@ -54,9 +63,21 @@ impl Node {
     /// O(active sessions), if a report is due.
     pub(super) fn report_cache_use(&mut self) {
         let due = self.cache_use.deadline().unwrap_or(self.cache_use.sent.after(UNCHANGED_US));
-        if self.cache_use.links.is_empty() || self.now < due {
-            return;
+        // Gateways must hear that a clean stop has written everything, or they would blame it for later misses.
+        let is_flushed = self.stopping.is_some() && self.is_all_written() && !self.cache_use.was_all_written;
+        if self.cache_use.is_asked_for() && (self.now >= due || is_flushed) {
+            self.send_cache_use();
         }
+    }
+
+    /// A gateway explains a miss at the first token, so it has to hear of the losses before that.
+    pub(super) fn report_losses_now(&mut self) {
+        if self.cache_use.is_asked_for() && !self.cache_use.losses.is_empty() {
+            self.send_cache_use();
+        }
+    }
+
+    fn send_cache_use(&mut self) {
         self.cache_use.sent = self.now;
         if self.now.since(self.cache_use.repeated) >= CacheUse::REPEAT_US / 2 {
             self.cache_use.repeated = self.now;
@@ -67,12 +88,15 @@ impl Node {
         let load = self.cache_load();
         let shared_capacity_blocks = self.tiers.store(Medium::Shared).map_or(0, Store::capacity_blocks);
         let storage_faults = Vec::from_iter(self.tiers.stores.iter().flat_map(|store| store.faults(self.now)));
+        let losses = self.take_loss_report();
+        self.cache_use.was_all_written = losses.is_all_written;
         for (link, unreported) in self.cache_use.links.values_mut() {
             let keys = from_fn(|| unreported.pop_first()).take(SESSIONS_MAX);
             let mut report = CacheUse::default();
             report.load = load;
             report.shared_capacity_blocks = shared_capacity_blocks;
             report.storage_faults.clone_from(&storage_faults);
+            report.losses.clone_from(&losses);
             report.sessions = keys.filter_map(|key| self.sessions.report(self.now, key)).collect();
             self.effects.push_back(NodeOutput::Send(*link, Frame::CacheUse(report)));
         }

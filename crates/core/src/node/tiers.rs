@@ -13,7 +13,7 @@ use super::{LinkNo, Node, NodeOutput};
 use crate::batch::{Batch, Chain};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
-use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, ShortLoad, StoragePolicy, TierLoad, TokenOut};
+use crate::message::{BlockOp, Evict, EvictCount, Frame, Hits, LossReason, ShortLoad, StoragePolicy, TierLoad, TokenOut};
 use crate::planted::{TierBug, planted_tier};
 use crate::publish::Publisher;
 use crate::tier::{ChainUse, Conditions, Done, Event, Index, Medium, Retention, Store, TierConfig};
@@ -168,6 +168,7 @@ impl Node {
                 self.tiers.cached.push(name);
             }
         } else {
+            self.note_pool_loss(&name, on_disk);
             self.tiers.stores.iter().for_each(|store| store.on_evicted(&name));
         }
     }
@@ -247,7 +248,7 @@ impl Node {
             on_disk += store.evict(self.now, what, dry_run, |name| self.batch.resident(name).is_none());
         }
         self.drain_stores();
-        let count = self.batch.drop_cached(what, dry_run);
+        let count = self.drop_blocks(LossReason::Deleted, |batch| batch.drop_cached(what, dry_run));
         EvictCount { dropped: count.dropped + on_disk as u32, ..count }
     }
 
@@ -355,7 +356,10 @@ impl Node {
                     Event::Fault(fault) => self.effects.push_back(NodeOutput::StorageFault(fault)),
                     Event::Opened => self.on_disk_opened(),
                     Event::Closed(index) => self.on_disk_closed(&index),
-                    Event::Lost(name) => self.on_lost(name),
+                    Event::Lost(name, reason) => {
+                        self.note_disk_loss(&name, reason);
+                        self.on_lost(name);
+                    }
                     Event::Regained(name) => self.on_regained(name),
                 }
             }

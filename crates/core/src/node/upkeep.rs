@@ -143,7 +143,8 @@ impl Node {
         for (block, digest) in blocks {
             let there = self.batch.resident(&block.name).filter(|there| there.at == block.at && there.idle);
             if there.is_some() && self.upkeep.changed(&block, digest) {
-                let dropped = self.batch.drop_damaged(&block.name).dropped;
+                let dropped =
+                    self.drop_blocks(crate::message::LossReason::Damaged, |batch| batch.drop_damaged(&block.name)).dropped;
                 self.note(Note::Damaged(block.name, block.at.slot, dropped));
             }
         }

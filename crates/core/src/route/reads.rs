@@ -75,6 +75,20 @@ pub struct Reach {
     pub recompute_us: u64,
     /// Charged on top for the second copy that a fetch makes, so that a conversation stays on its node until that one is busy.
     pub copy_us: u64,
+    /// The holder that it does not fetch from because that one's disk is too slow.
+    pub slow_holder: Option<SlowHolder>,
+}
+
+/// A node whose disk takes clearly longer to read a prompt's blocks than computing them does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SlowHolder {
+    /// The node.
+    pub node: NodeId,
+    /// Leading blocks of the prompt in its pool.
+    pub memory_blocks: u32,
+    /// The rate of its disk.
+    pub read_bytes_per_s: u64,
 }
 
 impl Reach {
@@ -178,6 +192,10 @@ impl<'a> Store<'a> {
             (reach.peer_blocks, reach.holder) = (to - from, Some(holder.node.node));
             (reach.load_us, reach.recompute_us) = (term(reach.load_us + fetch_us), term(reach.recompute_us + recompute_us));
             reach.copy_us = (recompute_us / 2).saturating_sub(fetch_us);
+        } else if !is_worth_reading(read.own_us, recompute_us) {
+            let read_bytes_per_s = holder.tiers.load.disk.as_ref().map_or(0, rate);
+            let memory_blocks = holder.tiers.memory_blocks;
+            reach.slow_holder = Some(SlowHolder { node: holder.node.node, memory_blocks, read_bytes_per_s });
         }
         reach
     }

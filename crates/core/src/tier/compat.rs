@@ -3,7 +3,7 @@
 
 use alloc::vec::Vec;
 
-use crate::message::Evict;
+use crate::message::{Evict, LossReason};
 use crate::tier::index::Listed;
 use crate::tier::{Found, Key, Quotas, Usage};
 
@@ -12,7 +12,7 @@ use crate::tier::{Found, Key, Quotas, Usage};
 pub fn trim(found: Vec<Found>, bytes_max: u64, quotas: Quotas, evictions: &[Evict]) -> (Vec<Key>, Usage) {
     let mut index = Listed::of_records(found).index;
     evictions.iter().for_each(|what| {
-        index.doom(index.select(what));
+        index.doom(index.select(what), LossReason::Deleted);
         index.reap(usize::MAX);
     });
     index.set_quotas(quotas);

@@ -19,7 +19,7 @@ use super::run::Location;
 use super::{Key, Quotas};
 use crate::identity::Owner;
 use crate::ids::BlockHash;
-use crate::message::Evict;
+use crate::message::{Evict, LossReason};
 use crate::planted::{TierBug, planted_tier};
 
 /// A leaf's place in the eviction order: whether it is retained, then its last use. It is the last block of its run.
@@ -42,13 +42,13 @@ pub(crate) struct Cut {
     pub names: Vec<BlockHash>,
     /// Those of them that had a window record.
     pub windows: Vec<Key>,
-    /// Whether its blocks could be found until now.
-    pub was_listed: bool,
+    /// Why its blocks have left; `None` if they could not be found before either.
+    pub loss: Option<LossReason>,
 }
 
 impl Cut {
     const fn whole(run: Key, record_bytes: u64, names: Vec<BlockHash>) -> Self {
-        Self { first: run, location: Location { run, index: 0, record_bytes }, names, windows: Vec::new(), was_listed: false }
+        Self { first: run, location: Location { run, index: 0, record_bytes }, names, windows: Vec::new(), loss: None }
     }
 
     fn of(run: Run) -> Self {
@@ -79,7 +79,7 @@ pub struct Index {
     tenants: BTreeMap<Owner, Share>,
     clock: u64,
     /// What is to be removed, from the back, and whether a lowered limit may be exceeded.
-    doomed: Vec<Place>,
+    doomed: Vec<(Place, LossReason)>,
     may_exceed: bool,
     cuts: Vec<Cut>,
     /// Records that wait to be written again. They keep those after them.
@@ -87,6 +87,8 @@ pub struct Index {
     /// Blocks that were removed to make room.
     displaced: u64,
     strays: Strays,
+    /// The last blocks of the runs that were cut short while the tier was down. A gap that ends with one was never written.
+    pub(crate) unwritten_ends: BTreeSet<BlockHash>,
 }
 
 impl Index {
@@ -108,6 +110,7 @@ impl Index {
             damaged_blocks: 0,
             displaced: 0,
             strays: Strays::default(),
+            unwritten_ends: BTreeSet::new(),
         }
     }
 
@@ -150,10 +153,6 @@ impl Index {
 
     pub(crate) const fn bytes(&self) -> u64 {
         self.all.bytes + self.strays.bytes
-    }
-
-    pub(crate) const fn bytes_max(&self) -> u64 {
-        self.bytes_max
     }
 
     /// The index's clock, and its value at the last use of the run that is evicted next.
@@ -312,8 +311,8 @@ impl Index {
     }
 
     /// Notes that these are to be removed, and returns how many blocks they have.
-    pub(crate) fn doom(&mut self, trees: Subtrees) -> u64 {
-        self.doomed.extend(trees.roots);
+    pub(crate) fn doom(&mut self, trees: Subtrees, reason: LossReason) -> u64 {
+        self.doomed.extend(trees.roots.into_iter().map(|root| (root, reason)));
         trees.blocks
     }
 
@@ -326,12 +325,12 @@ impl Index {
     pub(crate) fn reap(&mut self, blocks_max: usize) {
         let until = self.len().saturating_sub(blocks_max);
         while (self.len() > until || until == 0)
-            && let Some(from) = self.doomed.pop()
+            && let Some((from, reason)) = self.doomed.pop()
         {
             match self.links.range(from.links_onward()).next() {
-                Some((_, child)) => self.doomed.extend([from, Place::new(*child, 0)]),
+                Some((_, child)) => self.doomed.extend([(from, reason), (Place::new(*child, 0), reason)]),
                 // A later removal may have covered it.
-                None if from.at() < self.runs[from.run()].names.len() => self.cut(from),
+                None if from.at() < self.runs[from.run()].names.len() => self.cut(from, reason),
                 None => {}
             }
         }
@@ -382,15 +381,16 @@ impl Index {
     /// Removes a leaf to make room.
     fn displace(&mut self, id: RunId) {
         self.displaced += 1;
-        self.cut(Place::new(id, self.runs[id].names.len() - 1));
+        self.cut(Place::new(id, self.runs[id].names.len() - 1), LossReason::Evicted);
     }
 
     /// Removes the end of a run, which no other run continues. The parent of a run that is gone inherits its last use.
-    fn cut(&mut self, from: Place) {
+    fn cut(&mut self, from: Place, reason: LossReason) {
         let (id, parent, location) = (from.run(), self.parent_of(from.run()), self.location(from));
         let (run, kept) = (&self.runs[id], from.bit() - 1);
         let windows = run.window_keys(from.at());
-        let (mut cut, used) = (Cut { first: run.key(from.at()), location, names: Vec::new(), windows, was_listed: true }, run.used);
+        let mut cut = Cut { first: run.key(from.at()), location, names: Vec::new(), windows, loss: Some(reason) };
+        let used = run.used;
         self.update(id, |index| {
             cut.names = index.runs.cut(from);
             let run = index.runs.get_mut(id);

@@ -31,7 +31,7 @@ use super::run::{Location, RunPages, RunRead, Slice};
 use super::{Done, Index, Job, Key, Limits, Medium, Quotas, TierConfig};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Generation, Slot, Time};
-use crate::message::{Evict, StorageFault, StoreLoad};
+use crate::message::{Evict, LossReason, StorageFault, StoreLoad};
 use crate::planted::{TierBug, planted_tier};
 use crate::pool::Pool;
 
@@ -44,7 +44,7 @@ pub(crate) enum Event {
     /// A disk has given up this index.
     Closed(Box<Index>),
     /// A disk no longer holds this block.
-    Lost(BlockHash),
+    Lost(BlockHash, LossReason),
     /// A disk holds this block again.
     Regained(BlockHash),
     /// The tier came up, or went down for this reason.
@@ -223,12 +223,18 @@ impl Store {
         if !self.is_up() {
             return 0;
         }
-        self.index().map_or(self.base.limits.bytes, Index::bytes_max) / self.base.sizes.bare().max(1)
+        self.capacity_bytes() / self.base.sizes.bare().max(1)
+    }
+
+    /// The configured size, or less if the file system was found full.
+    fn capacity_bytes(&self) -> u64 {
+        let held_bytes = self.index().map_or(self.base.load.bytes, Index::bytes);
+        self.base.space.known_limit(held_bytes).unwrap_or(self.base.limits.bytes)
     }
 
     /// The blocks that a disk can take without an eviction, after those that wait for their write.
     pub fn spare_blocks(&self) -> u64 {
-        let free_bytes = self.index().map_or(0, |index| index.bytes_max().saturating_sub(index.bytes()));
+        let free_bytes = self.index().map_or(0, |index| self.capacity_bytes().saturating_sub(index.bytes()));
         (free_bytes / self.base.sizes.bare().max(1)).saturating_sub(self.base.pending.waiting_blocks() as u64)
     }
 
@@ -256,6 +262,17 @@ impl Store {
     /// Whether a block's write has not even been queued.
     pub fn delays(&self, hash: &BlockHash) -> bool {
         self.base.pending.backlog.has(hash)
+    }
+
+    /// Whether a block waits for its write, or its write is in flight.
+    pub fn is_unwritten(&self, hash: &BlockHash) -> bool {
+        self.base.pending.has(hash)
+    }
+
+    /// Whether the tier has never had to delete or refuse a record for lack of space, and has no such need now.
+    pub fn has_always_had_room(&self) -> bool {
+        let [(_, displaced), ..] = self.base.load.deleted.by_cause();
+        displaced == 0 && self.base.load.full_writes == 0 && self.spare_blocks() > 0
     }
 
     /// Whether the pool must keep a block for this tier.

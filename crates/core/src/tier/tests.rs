@@ -20,7 +20,7 @@ fn index(bytes_max: u64, quotas: Quotas) -> Index {
 fn evict(index: &mut Index, what: &Evict) -> Vec<BlockHash> {
     let trees = index.select(what);
     let names = index.blocks(&trees).flatten().copied().collect();
-    index.doom(trees);
+    index.doom(trees, crate::message::LossReason::Deleted);
     index.reap(usize::MAX);
     names
 }
@@ -158,7 +158,7 @@ fn opening_keeps_the_newer_of_two_runs_and_retains_a_run_up_to_its_branch() {
 fn a_large_removal_is_done_in_slices_that_leave_whole_prefixes() {
     let mut index = index(10_000, Quotas::default());
     (1..=20).for_each(|first| _ = admit(&mut index, u64::from(first % 2), &chain(first, 30), false));
-    assert_eq!(index.doom(index.select(&Evict::Owner(Owner(1)))), 300);
+    assert_eq!(index.doom(index.select(&Evict::Owner(Owner(1))), crate::message::LossReason::Deleted), 300);
     index.set_bytes_max(100);
     while index.is_busy() {
         let before = index.len();

@@ -48,7 +48,7 @@ struct Written {
     missing: BTreeSet<String>,
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
     if text.parse::<f64>().is_ok() {
         return seconds(text).map(Duration::from_secs_f64);
     }

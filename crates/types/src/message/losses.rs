@@ -1,6 +1,7 @@
-//! What nodes report about stored KV that they could not use: loads that ended early, and damaged files.
+//! What nodes report about KV that they could not use: loads that ended early, blocks that left their cache, and damaged files.
 
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -81,6 +82,64 @@ impl ShortLoad {
     pub const fn source(&self) -> LoadSource {
         LoadSource::from_number(self.source)
     }
+}
+
+numbered! {
+    /// Why a block is no longer in a node's pool or on its disk.
+    LossReason {
+        /// It made room for other blocks.
+        Evicted = 1, "evicted";
+        /// An operator evicted it, or deleted its tenant.
+        Deleted = 2, "deleted";
+        /// It left the pool before storage that had room for it had written it.
+        Unwritten = 3, "unwritten";
+        /// It, or a block before it, failed verification.
+        Damaged = 4, "damaged";
+        /// It left the pool while storage was down.
+        StorageDown = 5, "storage_down";
+        /// It left the pool, and shared storage should have it.
+        OnSharedStorage = 6, "on_shared_storage";
+    }
+}
+
+/// Blocks that have left a node's cache for one reason.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LostBlocks {
+    reason: u8,
+    /// Whether their last copy was on the disk. Otherwise it was in the pool.
+    pub was_on_disk: bool,
+    /// The first eight bytes of each block's hash, as a little-endian number.
+    pub short_hashes: Vec<u64>,
+}
+
+impl LostBlocks {
+    /// A group without blocks.
+    #[must_use]
+    pub const fn new(reason: LossReason, was_on_disk: bool) -> Self {
+        Self { reason: reason as u8, was_on_disk, short_hashes: Vec::new() }
+    }
+
+    /// Adds a block.
+    pub fn push(&mut self, hash: &crate::ids::BlockHash) {
+        self.short_hashes.push(u128::from_le_bytes(hash.0) as u64);
+    }
+
+    /// Why the blocks have left.
+    #[must_use]
+    pub const fn reason(&self) -> LossReason {
+        LossReason::from_number(self.reason)
+    }
+}
+
+/// What a node has lost since its last report.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LossReport {
+    /// Oldest first.
+    pub groups: Vec<LostBlocks>,
+    /// Whether its storage has every block of its pool, so that a crash now would lose none.
+    pub is_all_written: bool,
 }
 
 numbered! {

@@ -84,6 +84,8 @@ pub struct CacheUse {
     pub sessions: Vec<SessionReport>,
     /// The drives that are lost now, and the last few files that were found damaged.
     pub storage_faults: Vec<super::StorageFault>,
+    /// The blocks that have left the node's cache since the last frame.
+    pub losses: super::LossReport,
 }
 
 impl CacheUse {

@@ -134,6 +134,7 @@ tables! {
         163 optional: shared_capacity_blocks,
         164 optional: sessions,
         172 optional: storage_faults,
+        173 optional: losses,
     }
 }
 

@@ -1,5 +1,8 @@
 //! Every cache miss is explained, on whichever gateway a request arrives.
 
+#[path = "misses/changes.rs"]
+mod changes;
+
 use std::net::SocketAddr;
 
 use millrace_e2e::cluster::{Cluster, Plan, gateway};
@@ -72,8 +75,9 @@ async fn each_miss_has_its_cause_and_the_report_adds_them_up() {
     let again = post(cluster.http, MESSAGES, &edited).await;
     let miss = miss_of(&cluster, &again).await;
     assert_eq!([&miss["cause"], &miss["evicted"]["node"], &miss["evicted"]["tier"]], ["evicted", "decode-1", "memory"], "{miss}");
+    assert_eq!(miss["reasons"][0]["cause"], "deleted");
     let shown = cluster.millctl(&["requests", "show", again["id"].as_str().unwrap()]).await.stdout;
-    assert!(shown.contains("tokens were evicted from memory on decode-1"), "{shown}");
+    assert!(shown.contains("tokens were evicted from memory on decode-1 by an operator"), "{shown}");
 
     let report = cluster.ctl("cache report").await;
     let all = &report["models"][0];
@@ -82,23 +86,21 @@ async fn each_miss_has_its_cause_and_the_report_adds_them_up() {
         (&all["requests"], all["cached_tokens"].as_u64().map(|cached| cached + missed)),
         (&json!(4), all["prompt_tokens"].as_u64())
     );
-    assert_eq!(all["missed_tokens"]["evicted"], miss["tokens"]["evicted"]);
-    assert!(
-        all["curve"][4]["factor"] == 1.0
-            && all["curve"][4]["tokens"] == 512 * 16
-            && all["hit_rate_max"].as_f64() > all["hit_rate"].as_f64(),
-        "{all}"
-    );
+    assert_eq!([&all["missed_tokens"]["deleted"], &all["missed_tokens"]["evicted"]], [&miss["tokens"]["evicted"], &json!(0)]);
+    assert!(all["curve"][4]["factor"] == 1.0 && all["curve"][4]["tokens"] == 512 * 16, "{all}");
+    let larger_gains = all["hit_rate_max"].as_f64().unwrap() - all["hit_rate"].as_f64().unwrap();
+    assert!(larger_gains.abs() < 0.01, "no size helps against a deletion: {all}");
+    assert_eq!((&all["advice"], &all["warnings"][0]["kind"]), (&json!([]), &json!("few_requests")));
     assert_eq!(report["tenants"][0]["cached_tokens"], all["tiers"]["memory"]["cached_tokens"]);
     let counted = http::metric(
         gateway(&cluster.status().await.unwrap().members[0]).unwrap(),
         "millrace_cache_missed_tokens_total",
-        "evicted",
+        "deleted",
     )
     .await;
     assert_eq!(counted.ok(), miss["tokens"]["evicted"].as_f64());
     let table = cluster.millctl(&["cache", "report"]).await.stdout;
-    assert!(["PREDICTED HIT RATE", "evicted", "1/2", "default"].iter().all(|word| table.contains(word)), "{table}");
+    assert!(["PREDICTED HIT RATE", "deleted", "1/2", "default", "No advice"].iter().all(|word| table.contains(word)), "{table}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,8 @@
 //! The mock engine's tokens depend on every byte of KV, so an answer equal to an uncached one shows that the right bytes were loaded.
 #![allow(clippy::unwrap_used)]
 
+#[path = "tiers/causes.rs"]
+pub mod causes;
 #[path = "tiers/damage.rs"]
 mod damage;
 #[path = "tiers/histories.rs"]

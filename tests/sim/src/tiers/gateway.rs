@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use millrace_control::decisions::Decisions;
 use millrace_control::drive::InMemory;
+use millrace_control::history::Survey;
 use millrace_control::models::Models;
 use millrace_control::routing::Routing;
+use millrace_control::types::RequestSpec;
 use millrace_core::cluster::{Command, Entry, Eviction};
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, ReplicaId, Time, TokenId};
@@ -64,7 +66,7 @@ impl World {
         self.send(self.hosts[host].uplink, None, frame);
     }
 
-    fn number(&self, host: Host) -> Option<NodeId> {
+    pub(super) fn number(&self, host: Host) -> Option<NodeId> {
         Some(self.gateway.coordinator.gateway().cluster.read().node_named(HOSTS[host].0)?.node)
     }
 
@@ -79,6 +81,12 @@ impl World {
     pub(super) fn indexed(&self, host: Host) -> Vec<BlockHash> {
         let cluster = &self.gateway.coordinator.gateway().cluster;
         self.number(host).map(|node| cluster.read().holders().blocks_of(node)).unwrap_or_default()
+    }
+
+    /// What the coordinator knows of a prompt's blocks and of the nodes.
+    pub(super) fn survey(&self, spec: &RequestSpec) -> Survey {
+        let now = self.gateway.base + Duration::from_micros(self.now.0);
+        self.gateway.coordinator.gateway().survey(now, spec).expect("its tenant exists")
     }
 
     /// Calls the coordinator, sends its frames, and sets its timer.

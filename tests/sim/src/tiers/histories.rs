@@ -5,9 +5,10 @@
 //!
 //! The nodes, links and storage are those of [`super`], without its random faults. `shape` draws the sizes and rates, `workload` sends
 //! the requests, and `incidents` makes one thing go wrong at a time. `truth` notes where each block is and what each step computes,
-//! and `causes` says why a block was computed.
+//! and `causes` says why a block was computed. `explanations` checks I23: what a gateway says of that is true.
 
 mod causes;
+mod explanations;
 mod files;
 mod incidents;
 mod shape;
@@ -22,6 +23,7 @@ use millrace_core::message::{FetchRequest, Frame, Message};
 use millrace_core::node::NodeInput;
 
 use self::causes::describe;
+use self::explanations::Explainer;
 use self::incidents::{Incidents, Trouble};
 use self::shape::Shape;
 use self::truth::{Ledger, Request};
@@ -95,6 +97,7 @@ struct Histories {
     /// The requests that have not ended.
     requests: BTreeMap<AttemptId, Request>,
     ledger: Ledger,
+    explainer: Explainer,
     incidents: Incidents,
     /// Nodes that stop now do not start again.
     is_closing: bool,
@@ -130,6 +133,7 @@ impl Histories {
         let mut world = World::of_plan(plan, storage, random);
         world.hardware = shape.hardware();
         world.calm = true;
+        world.reports_cache_use = true;
         Self {
             world,
             shape,
@@ -138,6 +142,7 @@ impl Histories {
             client: 0,
             requests: BTreeMap::new(),
             ledger: Ledger::default(),
+            explainer: Explainer::default(),
             incidents: Incidents::default(),
             is_closing: false,
             reached: Reached::default(),
@@ -243,7 +248,8 @@ impl Histories {
                 }
             }
             Event::Frame(link, None, ref frame) if self.world.links.contains_key(&link) => {
-                self.on_frame(frame);
+                let sender = self.world.links[&link].ends[0].expect("a node dials its gateway");
+                self.on_frame(sender, frame);
                 self.world.handle(event);
             }
             Event::Frame(_, Some(host), ref frame) => {
@@ -266,8 +272,9 @@ impl Histories {
         }
     }
 
-    fn on_frame(&mut self, frame: &Frame) {
+    fn on_frame(&mut self, sender: Host, frame: &Frame) {
         match frame {
+            Frame::CacheUse(report) => self.hear_losses(sender, &report.losses),
             Frame::ScoredToken(scored) => self.on_token(scored),
             Frame::Message(Message::Failed(failed)) => {
                 self.trace(format_args!("{failed:?}"));

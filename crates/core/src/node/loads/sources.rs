@@ -44,7 +44,8 @@ impl Shortfall {
 
     /// The damaged or missing records after what a disk can read, if there are any.
     pub fn of_gap(extent: Extent) -> Option<Self> {
-        (extent.gap_end > extent.end).then_some(Self { is_gap: extent.resumes, ..Self::new(LoadEnd::Damaged, extent.gap_end) })
+        let reason = if extent.is_unwritten { LoadEnd::Evicted } else { LoadEnd::Damaged };
+        (extent.gap_end > extent.end).then_some(Self { is_gap: extent.resumes, ..Self::new(reason, extent.gap_end) })
     }
 
     /// What a holder has reported.

@@ -20,6 +20,8 @@ pub(crate) struct Extent {
     pub gap_end: usize,
     /// Whether the block at `gap_end` can be read.
     pub resumes: bool,
+    /// The gap's write was dropped, so it is no damage.
+    pub is_unwritten: bool,
 }
 
 /// Which records of a file are lost, given one that could not be read.
@@ -49,7 +51,7 @@ impl Index {
     /// What can be read of a chain from block `from` on. O(log blocks) while nothing is damaged, and O(blocks) otherwise.
     pub(crate) fn extent(&self, chain: &[BlockHash], from: usize) -> Extent {
         let end = self.readable_end(chain, from);
-        let mut extent = Extent { end, gap_end: end, resumes: false };
+        let mut extent = Extent { end, gap_end: end, resumes: false, is_unwritten: false };
         if !self.has_gaps() {
             return extent;
         }
@@ -57,7 +59,8 @@ impl Index {
         for at in end..chain.len() {
             if let Some((run, position)) = found {
                 if !run.is_damaged(position) {
-                    return Extent { end, gap_end: at, resumes: true };
+                    let is_unwritten = chain[..at].last().is_some_and(|last| self.unwritten_ends.contains(last));
+                    return Extent { end, gap_end: at, resumes: true, is_unwritten };
                 }
                 extent.gap_end = at + 1;
             }

@@ -11,7 +11,7 @@ use super::runs::{RUNS_MAX, Run};
 use super::{Cut, Index};
 use crate::identity::Owner;
 use crate::ids::BlockHash;
-use crate::message::Evict;
+use crate::message::{Evict, LossReason};
 use crate::tier::Key;
 
 #[derive(Clone, Debug, Default)]
@@ -88,7 +88,7 @@ impl Index {
     pub(crate) fn remove_again(&mut self, key: &Key) {
         match key.parent.filter(|parent| self.strays.get(*parent, key.name).is_some()) {
             Some(parent) => self.cuts.push(Cut::of(self.strays.take((parent, key.name), self.window_bytes))),
-            None => _ = self.doom(self.subtree(&key.name)),
+            None => _ = self.doom(self.subtree(&key.name), LossReason::Evicted),
         }
     }
 

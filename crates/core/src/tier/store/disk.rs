@@ -13,7 +13,7 @@ use super::base::{Base, REMOVED_FILES_MAX};
 use super::space::Lowered;
 use super::{BlockRead, ChainUse, Conditions, Event};
 use crate::ids::{AttemptId, BlockHash, Time};
-use crate::message::Evict;
+use crate::message::{Evict, LossReason};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::index::Cut;
 use crate::tier::run::Location;
@@ -126,7 +126,7 @@ impl Disk {
         }
         self.index.drop_strays(what);
         if !planted_tier(TierBug::EvictionMissesDisk) {
-            base.load.deleted.count(Cause::Operator, self.index.doom(self.index.select(what)));
+            base.load.deleted.count(Cause::Operator, self.index.doom(self.index.select(what), LossReason::Deleted));
         }
         self.reap(base, now);
     }
@@ -197,7 +197,8 @@ impl Disk {
         self.replace_index(base, empty_index(base));
     }
 
-    fn replace_index(&mut self, base: &mut Base, index: Index) {
+    fn replace_index(&mut self, base: &mut Base, mut index: Index) {
+        index.unwritten_ends = core::mem::take(&mut self.index.unwritten_ends);
         let old = core::mem::replace(&mut self.index, index);
         base.jobs.events.push_back(Event::Closed(Box::new(old)));
     }
@@ -233,14 +234,17 @@ impl Disk {
         let (cuts, displaced) = self.index.take_cuts();
         base.load.deleted.count(Cause::Space, displaced);
         base.jobs.events.extend(self.index.take_regained().into_iter().map(Event::Regained));
-        let lost = cuts.iter().filter(|cut| cut.was_listed).flat_map(|cut| &cut.names);
-        base.jobs.events.extend(lost.copied().map(Event::Lost));
+        for cut in &cuts {
+            if let Some(reason) = cut.loss {
+                base.jobs.events.extend(cut.names.iter().map(|hash| Event::Lost(*hash, reason)));
+            }
+        }
         delete(base, now, &cuts);
     }
 
     /// Deletes a record, and with it those that continue it.
-    fn remove_subtree(&mut self, base: &mut Base, now: Time, hash: &BlockHash) {
-        let orphans = self.index.doom(self.index.subtree(hash)).saturating_sub(1);
+    fn remove_subtree(&mut self, base: &mut Base, now: Time, hash: &BlockHash, reason: LossReason) {
+        let orphans = self.index.doom(self.index.subtree(hash), reason).saturating_sub(1);
         base.load.deleted.count(Cause::Orphan, orphans);
         self.reap(base, now);
     }

@@ -9,6 +9,8 @@ use crate::ids::{BlockHash, Time};
 
 /// If evicting did not let a single write through, writes pause for this long. Some file systems free space in the background.
 const PAUSE_US: u64 = 1_000_000;
+/// The file system has more space again once the tier exceeds its last lowered size by one part in this many.
+const OUTGROWN_PARTS: u64 = 8;
 
 /// A size that applies instead of the configured one.
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +26,8 @@ pub(super) struct Space {
     /// The blocks of the writes that failed, in order.
     unwritten: Vec<BlockHash>,
     lowered: Option<Lowered>,
+    /// The last lowered size. It stays while the tier tries its configured size again.
+    last_lowered_bytes: Option<u64>,
     /// No write has succeeded since the tier last shrank.
     is_fruitless: bool,
     paused_until: Option<Time>,
@@ -44,6 +48,11 @@ impl Space {
 
     pub const fn unwritten_blocks(&self) -> usize {
         self.unwritten.len()
+    }
+
+    /// The size that the file system allows a tier that holds `held_bytes`, if that is less than the configured one.
+    pub fn known_limit(&self, held_bytes: u64) -> Option<u64> {
+        self.last_lowered_bytes.filter(|bytes| held_bytes <= bytes + bytes / OUTGROWN_PARTS)
     }
 
     pub const fn wrote(&mut self) {
@@ -91,6 +100,7 @@ impl Base {
         self.space.paused_until = self.space.is_fruitless.then(|| now.after(PAUSE_US));
         self.space.is_fruitless = true;
         self.space.lowered = Some(lowered);
+        self.space.last_lowered_bytes = Some(lowered.bytes);
         true
     }
 }

@@ -136,7 +136,7 @@ fn a_damaged_file_costs_its_own_blocks_and_is_written_again() {
         for _ in 0..5 {
             rig.read(&history, 12, Read::Lost(Box::new(fault(kind, "second"))));
         }
-        assert_eq!(rig.extent(&history, 0), Extent { end: lost.start, gap_end: lost.end, resumes: true });
+        assert_eq!(rig.extent(&history, 0), Extent { end: lost.start, gap_end: lost.end, resumes: true, is_unwritten: false });
         assert_eq!(rig.extent(&history, lost.end).end, 32);
         assert_eq!(Vec::from_iter(rig.faults.iter().map(|fault| (fault.kind(), fault.blocks))), [(kind, lost.len() as u64)]);
         let load = rig.store.load(rig.now);
@@ -155,7 +155,7 @@ fn the_runs_after_a_file_that_a_listing_lacks_are_read_and_return_to_the_index()
     let history = chain(1, 32);
     let mut rig = Rig::new(runs(TENANT, &history).split_off(1));
     assert_eq!((rig.jobs.len(), rig.faults[0].kind()), (0, FaultKind::Missing), "nothing is deleted");
-    assert_eq!(rig.extent(&history, 0), Extent { end: 0, gap_end: 8, resumes: true });
+    assert_eq!(rig.extent(&history, 0), Extent { end: 0, gap_end: 8, resumes: true, is_unwritten: false });
     assert_eq!(rig.extent(&history, 11).end, 32);
     rig.read(&history, 20, Read::Hit);
     rig.compute(&history[..8]);
@@ -170,7 +170,7 @@ fn a_drive_that_returns_serves_again_without_the_tenant_that_was_deleted_meanwhi
     let mut rig = Rig::new(listing.clone());
     rig.done(Done::DriveLost(fault(FaultKind::LostDrive, "b")));
     rig.read(&kept, 8, Read::Missing);
-    assert_eq!(rig.extent(&kept, 0), Extent { end: 8, gap_end: 16, resumes: true });
+    assert_eq!(rig.extent(&kept, 0), Extent { end: 8, gap_end: 16, resumes: true, is_unwritten: false });
     rig.store.evict(rig.now, &Evict::Owner(Owner(2)), false, |_| true);
     rig.turn();
     let Some(Job::Remove(keys)) = rig.jobs.pop_front() else { panic!("the other drives delete the tenant") };

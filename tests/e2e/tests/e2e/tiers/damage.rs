@@ -52,8 +52,8 @@ impl Damage {
     }
 }
 
-struct Run {
-    file: PathBuf,
+pub(super) struct Run {
+    pub file: PathBuf,
     last_block: String,
 }
 
@@ -64,7 +64,7 @@ impl Run {
 }
 
 /// The second run of the one chain that these files hold.
-fn second_run(chain: impl IntoIterator<Item = PathBuf>) -> Run {
+pub(super) fn second_run(chain: impl IntoIterator<Item = PathBuf>) -> Run {
     let mut runs = Vec::new();
     for path in chain.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "kv")) {
         let bytes = fs::read(&path).unwrap();

@@ -1,4 +1,4 @@
-//! One coordinator, and nodes that a test starts and stops one by one, each with its own flags.
+//! Coordinators, and nodes that a test starts and stops one by one, each with its own flags.
 //!
 //! Nodes run in the rig's folder, so their flags can use relative paths. Every answer is compared with the first one to the same prompt.
 
@@ -21,6 +21,7 @@ use super::cached;
 use crate::fixtures::data;
 
 const ANSWER_TOKENS: usize = 4;
+const MOCK: Setup = Setup { model: "tiny-llama-mqa", dtype: "bf16", route: "auto", block_size: "16" };
 
 pub struct Rig {
     /// Makes the command for a program name whenever a process is started.
@@ -29,10 +30,12 @@ pub struct Rig {
     pub env: Vec<(&'static str, String)>,
     setup: Setup,
     nodes: BTreeMap<String, Node>,
-    coordinator: Option<Process>,
+    /// With their HTTP addresses.
+    coordinators: Vec<(SocketAddr, Option<Process>)>,
+    /// The index of the one that takes the requests.
+    pub gateway: usize,
     first_answers: Mutex<BTreeMap<Vec<u32>, Vec<u32>>>,
     home: Ipv4Addr,
-    http: SocketAddr,
     bed: Testbed,
 }
 
@@ -58,22 +61,32 @@ impl Rig {
     }
 
     pub async fn mock_with(launcher: fn(&str) -> Command) -> Self {
-        Self::launch(Setup { model: "tiny-llama-mqa", dtype: "bf16", route: "auto", block_size: "16" }, launcher).await
+        Self::launch(MOCK, launcher, 1).await
+    }
+
+    pub async fn mock_with_gateways(count: usize) -> Self {
+        Self::launch(MOCK, current, count).await
     }
 
     pub async fn new(setup: Setup) -> Self {
-        Self::launch(setup, current).await
+        Self::launch(setup, current, 1).await
     }
 
-    async fn launch(setup: Setup, launcher: fn(&str) -> Command) -> Self {
+    async fn launch(setup: Setup, launcher: fn(&str) -> Command, gateways: usize) -> Self {
         let bed = Testbed::new().await;
         let home = home();
-        let http = address(home);
-        bed.cluster_file(&[http]).save(bed.dir()).unwrap();
+        let addresses = Vec::from_iter((0..gateways).map(|_| address(home)));
+        bed.cluster_file(&addresses).save(bed.dir()).unwrap();
+        let coordinators = addresses.into_iter().map(|address| (address, None)).collect();
         let nodes = BTreeMap::new();
         let first_answers = Mutex::default();
-        let mut rig = Self { launcher, env: Vec::new(), setup, nodes, coordinator: None, first_answers, home, http, bed };
-        rig.restart_coordinator().await;
+        let mut rig = Self { launcher, env: Vec::new(), setup, nodes, coordinators, gateway: 0, first_answers, home, bed };
+        for index in 0..gateways {
+            rig.spawn_coordinator(index);
+        }
+        for (_, process) in &mut rig.coordinators {
+            process.as_mut().unwrap().ready().await;
+        }
         rig
     }
 
@@ -81,13 +94,24 @@ impl Rig {
         self.bed.path(name)
     }
 
+    /// Restarts the one that takes the requests.
     pub async fn restart_coordinator(&mut self) {
-        if let Some(mut running) = self.coordinator.take() {
-            running.stop("TERM").await.ok();
-        }
-        let launch = self.bed.coordinator(self.with_model(Role::Coordinator), 1, self.http);
-        let launch = launch.flag("--peers", peers([self.http])).flag("--route", self.setup.route);
-        self.coordinator.insert(self.bed.start("coordinator-1", launch).unwrap()).ready().await;
+        self.coordinators[self.gateway].1.take().unwrap().stop("TERM").await.ok();
+        self.spawn_coordinator(self.gateway).ready().await;
+    }
+
+    fn spawn_coordinator(&mut self, index: usize) -> &mut Process {
+        let launch = self.bed.coordinator(self.with_model(Role::Coordinator), index + 1, self.coordinators[index].0);
+        let launch = launch.flag("--peers", self.peers()).flag("--route", self.setup.route);
+        self.coordinators[index].1.insert(self.bed.start(&format!("coordinator-{}", index + 1), launch).unwrap())
+    }
+
+    fn peers(&self) -> String {
+        peers(self.coordinators.iter().map(|(address, _)| *address))
+    }
+
+    pub fn http(&self) -> SocketAddr {
+        self.coordinators[self.gateway].0
     }
 
     /// Starts a node with these flags, which replace any that it had. Its name begins with its role.
@@ -101,7 +125,7 @@ impl Rig {
         let role = if name.starts_with("prefill") { Role::Prefill } else { Role::Decode };
         let Node { flags, health, .. } = &self.nodes[name];
         let launch = self.bed.member(self.with_model(role), role, name).env(self.env.clone()).in_dir(self.bed.dir());
-        let launch = launch.flag("--coordinators", peers([self.http])).words(&format!("--threads 1 --health {health} {flags}"));
+        let launch = launch.flag("--coordinators", self.peers()).words(&format!("--threads 1 --health {health} {flags}"));
         let mut process = self.bed.start(name, launch).unwrap();
         process.ready().await;
         self.until(&format!("nodes show {name}"), |node| node["pid"] == process.pid()).await;
@@ -113,6 +137,10 @@ impl Rig {
     pub async fn stop(&mut self, name: &str) {
         let ended = self.nodes.get_mut(name).unwrap().process.take().unwrap().stop("TERM").await;
         assert!(ended.code == Some(0) && !ended.stderr.contains("unwritten KV blocks"), "{ended:?}");
+    }
+
+    pub async fn kill(&mut self, name: &str) {
+        self.nodes.get_mut(name).unwrap().process.take().unwrap().stop("KILL").await;
     }
 
     pub async fn restart(&mut self, name: &str) {
@@ -137,7 +165,7 @@ impl Rig {
 
     /// Begins a request for so many tokens.
     pub fn stream(&self, tokens: &[u32], max_tokens: usize, key: Option<Header>) -> Events {
-        Events::ask(self.http, "/v1/completions", &body(tokens, max_tokens), key)
+        Events::ask(self.http(), "/v1/completions", &body(tokens, max_tokens), key)
     }
 
     pub async fn ask(&self, tokens: &[u32]) -> Answer {
@@ -161,7 +189,7 @@ impl Rig {
     pub async fn ask_uncached(&self, tokens: &[u32]) -> Answer {
         let mut body = body(tokens, ANSWER_TOKENS);
         body["cache_salt"] = json!("uncached");
-        let answer = Events::ask(self.http, "/v1/completions", &body, None).collect(Answer::default()).await;
+        let answer = Events::ask(self.http(), "/v1/completions", &body, None).collect(Answer::default()).await;
         assert_eq!(cached(&answer), 0);
         answer
     }

@@ -165,6 +165,11 @@ impl Histories {
         }
     }
 
+    /// Whether a tier held a computed block, and the world bears out this reason for not loading it from there.
+    pub(super) fn confirms_for(&self, request: &Request, computed: &Computed, end: LoadEnd) -> bool {
+        computed.held_by.iter().any(|tier| self.confirmed_reasons(request, computed.host, *tier).contains(&end))
+    }
+
     /// The reasons that a request on `host` may give for the blocks that it did not get from `tier`.
     fn confirmed_reasons(&self, request: &Request, host: Host, tier: Tier) -> Vec<LoadEnd> {
         let shortfall = Shortfall { request, host, tier, blocks: request.computed_blocks_of(tier) };
@@ -223,12 +228,15 @@ fn dropped_before(request: &Request, position: usize) -> Option<Cause> {
     earlier.map(|earlier| earlier.fate).find(|fate| matches!(fate, Cause::SlowWrites | Cause::StorageSilent | Cause::Crashed))
 }
 
-fn positions(short: &ShortLoad) -> std::ops::Range<usize> {
+pub(super) fn positions(short: &ShortLoad) -> std::ops::Range<usize> {
     short.first_block as usize..(short.first_block + short.blocks) as usize
 }
 
 /// Short loads in words, for messages.
 pub(super) fn describe(short_loads: &[ShortLoad]) -> String {
-    let describe = |short: &ShortLoad| format!("{:?} at {:?} for {:?}", short.end(), short.source(), positions(short));
+    let describe = |short: &ShortLoad| {
+        let rate = if short.read_bytes_per_s > 0 { format!(" at {} bytes/s", short.read_bytes_per_s) } else { String::new() };
+        format!("{:?} at {:?} for {:?}{rate}", short.end(), short.source(), positions(short))
+    };
     format!("[{}]", short_loads.iter().map(describe).collect::<Vec<_>>().join(", "))
 }

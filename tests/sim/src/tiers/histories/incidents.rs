@@ -280,9 +280,11 @@ impl Histories {
             self.world.random.below(TENANTS.len() as u64) as usize
         };
         self.open_incident(Trouble::Deletion(tenant), Some(2_000_000));
+        let what = Evict::Owner(tenant_key(tenant).owner());
         for host in 0..HOSTS.len() {
-            self.world.order(host, Evict::Owner(tenant_key(tenant).owner()));
+            self.world.order(host, what.clone());
         }
+        self.hear_deletion(&what);
     }
 
     /// Damages a file of the history that is being loaded, or of any session's.

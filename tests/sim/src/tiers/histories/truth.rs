@@ -133,7 +133,7 @@ impl Request {
         self.computed.iter().filter(|computed| computed.held_by.contains(&tier)).count()
     }
 
-    fn was_stored(&self, volume: Volume, position: usize) -> bool {
+    pub fn was_stored(&self, volume: Volume, position: usize) -> bool {
         self.stored_at_arrival[volume.index()][position]
     }
 
@@ -161,7 +161,7 @@ pub(super) struct Ledger {
     /// Those whose file was damaged again before that. The node may have written them in between, and not know.
     damaged_again: BTreeSet<(Volume, BlockHash)>,
     /// A disk has been nearly full, so its node may have evicted blocks.
-    has_full_disk: bool,
+    pub has_full_disk: bool,
 }
 
 impl Ledger {
@@ -285,6 +285,7 @@ impl Histories {
             ));
             check_cached_tokens(&request, stats.cached_tokens as usize);
             self.check_short_loads(&request, &scored.short_loads);
+            self.check_explanation(&request, scored);
             self.check_causes(&mut request, Some(&scored.short_loads));
             self.expect_repairs(&request, &scored.short_loads);
             request.has_first_token = true;
@@ -432,7 +433,7 @@ impl Histories {
         }
     }
 
-    fn watch_disks(&mut self, stored: &Stored) {
+    pub(super) fn watch_disks(&mut self, stored: &Stored) {
         let Some(disk_blocks) = self.shape.disk_blocks else { return };
         let is_full = |host: Host| stored.on(Volume::Disk(host)).len() as u64 > disk_blocks * 3 / 4;
         self.ledger.has_full_disk |= (0..HOSTS.len()).any(is_full);

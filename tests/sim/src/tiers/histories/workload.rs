@@ -142,6 +142,7 @@ impl Histories {
         }
         let mut request = Request::new(self.world.now, &answered, blocks, route);
         request.session = prompt.session;
+        self.survey(&ticket, route, &stored);
         self.on_arrival(ticket.attempt, request, &stored);
 
         let mut assignment = Assignment::new(ticket);
@@ -157,16 +158,21 @@ impl Histories {
         let mut longest = None;
         let mut longest_blocks = self.pool_prefix(host, blocks);
         for other in self.ready_hosts().into_iter().filter(|other| *other != host) {
-            let disk = Volume::Disk(other);
-            let is_on_disk = |block: &&BlockHash| stored.on(disk).contains(block) || self.ledger.is_damaged(disk, block);
-            let in_pool = self.pool_prefix(other, blocks);
-            let held = in_pool + blocks[in_pool..].iter().take_while(is_on_disk).count();
+            let held = self.listed_prefix(other, blocks, stored);
             if held > longest_blocks {
                 longest = Some(Holder { host: other, blocks: held });
                 longest_blocks = held;
             }
         }
         longest
+    }
+
+    /// The leading blocks of a chain in a host's pool or on its disk.
+    pub(super) fn listed_prefix(&self, host: Host, blocks: &[BlockHash], stored: &Stored) -> usize {
+        let disk = Volume::Disk(host);
+        let is_on_disk = |block: &&BlockHash| stored.on(disk).contains(block) || self.ledger.is_damaged(disk, block);
+        let in_pool = self.pool_prefix(host, blocks);
+        in_pool + blocks[in_pool..].iter().take_while(is_on_disk).count()
     }
 
     /// The number of a request of this tenant without a salt.

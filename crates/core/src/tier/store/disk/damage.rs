@@ -2,7 +2,7 @@
 
 use super::Disk;
 use crate::ids::Time;
-use crate::message::FaultKind;
+use crate::message::{FaultKind, LossReason};
 use crate::tier::index::Loss;
 use crate::tier::run::{Location, RunWrite};
 use crate::tier::store::base::Base;
@@ -49,7 +49,7 @@ impl Disk {
             if base.sizes.has_runs() || !self.index.has(&key.name) {
                 return None;
             }
-            self.remove_subtree(base, now, &key.name);
+            self.remove_subtree(base, now, &key.name, LossReason::Damaged);
             return Some(1);
         };
         // The result of a write in flight will say what the file has.

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use super::{BLOCKS_PER_TURN, Disk, delete};
 use crate::identity::Owner;
 use crate::ids::Time;
-use crate::message::{Evict, FaultKind, StorageFault};
+use crate::message::{Evict, FaultKind, LossReason, StorageFault};
 use crate::tier::index::{Kept, Listed};
 use crate::tier::store::base::Base;
 use crate::tier::store::{Event, evictions, faults};
@@ -136,6 +136,7 @@ impl Disk {
         }
         base.load.id = id;
         base.evictions.stored = Some(mark);
+        listed.missing.retain(|last| !self.index.unwritten_ends.contains(last));
         self.opening.note_faults(base, now, faults, &listed);
         for what in base.take_missed_evictions() {
             self.opening.repeat(&what);
@@ -180,7 +181,7 @@ impl Disk {
         let index = &mut listed.index;
         for what in &self.opening.missed[self.opening.applied..] {
             index.drop_strays(what);
-            base.load.deleted.count(Cause::Operator, index.doom(index.select(what)));
+            base.load.deleted.count(Cause::Operator, index.doom(index.select(what), LossReason::Deleted));
         }
         self.opening.applied = self.opening.missed.len();
         index.set_quotas(base.quotas.clone());

@@ -6,6 +6,7 @@ use core::iter::successors;
 
 use super::Disk;
 use crate::ids::{BlockHash, Slot, Time};
+use crate::message::LossReason;
 use crate::pool::Pool;
 use crate::tier::Key;
 use crate::tier::index::{Loss, Repair};
@@ -138,7 +139,7 @@ impl Disk {
         let hash = due.key.name;
         if self.index.locate(&hash).is_some_and(|(location, _)| location.record_bytes != base.sizes.bare()) {
             // An earlier release wrote this record with its window, and this one cannot write its like.
-            self.remove_subtree(base, due.now, &hash);
+            self.remove_subtree(base, due.now, &hash, LossReason::Damaged);
             base.pending.push_front(hash);
             return 0;
         }
@@ -167,7 +168,7 @@ impl Disk {
         match result {
             Ok(_) => base.wrote(),
             Err(error) => {
-                self.remove_subtree(base, now, &key.name);
+                self.remove_subtree(base, now, &key.name, LossReason::Unwritten);
                 base.update_failed(error);
             }
         }
@@ -212,6 +213,10 @@ impl Disk {
             return alloc::vec![hash];
         }
         if !write.is_repair {
+            // Without an index, the runs that continue this one cannot be deleted. The next listing will find a gap before them.
+            if !base.is_up() {
+                remember(&mut self.index.unwritten_ends, run.blocks[run.blocks.len() - 1].0);
+            }
             return self.take_back_subtree(base, now, &hash);
         }
         let loss = match run.replaces {
@@ -230,7 +235,7 @@ impl Disk {
     fn take_back_subtree(&mut self, base: &mut Base, now: Time, hash: &BlockHash) -> Vec<BlockHash> {
         let trees = self.index.subtree(hash);
         let hashes = self.index.blocks(&trees).flatten().copied().collect();
-        self.index.doom(trees);
+        self.index.doom(trees, LossReason::Unwritten);
         self.reap(base, now);
         hashes
     }

@@ -1,0 +1,185 @@
+//! A cache report's advice as JSON and as sentences, and in money if the operator has given prices.
+
+use bytesize::ByteSize;
+use millrace_control::history::{Action, ChangeCount, Fault, Part, Place, Remedy, Tally};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::journal::cache::miss::{Name, part_name, place_name};
+
+const MONTH_MS: f64 = 30.0 * 24.0 * 3_600_000.0;
+const HOUR_US: f64 = 3.6e9;
+const GIB: f64 = (1u64 << 30) as f64;
+/// The names in one sentence.
+const NAMES_MAX: usize = 4;
+
+/// In any one currency.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Prices {
+    gpu_hour: Option<f64>,
+    memory_gib_month: Option<f64>,
+    disk_gib_month: Option<f64>,
+}
+
+impl Prices {
+    pub(super) fn check(&self) -> Result<(), String> {
+        let mut all = [self.gpu_hour, self.memory_gib_month, self.disk_gib_month].into_iter().flatten();
+        if all.all(|price| price >= 0.0) { Ok(()) } else { Err("usage: a price cannot be negative".into()) }
+    }
+}
+
+/// What is needed to word and to price one model's advice.
+pub(super) struct Advisor<'a> {
+    pub totals: &'a Tally,
+    pub period_ms: u64,
+    pub prices: Prices,
+    pub gpus_per_node: f64,
+    /// The names of those nodes.
+    pub full_file_systems: Vec<String>,
+    pub name: Name<'a>,
+}
+
+impl Advisor<'_> {
+    /// The fields `advice` and `money` of a model.
+    pub fn view(&self, actions: &[Action]) -> Value {
+        let saved_us: u64 = self.totals.saved_prefill_us().map(|(_, us)| us).sum();
+        let money = self.price_of(saved_us as f64).map(|saved| json!({"saved": saved, "saved_per_month": self.per_month(saved)}));
+        json!({"advice": actions.iter().map(|action| self.action_view(action)).collect::<Value>(), "money": money})
+    }
+
+    fn action_view(&self, Action { remedy, gain, .. }: &Action) -> Value {
+        let saved_us = self.totals.token_us().map(|token_us| token_us * gain * self.totals.prompt_tokens as f64);
+        let saving = saved_us.and_then(|us| self.price_of(us)).map(|saved| self.per_month(saved));
+        let view = json!({
+            "text": self.sentence(remedy), "gain": gain, "saved_prefill_us": saved_us.map(|us| us as u64),
+            "saving_per_month": saving, "cost_per_month": self.cost_per_month(remedy),
+        });
+        crate::admin::view::with(self.details(remedy), view)
+    }
+
+    fn details(&self, remedy: &Remedy) -> Value {
+        let nodes = |faults: &[Fault]| distinct(faults.iter().map(|fault| (self.name)(fault.node)));
+        match remedy {
+            Remedy::KeepPrefix { tenant, change } => {
+                json!({"action": "keep_prefix", "part": change.part.as_str(), "tenant": tenant})
+            }
+            Remedy::Grow { place, bytes, added_bytes } => {
+                json!({"action": "grow", "tier": place.as_str(), "bytes": bytes, "added_bytes": added_bytes})
+            }
+            Remedy::SpeedUpReads { faults, needed_bytes_per_s } => {
+                json!({"action": "speed_up_reads", "nodes": nodes(faults), "needed_bytes_per_s": needed_bytes_per_s})
+            }
+            Remedy::MendStorage { faults } => json!({"action": "mend_storage", "nodes": nodes(faults)}),
+            Remedy::SpeedUpWrites { faults } => json!({"action": "speed_up_writes", "nodes": nodes(faults)}),
+            Remedy::SurviveNodes { faults } => json!({"action": "add_shared_storage", "nodes": nodes(faults)}),
+        }
+    }
+
+    fn sentence(&self, remedy: &Remedy) -> String {
+        let places =
+            |faults: &[Fault]| listed(&distinct(faults.iter().map(|fault| place_name(fault.place, &(self.name)(fault.node)))));
+        let nodes = |faults: &[Fault]| listed(&distinct(faults.iter().map(|fault| (self.name)(fault.node))));
+        match remedy {
+            Remedy::KeepPrefix { tenant: Some(tenant), change } => format!("Tenant {tenant}: {}", change_sentence(change)),
+            Remedy::KeepPrefix { change, .. } => change_sentence(change),
+            Remedy::Grow { place, bytes, added_bytes } => self.growth_sentence(*place, *bytes, *added_bytes),
+            Remedy::SpeedUpReads { faults, needed_bytes_per_s } => {
+                let measured =
+                    faults.first().map(|fault| format!(" It reads {}.", rate(fault.read_bytes_per_s))).unwrap_or_default();
+                let needed = needed_bytes_per_s.map(|needed| format!(" From {} on, reading beats computing.", rate(needed)));
+                format!("Speed up {}, or raise --kv-read-rate.{measured}{}", places(faults), needed.unwrap_or_default())
+            }
+            Remedy::MendStorage { faults } => {
+                format!("Repair or replace the storage behind {}. `millctl doctor` names the fault.", places(faults))
+            }
+            Remedy::SpeedUpWrites { faults } => {
+                format!("Speed up the writes of {}: blocks leave memory before they are stored.", nodes(faults))
+            }
+            Remedy::SurviveNodes { faults } => {
+                format!(
+                    "Add shared storage (--kv-shared), so that histories outlive a node. They were lost with {}.",
+                    nodes(faults)
+                )
+            }
+        }
+    }
+
+    fn growth_sentence(&self, place: Place, bytes: u64, added_bytes: u64) -> String {
+        let (size, added) = (ByteSize(bytes), ByteSize(added_bytes));
+        match place {
+            Place::Memory => format!("Or raise each node's KV pool to {size}. That adds {added} of memory."),
+            _ if !self.full_file_systems.is_empty() => {
+                let nodes = listed(&self.full_file_systems);
+                format!(
+                    "Make room for {size} on the file system of {nodes}, and let the tier's size allow that. That adds {added}."
+                )
+            }
+            Place::Disk => format!("Give each node a disk tier of {size} (--kv-disk-size). That adds {added}."),
+            _ => format!("Raise --kv-shared-size to {size}. That adds {added}."),
+        }
+    }
+
+    /// `None` for an action whose cost the prices do not give.
+    fn cost_per_month(&self, remedy: &Remedy) -> Option<f64> {
+        match remedy {
+            Remedy::KeepPrefix { .. } => self.prices.gpu_hour.map(|_| 0.0),
+            Remedy::Grow { place: Place::Memory, added_bytes, .. } => {
+                Some(self.prices.memory_gib_month? * *added_bytes as f64 / GIB)
+            }
+            Remedy::Grow { added_bytes, .. } => Some(self.prices.disk_gib_month? * *added_bytes as f64 / GIB),
+            _ => None,
+        }
+    }
+
+    /// The price of so much of a node's time.
+    fn price_of(&self, node_us: f64) -> Option<f64> {
+        Some(self.prices.gpu_hour? * self.gpus_per_node * node_us / HOUR_US)
+    }
+
+    fn per_month(&self, in_period: f64) -> f64 {
+        in_period * MONTH_MS / self.period_ms.max(1) as f64
+    }
+}
+
+fn change_sentence(change: &ChangeCount) -> String {
+    let ChangeCount { requests, same_tokens, .. } = change;
+    match change.part {
+        Part::Tools if change.is_reordered => format!("Send the tools in one fixed order. It differed in {requests} requests."),
+        Part::Tools => format!("Keep the tools the same between requests. They changed in {requests} requests."),
+        Part::Settings => {
+            format!("Keep the chat template's settings the same in a conversation. They changed in {requests} requests.")
+        }
+        Part::Tokens if change.is_chat => {
+            format!("Have the chat template keep earlier turns as they were, with their reasoning. It rewrote {requests} prompts.")
+        }
+        part => format!(
+            "Move what changes in {}, such as a time or an id, to the end of the prompt. It comes after the first {same_tokens} tokens, \
+             in {requests} requests.",
+            part_name(part)
+        ),
+    }
+}
+
+fn rate(bytes_per_s: u64) -> String {
+    format!("{}/s", ByteSize(bytes_per_s).display().si())
+}
+
+fn distinct(names: impl Iterator<Item = String>) -> Vec<String> {
+    let mut distinct = Vec::new();
+    for name in names {
+        if !distinct.contains(&name) {
+            distinct.push(name);
+        }
+    }
+    distinct
+}
+
+pub(super) fn listed(names: &[String]) -> String {
+    match names {
+        [] => "the nodes".to_owned(),
+        [only] => only.clone(),
+        [first @ .., last] if names.len() <= NAMES_MAX => format!("{} and {last}", first.join(", ")),
+        _ => format!("{} and {} more", names[..NAMES_MAX].join(", "), names.len() - NAMES_MAX),
+    }
+}

@@ -1,0 +1,90 @@
+//! Forecasts and advice for one node with an exact LRU cache.
+
+use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+use millrace_core::message::{CacheUse, StoreLoad, TierLoad};
+
+use super::*;
+
+const LAYOUT: KvLayout =
+    KvLayout { layers: 2, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 4, block_tokens: BLOCK, dtype: KvDtype::F32 };
+const RECORD_BYTES: u64 = 4096;
+
+/// A node whose disk is configured for `configured` blocks, and whose file system holds `real`.
+fn disk_of(configured: u64, real: u64) -> Capacity {
+    let mut disk = StoreLoad::default();
+    disk.up = true;
+    disk.blocks = real;
+    disk.bytes = real * RECORD_BYTES;
+    disk.bytes_max = configured * RECORD_BYTES;
+    let mut tiers = TierLoad::default();
+    tiers.disk = Some(disk);
+    let mut cache = CacheUse::default();
+    cache.load.capacity_blocks = real;
+    Capacity::new(vec![NodeCapacity::new(HERE, 100, &LAYOUT, (&tiers, Some(&cache)))], LAYOUT, 1.0)
+}
+
+fn forecast(history: &History, capacity: &Capacity) -> Forecast {
+    Forecast::new(history.curve("m").unwrap().since(0), capacity).unwrap()
+}
+
+fn advice(history: &History, tally: &Tally, capacity: &Capacity) -> Vec<Action> {
+    Findings::new(tally, &BTreeMap::new()).of_cluster(capacity, Some(&forecast(history, capacity))).advice()
+}
+
+#[test]
+fn the_advised_disk_gains_what_was_promised_and_then_nothing_is_advised() {
+    let chats = sessions();
+    let (history, before) = run_in_lru(&chats, 800);
+    // A full file system changes only the wording.
+    for capacity in [disk_of(800, 800), disk_of(1 << 20, 800)] {
+        assert_eq!(forecast(&history, &capacity).doubts(), []);
+        let [Action { remedy: Remedy::Grow { place: Place::Disk, bytes, added_bytes }, gain }] =
+            advice(&history, &before, &capacity)[..]
+        else {
+            panic!("one action is expected");
+        };
+        assert_eq!(bytes - added_bytes, 800 * RECORD_BYTES);
+        let after = run_in_lru(&chats, (bytes / RECORD_BYTES) as usize).1;
+        assert!(gain > 0.1 && (hit_rate(&after) - hit_rate(&before) - gain).abs() < 0.01, "{gain}");
+    }
+    assert_eq!((disk_of(800, 800).limited_nodes(), disk_of(1 << 20, 800).limited_nodes()), (vec![], vec![HERE]));
+    let (history, roomy) = run_in_lru(&chats, 20_000);
+    assert_eq!(advice(&history, &roomy, &disk_of(20_000, 20_000)), []);
+}
+
+#[test]
+fn a_node_without_a_disk_can_get_one_or_more_memory() {
+    let (history, tally) = run_in_lru(&sessions(), 800);
+    let capacity = Capacity::new(vec![NodeCapacity::new(HERE, 800, &LAYOUT, (&TierLoad::default(), None))], LAYOUT, 1.0);
+    let place = |action: &Action| if let Remedy::Grow { place, .. } = action.remedy { Some(place) } else { None };
+    assert_eq!(Vec::from_iter(advice(&history, &tally, &capacity).iter().map(place)), [Some(Place::Disk), Some(Place::Memory)]);
+}
+
+#[test]
+fn a_cache_that_acts_a_little_smaller_is_fitted_and_one_far_off_is_doubted() {
+    let chats = sessions();
+    let (history, tally) = run_in_lru(&chats, 800);
+    let fitted = forecast(&history, &disk_of(1100, 1100));
+    assert!((fitted.hit_rate(1.0) - hit_rate(&tally)).abs() < 0.01);
+    assert!((fitted.hit_rate(2.0) - hit_rate(&run_in_lru(&chats, 1600).1)).abs() < 0.02);
+    assert!(matches!(forecast(&history, &disk_of(8000, 8000)).doubts()[..], [Doubt::FarFromMeasured { .. }]));
+    let few = run_in_lru(&chats[..10], 800).0;
+    assert_eq!(forecast(&few, &disk_of(800, 800)).doubts(), [Doubt::FewRequests { requests: 10 }]);
+}
+
+#[test]
+fn one_edit_gets_no_advice_and_a_habit_does() {
+    let mut history = History::default();
+    let mut tally = Tally::default();
+    for request in 1..=4 {
+        assert_eq!(Findings::new(&tally, &BTreeMap::new()).advice(), []);
+        let chat = Chat { system: [text(request, 9), text(9, 770)].concat(), ..Chat::of(&[request + 20]) };
+        tally += &Tally::of(944, &chat.run(&mut history), &[], None);
+    }
+    let tenants = BTreeMap::from([("acme".to_owned(), tally.clone()), ("other".to_owned(), Tally::default())]);
+    let [Action { remedy: Remedy::KeepPrefix { tenant, change }, gain }] = &Findings::new(&tally, &tenants).advice()[..] else {
+        panic!("one action is expected");
+    };
+    assert_eq!((tenant.as_deref(), change.part, change.requests), (Some("acme"), Part::System, 3));
+    assert!((gain - 3.0 * 768.0 / (4.0 * 944.0)).abs() < 0.015, "{gain}");
+}

@@ -1,0 +1,86 @@
+//! Only tokens that an earlier prompt had count as changed, and all of those do.
+
+use super::*;
+
+fn second(first: &Chat, second: &Chat) -> Explanation {
+    let mut history = History::default();
+    first.run(&mut history);
+    second.run(&mut history)
+}
+
+/// Checks that the changed tokens are the `shared` ones, less at most `slack`.
+#[track_caller]
+fn assert_changed(explanation: &Explanation, part: Part, shared: u32, slack: u32) {
+    assert_eq!(explanation.change.map(|change| change.part), Some(part), "{}", told(explanation));
+    assert!((shared - slack..=shared + 1).contains(&explanation.tokens_of(Cause::Changed)), "{} of {shared}", told(explanation));
+}
+
+#[test]
+fn an_edit_has_its_part_and_costs_only_what_follows_it() {
+    let first = Chat::of(&[1, 2, 3]);
+    assert_changed(&second(&first, &Chat { system: text(5, 160), ..Chat::of(&[1, 2, 3, 4]) }), Part::System, 480, 16);
+    assert_changed(&second(&first, &Chat { salt: "s", ..first.clone() }), Part::Salt, 640, 0);
+    assert_changed(&second(&first, &Chat::of(&[2, 3, 4, 5]).hitting(160)), Part::Message(0), 320, 16);
+    let edited = second(&first, &Chat::of(&[1, 8, 3, 4]).hitting(320));
+    assert_changed(&edited, Part::Message(1), 160, 16);
+    assert_eq!(edited.change.unwrap().same_tokens, 320);
+}
+
+#[test]
+fn another_question_is_no_change() {
+    assert_eq!(told(&second(&Chat::of(&[1, 2, 3]), &Chat::of(&[1, 2, 9]).hitting(480))), "new 165");
+    assert_eq!(told(&second(&Chat::of(&[1, 2, 3]), &Chat::of(&[7]).hitting(160))), "new 165");
+    let greeting = |system: u32| Chat { system: text(system, 300), messages: vec![text(1, 40)], ..Chat::of(&[]) };
+    assert_eq!(told(&second(&greeting(5), &greeting(6))), "new 345");
+}
+
+#[test]
+fn a_file_that_another_conversation_has_read_is_no_change() {
+    let mut history = History::default();
+    Chat::of(&[1, 2, 50, 51, 52]).run(&mut history);
+    Chat::of(&[7]).hitting(160).run(&mut history);
+    assert_eq!(told(&Chat::of(&[7, 8, 50, 51, 52]).hitting(320).run(&mut history)), "new 645");
+}
+
+#[test]
+fn text_behind_a_changing_start_is_found_at_any_length_and_place() {
+    for (seed, (before, shared)) in
+        [(0, 770), (0, 100_000), (15_008, 85_000), (480, 3_000)].into_iter().cycle().take(12).enumerate()
+    {
+        let seed = 100 * seed as u32;
+        let chat = |request: u32| {
+            let system = [text(seed + 10, before), text(seed + request, 3 + 9 * request), text(seed + 11, shared)].concat();
+            Chat { system, ..Chat::of(&[seed + 20 + request]) }
+        };
+        let explanation = second(&chat(1), &chat(2).hitting(before));
+        assert_changed(&explanation, Part::System, shared, 16.max((before + shared) / 50));
+        assert_eq!(explanation.change.unwrap().same_tokens, before);
+    }
+}
+
+#[test]
+fn text_that_repeats_one_sentence_is_found_too() {
+    let chat = |request: u32| Chat { system: [text(request, 9), text(9, 7).repeat(110)].concat(), ..Chat::of(&[request + 20]) };
+    assert_changed(&second(&chat(1), &chat(2)), Part::System, 770, 16);
+}
+
+#[test]
+fn text_is_never_compared_across_tenants_or_salts() {
+    let chat = |request: u32| Chat { system: [text(request, 9), text(9, 770)].concat(), ..Chat::of(&[request + 20]) };
+    assert_eq!(told(&second(&chat(1), &Chat { tenant: 1, ..chat(2) })), "new 944");
+    assert_eq!(told(&second(&chat(1), &Chat { salt: "s", ..chat(2) })), "new 944");
+}
+
+#[test]
+fn a_turn_of_a_long_history_has_few_anchors() {
+    let mut history = History::default();
+    let chat = Chat { system: text(0, 100_000), ..Chat::of(&[1]) };
+    let anchors = |history: &mut History| {
+        let (spec, mut summary, _) = chat.read();
+        summary.find_anchors(&spec, history.start(0, &summary));
+        summary.anchors.keys(0).count()
+    };
+    assert!((800..1400).contains(&anchors(&mut history)));
+    chat.run(&mut history);
+    assert!(anchors(&mut history) < 12);
+}

@@ -1,0 +1,239 @@
+//! The cluster's own causes of a miss are stated truly. The request that misses goes through another gateway than the one before.
+
+use coordinator::ctl::ask::Asker;
+use coordinator::ctl::cluster_file::ClusterFile;
+
+use super::damage::second_run;
+use super::rig::{Rig, build_shim, history};
+use super::*;
+use crate::fixtures::files;
+
+const FIRST: &str = "decode-1";
+const SECOND: &str = "decode-2";
+const GATEWAYS: usize = 3;
+const RUN_TOKENS: u64 = 128 * 16;
+
+/// Waits until each gateway of the cluster in `dir` has so many prompts in its history.
+pub async fn until_all_gateways_know(dir: &Path, prompts: usize) {
+    for index in 0..ClusterFile::load(dir).unwrap().coordinators.len() {
+        let mut asker = asker_of(dir, index);
+        eventually("a gateway has heard of every prompt", WAIT_MAX, async || {
+            let page = asker.ask(&json!({"q": "prompt_history", "cursor": u64::MAX})).await.map_err(|error| error.to_string())?;
+            if page["cursor"].as_u64() >= Some(prompts as u64) { Ok(()) } else { Err(page.to_string()) }
+        })
+        .await;
+    }
+}
+
+fn asker_of(dir: &Path, index: usize) -> Asker {
+    let mut file = ClusterFile::load(dir).unwrap();
+    file.coordinators = vec![file.coordinators.swap_remove(index)];
+    Asker::new(dir, &file).unwrap()
+}
+
+/// A cluster with three gateways, which take turns.
+struct Scene {
+    rig: Rig,
+    prompts: usize,
+}
+
+impl Scene {
+    async fn with(nodes: &[(&str, &str)]) -> Self {
+        let mut rig = Rig::mock_with_gateways(GATEWAYS).await;
+        for (name, flags) in nodes {
+            rig.add(name, flags).await;
+        }
+        Self { rig, prompts: 0 }
+    }
+
+    /// The explanation of a prompt that runs wherever the router puts it.
+    async fn ask(&mut self, tokens: &[u32]) -> Value {
+        self.rig.gateway = self.prompts % GATEWAYS;
+        let answer = self.rig.ask(tokens).await;
+        self.prompts += 1;
+        until_all_gateways_know(&self.rig.path(""), self.prompts).await;
+        answer.timings["cache_miss"].clone()
+    }
+
+    async fn ask_on(&mut self, node: &str, tokens: &[u32]) -> Value {
+        self.rig.steer_to(node).await;
+        self.ask(tokens).await
+    }
+
+    async fn report(&self) -> Value {
+        self.rig.ctl("cache report").await["models"][0].take()
+    }
+}
+
+/// Checks that all tokens but the prompt's last have one cause, on one node.
+#[track_caller]
+fn assert_cause(miss: &Value, cause: &str, node: &str, tokens: u64) {
+    assert_eq!((&miss["cause"], &miss["tokens"]), (&json!(cause), &json!({cause: tokens, "new": 1})), "{miss}");
+    assert_eq!(miss["reasons"][0]["node"], node, "{miss}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_disk_is_named_with_its_rate_on_its_own_node_and_from_another() {
+    let flags = "--checksum-engine 50 --kv-blocks 750";
+    let mut scene = Scene::with(&[(FIRST, &format!("{flags} --kv-disk disk")), (SECOND, flags)]).await;
+    let histories = [1, 2].map(|number| history(number, 4800));
+    for tokens in &histories {
+        scene.ask_on(FIRST, tokens).await;
+    }
+    scene.rig.stop(FIRST).await;
+    // To read a history would take 10 minutes.
+    scene.rig.add(FIRST, &format!("{flags} --kv-disk disk --kv-read-rate 2KB")).await;
+    for (node, tokens) in [FIRST, SECOND].into_iter().zip(&histories) {
+        let miss = scene.ask_on(node, tokens).await;
+        assert_cause(&miss, "slow_storage", FIRST, 4800);
+        assert_eq!((&miss["reasons"][0]["tier"], &miss["reasons"][0]["read_bytes_per_s"]), (&json!("disk"), &json!(2000)));
+        assert!(miss["explanation"].as_str().unwrap().contains("the disk tier of decode-1, which reads only 2.0 kB/s"), "{miss}");
+    }
+    let report = scene.report().await;
+    assert_eq!(
+        (&report["advice"][0]["action"], &report["advice"][0]["nodes"]),
+        (&json!("speed_up_reads"), &json!([FIRST])),
+        "{report}"
+    );
+    assert_eq!(report["advice"].as_array().unwrap().len(), 1, "a larger cache would not help: {report}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_file_is_no_eviction_and_neither_is_a_load() {
+    let flags = "--checksum-engine 500 --kv-blocks 2000";
+    let mut scene = Scene::with(&[(FIRST, &format!("{flags} --kv-write-delay 30 --kv-disk store")), (SECOND, flags)]).await;
+    for (number, (asker, is_stopped)) in [(FIRST, false), (SECOND, false), (FIRST, true)].into_iter().enumerate() {
+        let tokens = history(number, 3 * RUN_TOKENS as usize);
+        let earlier = files(&scene.rig.path("store"));
+        scene.ask_on(FIRST, &tokens).await;
+        scene.rig.stop(FIRST).await;
+        let run = second_run(files(&scene.rig.path("store")).into_iter().filter(|file| !earlier.contains(file)));
+        if !is_stopped {
+            scene.rig.start(FIRST).await;
+        }
+        fs::remove_file(&run.file).unwrap();
+        if is_stopped {
+            scene.rig.start(FIRST).await;
+        }
+        assert_cause(&scene.ask_on(asker, &tokens).await, "damaged", FIRST, RUN_TOKENS);
+    }
+    let report = scene.report().await;
+    assert_eq!(
+        (&report["advice"][0]["action"], &report["missed_tokens"]["evicted"]),
+        (&json!("mend_storage"), &json!(0)),
+        "{report}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_holder_is_lost_before_its_lease_ends_and_after_its_restart() {
+    let flags = "--checksum-engine 0 --kv-blocks 4000";
+    let mut scene = Scene::with(&[(FIRST, &format!("{flags} --kv-write-delay 300 --kv-disk disk")), (SECOND, flags)]).await;
+    let histories = [1, 2, 3].map(|number| history(number, 1600));
+    for tokens in &histories {
+        scene.ask_on(FIRST, tokens).await;
+    }
+    scene.rig.steer_to(SECOND).await;
+    scene.rig.kill(FIRST).await;
+    assert_cause(&scene.ask(&histories[0]).await, "node_lost", FIRST, 1600);
+    scene.rig.until(&format!("nodes show {FIRST}"), |node| node["state"] == "dead").await;
+    assert_cause(&scene.ask(&histories[1]).await, "node_lost", FIRST, 1600);
+    scene.rig.start(FIRST).await;
+    assert_cause(&scene.ask_on(FIRST, &histories[2]).await, "node_lost", FIRST, 1600);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_is_a_cause_of_its_own_in_every_tier() {
+    for storage in ["", "--kv-disk kv", "--kv-shared kv"] {
+        let mut scene = Scene::with(&[(FIRST, &format!("--checksum-engine 0 --kv-blocks 200 {storage}"))]).await;
+        let histories = [1, 2].map(|number| history(number, if storage.is_empty() { 1024 } else { 3072 }));
+        for tokens in &histories {
+            scene.ask(tokens).await;
+        }
+        scene.rig.ctl("cache evict --tenant default").await;
+        scene.rig.until("cache stat", |stat| stat["blocks"] == 0).await;
+        for tokens in &histories {
+            let miss = scene.ask(tokens).await;
+            assert_eq!(miss["tokens"], json!({"deleted": tokens.len() - 1, "new": 1}), "{storage}: {miss}");
+        }
+        assert_eq!(scene.report().await["advice"], json!([]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_history_that_a_hanging_disk_never_got_is_not_called_evicted() {
+    let mut scene = Scene::with(&[]).await;
+    let shim = build_shim("bad_disk", &scene.rig.path(""));
+    scene.rig.env.push(("LD_PRELOAD", shim.display().to_string()));
+    scene.rig.env.push(("TEST_WRITE_BYTES_PER_S", "10".into()));
+    scene.rig.add(FIRST, "--checksum-engine 0 --kv-blocks 200 --kv-disk kv").await;
+    let histories = [1, 2].map(|number| history(number, 3072));
+    for tokens in &histories {
+        scene.ask(tokens).await;
+    }
+    scene.rig.until("cache stat", |stat| stat["nodes"][0]["disk"]["up"] == false).await;
+    let miss = scene.ask(&histories[0]).await;
+    let lost = ["unwritten", "storage_down"].map(|cause| miss["tokens"][cause].as_u64().unwrap_or(0));
+    assert!(lost[0] + lost[1] >= 2800 && miss["tokens"]["evicted"].is_null(), "{miss}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_system_prompt_that_another_node_is_computing_is_in_flight() {
+    // The first prompt takes one step of 8 s, so no block of it can be fetched before its end.
+    let flags = "--checksum-engine 2000 --kv-blocks 750 --step-tokens 8192 --prompt-step-ms 0";
+    let mut scene = Scene::with(&[(FIRST, flags), (SECOND, flags)]).await;
+    let system = prompt(1, 4096);
+    scene.rig.steer_to(FIRST).await;
+    let first = scene.rig.stream(&[&system[..], &prompt(2, 8)].concat(), 1, None).collect(Answer::default());
+    scene.rig.gateway = 1;
+    let second = async {
+        scene.rig.until_metric(FIRST, "queued_tokens", |tokens| tokens > 0).await;
+        scene.rig.ctl(&format!("nodes uncordon {SECOND}")).await;
+        scene.rig.ctl(&format!("nodes cordon {FIRST}")).await;
+        scene.rig.ask(&[&system[..], &prompt(3, 1000)].concat()).await
+    };
+    let (first, second) = tokio::join!(first, second);
+    assert_eq!(first.timings["cache_miss"]["tokens"], json!({"new": 4104}));
+    assert_eq!(second.timings["cache_miss"]["tokens"], json!({"in_flight": 4096, "new": 1000}), "{}", second.timings);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_gateway_explains_and_predicts_as_the_others_do() {
+    let mut scene = Scene::with(&[(FIRST, "--checksum-engine 0 --kv-blocks 200")]).await;
+    let histories = [1, 2, 3].map(|number| history(number, 3072));
+    for number in [0, 0, 1, 1, 2, 0, 2] {
+        scene.ask(&histories[number]).await;
+    }
+    let curve = scene.report().await["curve"].take();
+    for gateway in 0..GATEWAYS {
+        scene.rig.gateway = gateway;
+        scene.rig.restart_coordinator().await;
+        until_all_gateways_know(&scene.rig.path(""), scene.prompts).await;
+    }
+    scene.rig.steer_to(FIRST).await;
+    for gateway in 0..GATEWAYS {
+        let mut asker = asker_of(&scene.rig.path(""), gateway);
+        eventually("the gateway has the node's size", WAIT_MAX, async || {
+            let report = asker.ask(&json!({"q": "cache_report"})).await.unwrap();
+            if report["models"][0]["curve"] == curve { Ok(()) } else { Err(format!("{report} for {curve}")) }
+        })
+        .await;
+    }
+    let miss = scene.ask(&histories[1]).await;
+    assert_cause(&miss, "evicted", FIRST, 3072);
+    assert_eq!(miss["evicted"]["tier"], "memory");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_that_has_lost_its_history_says_that_it_cannot_know() {
+    let mut rig = Rig::mock().await;
+    rig.add(FIRST, "--checksum-engine 0 --kv-blocks 200").await;
+    let tokens = history(1, 1600);
+    rig.ask(&tokens).await;
+    rig.stop(FIRST).await;
+    rig.restart_coordinator().await;
+    rig.start(FIRST).await;
+    assert_eq!(rig.ask(&tokens).await.timings["cache_miss"]["tokens"], json!({"unknown": 1600, "new": 1}));
+    let next = [tokens, prompt(2, 160)].concat();
+    assert_eq!(rig.ask(&next).await.timings["cache_miss"]["tokens"], json!({"new": 161}));
+}
