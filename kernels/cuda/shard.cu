@@ -79,3 +79,14 @@ extern "C" __global__ void load_layer(u8 *cells, u64 page_bytes, const u8 *host,
         copy_run(cells + block[1] * page_bytes + run[1], host + block[0] * host_slot_bytes + run[0], run[2]);
     }
 }
+
+// One layer of the `count` slots in `list`, which are of one kind. `runs` are the layer's.
+extern "C" __global__ void load_layer_runs(Slots slots, const u32 *list, u32 count, u32 windowed, const u8 *host, u64 page_bytes,
+                                           const Run *runs, u32 run_count) {
+    for (u64 item = blockIdx.x; item < (u64)count * run_count; item += gridDim.x) {
+        Run run = runs[item % run_count];
+        if (run.windowed != windowed) continue;
+        u32 slot = list[item / run_count];
+        copy_run(slots.cells + slot * slots.slot_bytes + run.device, host + on_host(slots, slot, run, page_bytes), run.bytes);
+    }
+}

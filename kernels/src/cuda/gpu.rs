@@ -194,6 +194,7 @@ struct Functions {
     spill_runs: CudaFunction,
     load_runs: CudaFunction,
     load_layer: CudaFunction,
+    load_layer_runs: CudaFunction,
     /// `attend` and `merge`, for shapes that they are for.
     attention: Option<(CudaFunction, CudaFunction)>,
 }
@@ -490,6 +491,7 @@ impl Functions {
             spill_runs: function(&module, "spill_runs")?,
             load_runs: function(&module, "load_runs")?,
             load_layer: function(&module, "load_layer")?,
+            load_layer_runs: function(&module, "load_layer_runs")?,
             attention: attention.transpose()?,
         })
     }

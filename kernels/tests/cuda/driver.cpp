@@ -4,6 +4,7 @@
 // MOCK_DRIVER_FAULT plants a fault: launches of kernels whose names begin with its value succeed and do nothing.
 // With `graphs`, that is attention in the padded steps of CUDA graphs. faults.h has subtler ones. With `illegal-KERNEL`, that kernel
 // touches an illegal address, and every later call fails. A test in the same process writes its fault to FAULT_FILE instead.
+// `late-uploads` is no fault: uploads by layer run only when somebody waits for them.
 
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -48,6 +49,7 @@ static Result chosen() { return is_lost ? ILLEGAL_ADDRESS : current == &context 
 struct Stream {
     std::deque<std::function<void()>> work;
     size_t done = 0;
+    bool is_deferred = false;
 };
 // The point of a stream after `count` pieces of work.
 struct Event {
@@ -74,7 +76,7 @@ static Event end_of(Stream *stream) {
 }
 static void submit(Stream *stream, std::function<void()> work) {
     end_of(stream).stream->work.push_back(work);
-    if (!deferred) end_of(stream).wait();
+    if (!deferred && !end_of(stream).stream->is_deferred) end_of(stream).wait();
 }
 // The default stream comes last, so that a side stream that should have waited for it is found out.
 static void run_all() {
@@ -158,6 +160,7 @@ Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, un
     std::string fault = planted();
     if (fault == "illegal-" + function->name || (is_padded && fault == "illegal-graphs")) return is_lost = true, OK;
     if (is_lost || (!fault.empty() && function->name.rfind(fault, 0) == 0) || (is_padded && fault == "graphs")) return chosen();
+    if (fault == "late-uploads" && function->name.rfind("load_layer", 0) == 0) stream->is_deferred = true;
     Tampered tampered(fault, function->name, y, z, args);
     launching = stream;
     bool known = function->module->run(function->name.c_str(), {x, y, z, threads, 0}, args);

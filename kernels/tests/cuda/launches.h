@@ -58,6 +58,7 @@ extern "C" bool run(const char *name, Launch how, void **args) {
     KERNEL(spill_runs)
     KERNEL(load_runs)
     KERNEL(load_layer)
+    KERNEL(load_layer_runs)
 #endif
 #ifdef ATTEND
     if (strncmp(name, "attend", 6) == 0) return launch(how, ATTEND, args);

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use millrace_kernels::KvSlab;
-use millrace_kernels::cuda::{CellRun, Gpu, GpuError, Pool, Shard, ShardLayer};
+use millrace_kernels::cuda::{CellRun, Gpu, GpuError, Pool, Shard, ShardLayer, WindowPool};
 
 use super::{LAYERS, SHAPE, on, room};
 
@@ -76,4 +76,46 @@ pub fn check() {
     let refused = Gpu::open_shard(0, pool, &slab, &shard(1, [runs(0), outside]));
     assert!(matches!(refused, Err(GpuError::Shape { what: "end of a run on the host", .. })));
     assert!(matches!(Gpu::open_shard(0, pool, &slab, &shard(3, [runs(0), runs(1)])), Err(GpuError::Shape { what: "layers", .. })));
+    slots_of_both_kinds_are_uploaded_by_layer();
+}
+
+/// Layer 0 is windowed, and the slab is paged. The streams run only what somebody waits for, as `uploads` has left them.
+fn slots_of_both_kinds_are_uploaded_by_layer() {
+    let bytes = SHAPE.cell_bytes();
+    let slab = KvSlab::paged(bytes, LAYERS, 2, 6).unwrap();
+    for (host_slot, layer, filling) in [(5, 1, 51), (3, 1, 31), (3, 0, 30)] {
+        slab.set_mapped(host_slot, layer, true);
+        slab.write(host_slot, layer).fill(filling);
+    }
+    let [mut full, mut windows] = [(); 2].map(|()| vec![0u128; 2 * bytes / 16]);
+    let layer = |at: usize| ShardLayer::new(Some((SHAPE.into(), 0)), vec![CellRun::new(0, at, 0..bytes)]).windowed(at == 0);
+    let shard = Shard::new(bytes, 0..LAYERS, vec![layer(0), layer(1)]);
+    let shard = shard.with_windows(WindowPool::new(room(&mut windows), bytes, vec![0]));
+    let mut gpu = Gpu::open_shard(0, Pool { cells: room(&mut full), layers: LAYERS, slots: 2 }, &slab, &shard).unwrap();
+    gpu.allow_slot_layer_uploads().unwrap();
+    for (slot, host_slot) in [(0, 5), (1, 3), (3, 3)] {
+        gpu.assign(slot, host_slot).unwrap();
+    }
+    let fillings = |gpu: &Gpu, layer: usize| [0, 1].map(|slot| seen(gpu, slot, layer)[bytes - 1]);
+
+    gpu.set_layer_slots(&[3, 1, 0]).unwrap();
+    gpu.upload_layer(0).unwrap();
+    gpu.upload_layer(1).unwrap();
+    assert_eq!(fillings(&gpu, 0), [0, 0], "without an event, the streams have no order");
+    gpu.order_after_layer().unwrap();
+    assert_eq!([fillings(&gpu, 0), fillings(&gpu, 1)], [[0, 30], [0, 0]]);
+    gpu.order_after_layer().unwrap();
+    assert_eq!(fillings(&gpu, 1), [51, 31]);
+
+    let (table, mut early) = ([0], vec![0u128; bytes / 16]);
+    gpu.gather(1, on(&table), SHAPE.block_tokens, room(&mut early)).unwrap();
+    gpu.assign(0, 3).unwrap();
+    gpu.set_layer_slots(&[0]).unwrap();
+    gpu.upload_layer(1).unwrap();
+    // This waits for the upload alone, so the reader has run only if the upload waited for it.
+    gpu.set_layer_slots(&[]).unwrap();
+    assert_eq!((early[0] as u8, fillings(&gpu, 1)), (51, [31, 31]));
+
+    assert!(gpu.set_layer_slots(&[4]).is_err() && gpu.set_layer_slots(&[0, 0, 0]).is_err());
+    assert!(gpu.set_layer_blocks(&[], false).is_err());
 }

@@ -1,14 +1,17 @@
 //! Uploads of many blocks one layer at a time, beside the layer before.
 //!
-//! All layers of a slot have one size here, so the pool is also an array of *pages*. A block is given the page of its first layer, and
-//! layer `l` goes `l` pages further. Two events order each upload: it starts after all that was launched before it, which may read the
-//! pages that it overwrites, and the layer's attention waits for its end.
+//! Two events order each upload: it starts after all that was launched before it, which may read the memory that it overwrites, and the
+//! layer's first reader waits for its end.
+//!
+//! Where all layers of a slot have one size, the pool is also an array of *pages*. A block is given the page of its first layer, and
+//! layer `l` goes `l` pages further. Any other [`Shard`](super::Shard) uploads the slots that were [assigned](Gpu::assign), run by run.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use cudarc::driver::{CudaEvent, CudaStream, PushKernelArg};
 
+use super::shard::SlotList;
 use super::upload::below;
 use super::{Functions, Gpu, GpuError, Numbers, Pool, ShardLayer, config, doing};
 use crate::slab::{CELL_ALIGN, KvSlab};
@@ -36,17 +39,30 @@ impl LayerBlock {
 
 pub(super) struct LayerUploads {
     stream: Arc<CudaStream>,
-    /// As `load_layer` reads them, and the index of each layer's first.
+    targets: Targets,
+    /// Whether the stream may have work.
+    is_busy: bool,
+    /// Of the uploads that nothing waits for yet, oldest first.
+    ends: VecDeque<CudaEvent>,
+    /// Whether block tables name pages instead of slots.
+    tables_name_pages: bool,
+}
+
+/// Where the uploads go.
+enum Targets {
+    Pages(PageList),
+    Slots(SlotList),
+}
+
+/// The tables of `load_layer`.
+struct PageList {
+    /// The runs of all layers, and the index of each layer's first.
     runs: Numbers<[u64; 3]>,
     starts: Vec<usize>,
     blocks: Numbers<[u32; 2]>,
     count: usize,
     host_slots: usize,
     host_slot_bytes: u64,
-    /// Of the uploads that nothing waits for yet, oldest first.
-    ends: VecDeque<CudaEvent>,
-    /// Whether block tables name pages instead of slots.
-    pub(super) tables_name_pages: bool,
 }
 
 impl Gpu {
@@ -72,18 +88,24 @@ impl Gpu {
         let context = self.compute.context();
         let mut runs = Numbers::zeroed(all.len(), context)?;
         runs.copy_from_slice(&all);
-        self.layer_uploads = Some(LayerUploads {
-            stream: doing("making a stream", context.new_stream())?,
+        let pages = PageList {
             runs,
             starts,
             blocks: Numbers::zeroed(blocks_max, context)?,
             count: 0,
             host_slots: slab.slots(),
             host_slot_bytes: (slab.layers() * host_page_bytes) as u64,
-            ends: VecDeque::new(),
-            tables_name_pages: false,
-        });
-        Ok(())
+        };
+        self.open_layer_uploads(Targets::Pages(pages))
+    }
+
+    /// Prepares uploads by layer to the slots of a [`Shard`](super::Shard), whose layers may differ and whose slab may be paged.
+    ///
+    /// # Errors
+    /// [`GpuError`] when the pool holds whole blocks, or the driver refuses.
+    pub fn allow_slot_layer_uploads(&mut self) -> Result<(), GpuError> {
+        let slots = SlotList::new(self.runs.as_ref().ok_or(NOT_ALLOWED)?, self.compute.context())?;
+        self.open_layer_uploads(Targets::Slots(slots))
     }
 
     /// Ends the uploads by layer so far, and names the blocks of the next. With `tables_name_pages`, [`Gpu::gather`] and
@@ -94,41 +116,50 @@ impl Gpu {
     pub fn set_layer_blocks(&mut self, blocks: &[LayerBlock], tables_name_pages: bool) -> Result<(), GpuError> {
         let Pool { slots, layers, .. } = self.pool;
         let own = self.layer_uploads.as_mut().ok_or(NOT_ALLOWED)?;
-        own.tables_name_pages = false;
-        if std::mem::take(&mut own.count) > 0 {
-            doing("waiting for uploads", own.stream.synchronize())?;
-        }
-        own.ends.clear();
-        below("blocks of an upload", blocks.len(), own.blocks.len() + 1)?;
-        for (block, numbers) in blocks.iter().zip(own.blocks.iter_mut()) {
-            below("slot of the host", block.host_slot, own.host_slots)?;
+        own.end()?;
+        let Targets::Pages(list) = &mut own.targets else { return Err(NOT_ALLOWED) };
+        list.count = 0;
+        below("blocks of an upload", blocks.len(), list.blocks.len() + 1)?;
+        for (block, numbers) in blocks.iter().zip(list.blocks.iter_mut()) {
+            below("slot of the host", block.host_slot, list.host_slots)?;
             below("page of the device", block.first_page + layers - 1, slots * layers)?;
             *numbers = [block.host_slot as u32, block.first_page as u32];
         }
-        (own.count, own.tables_name_pages) = (blocks.len(), tables_name_pages);
+        list.count = blocks.len();
+        own.tables_name_pages = tables_name_pages;
         Ok(())
     }
 
-    /// Starts to upload a layer of those blocks in one launch, after all that was launched so far. Nobody may write these pages of the
-    /// host until it has ended.
+    /// [`Gpu::set_layer_blocks`] after [`Gpu::allow_slot_layer_uploads`]. Window slots count after the others. None of `slots` may be
+    /// assigned again before the next call.
+    ///
+    /// # Errors
+    /// As [`Gpu::set_layer_blocks`].
+    pub fn set_layer_slots(&mut self, slots: &[usize]) -> Result<(), GpuError> {
+        let own = self.layer_uploads.as_mut().ok_or(NOT_ALLOWED)?;
+        own.end()?;
+        match (&mut own.targets, &self.runs) {
+            (Targets::Slots(list), Some(table)) => list.set(table, slots),
+            _ => Err(NOT_ALLOWED),
+        }
+    }
+
+    /// Starts to upload a layer of those blocks or slots, after all that was launched so far. The launches do not grow with their
+    /// number. Nobody may write these pages of the host until it has ended.
     ///
     /// # Errors
     /// As [`Gpu::set_layer_blocks`].
     pub fn upload_layer(&mut self, layer: usize) -> Result<(), GpuError> {
-        let (page_bytes, own) = (self.page_bytes() as u64, self.layer_uploads.as_mut().ok_or(NOT_ALLOWED)?);
-        below("layer", layer, own.starts.len() - 1)?;
+        self.layer_uploads.as_mut().ok_or(NOT_ALLOWED)?.is_busy = true;
+        below("layer", layer, self.pool.layers)?;
+        let own = self.layer_uploads.as_ref().ok_or(NOT_ALLOWED)?;
         doing("ordering streams", own.stream.join(&self.compute))?;
-        let (first, run_count) = (own.starts[layer], (own.starts[layer + 1] - own.starts[layer]) as u32);
-        let (runs, blocks, count) =
-            (own.runs.address() + (first * size_of::<[u64; 3]>()) as u64, own.blocks.address(), own.count as u32);
-        let mut launch = own.stream.launch_builder(&self.kinds[0].load_layer);
-        launch.arg(&self.pool.cells.address).arg(&page_bytes).arg(&self.mapped.address).arg(&own.host_slot_bytes);
-        launch.arg(&blocks).arg(&count).arg(&runs).arg(&run_count);
-        // SAFETY: the arguments are those of `load_layer` in shard.cu; runs and blocks were checked when they were set.
-        doing("uploading a layer", unsafe {
-            launch.launch(config([(own.count * run_count as usize).clamp(1, LOAD_BLOCKS), 1, 1]))
-        })?;
-        own.ends.push_back(doing("recording an event", own.stream.record_event(None))?);
+        match &own.targets {
+            Targets::Pages(list) => self.load_layer(list, layer, &own.stream)?,
+            Targets::Slots(list) => self.load_layer_runs(list, layer, &own.stream)?,
+        }
+        let end = doing("recording an event", own.stream.record_event(None))?;
+        self.layer_uploads.as_mut().ok_or(NOT_ALLOWED)?.ends.push_back(end);
         Ok(())
     }
 
@@ -150,6 +181,39 @@ impl Gpu {
 
     fn page_bytes(&self) -> usize {
         self.slot_bytes / self.pool.layers
+    }
+
+    fn open_layer_uploads(&mut self, targets: Targets) -> Result<(), GpuError> {
+        let stream = doing("making a stream", self.compute.context().new_stream())?;
+        self.layer_uploads =
+            Some(LayerUploads { stream, targets, is_busy: false, ends: VecDeque::new(), tables_name_pages: false });
+        Ok(())
+    }
+
+    fn load_layer(&self, list: &PageList, layer: usize, stream: &CudaStream) -> Result<(), GpuError> {
+        below("layer", layer, list.starts.len() - 1)?;
+        let first = list.starts[layer];
+        let runs = list.runs.address() + (first * size_of::<[u64; 3]>()) as u64;
+        let run_count = (list.starts[layer + 1] - first) as u32;
+        let (page_bytes, blocks, count) = (self.page_bytes() as u64, list.blocks.address(), list.count as u32);
+        let mut launch = stream.launch_builder(&self.kinds[0].load_layer);
+        launch.arg(&self.pool.cells.address).arg(&page_bytes).arg(&self.mapped.address).arg(&list.host_slot_bytes);
+        launch.arg(&blocks).arg(&count).arg(&runs).arg(&run_count);
+        let grid = config([(list.count * run_count as usize).clamp(1, LOAD_BLOCKS), 1, 1]);
+        // SAFETY: the arguments are those of `load_layer` in shard.cu; runs and blocks were checked when they were set.
+        doing("uploading a layer", unsafe { launch.launch(grid) }).map(drop)
+    }
+}
+
+impl LayerUploads {
+    /// Waits for the uploads so far, whose kernels read the targets.
+    fn end(&mut self) -> Result<(), GpuError> {
+        self.tables_name_pages = false;
+        if std::mem::take(&mut self.is_busy) {
+            doing("waiting for uploads", self.stream.synchronize())?;
+        }
+        self.ends.clear();
+        Ok(())
     }
 }
 

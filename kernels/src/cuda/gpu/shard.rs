@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use cudarc::driver::{CudaContext, CudaStream, DeviceRepr, PushKernelArg};
 
+use super::upload::below;
 use super::{Gpu, GpuError, LayerCells, Numbers, OnDevice, Pool, config, doing};
 use crate::attention::DecodeShape;
 use crate::cuda::CellShape;
@@ -25,6 +26,8 @@ const COPIES_ONLY: DecodeShape =
 
 /// `Run` of `shard.cu`.
 type Run = [u64; 8];
+/// The index of its field `windowed`.
+const RUN_KIND: usize = 7;
 
 /// `Slots` of `shard.cu`.
 #[derive(Clone, Copy)]
@@ -182,6 +185,34 @@ struct SlotKind {
     pages: Numbers<u32>,
 }
 
+/// Some slots of a [`RunTable`], in page-locked memory that the kernels read.
+pub(super) struct SlotList {
+    /// Full slots, then window slots. Each kind counts from 0.
+    slots: [Numbers<u32>; 2],
+    counts: [usize; 2],
+}
+
+impl SlotList {
+    /// An empty list with room for all slots.
+    pub(super) fn new(table: &RunTable, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
+        let slots = [Numbers::zeroed(table.kinds[0].count, context)?, Numbers::zeroed(table.kinds[1].count, context)?];
+        Ok(Self { slots, counts: [0; 2] })
+    }
+
+    /// No kernel may still read the list.
+    pub(super) fn set(&mut self, table: &RunTable, slots: &[usize]) -> Result<(), GpuError> {
+        self.counts = [0; 2];
+        for slot in slots {
+            let (kind, index) = table.find(*slot);
+            below("slot of the device", index, table.kinds[kind].count)?;
+            below("slots of an upload", self.counts[kind], table.kinds[kind].count)?;
+            self.slots[kind][self.counts[kind]] = index as u32;
+            self.counts[kind] += 1;
+        }
+        Ok(())
+    }
+}
+
 impl SlotKind {
     fn new(of: WindowPool, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
         let pages = Numbers::zeroed(of.slots * of.cells.len(), context)?;
@@ -277,8 +308,8 @@ impl Gpu {
     /// # Errors
     /// [`GpuError::Shape`] when either is out of range.
     pub fn pair(&mut self, slot: usize, window_slot: usize) -> Result<(), GpuError> {
-        super::upload::below("slot of the device", slot, self.pool.slots)?;
-        super::upload::below("window slot", window_slot, self.runs.as_ref().map_or(0, |table| table.kinds[1].count))?;
+        below("slot of the device", slot, self.pool.slots)?;
+        below("window slot", window_slot, self.runs.as_ref().map_or(0, |table| table.kinds[1].count))?;
         self.runs.iter_mut().for_each(|table| table.window_of[slot] = window_slot as u32);
         Ok(())
     }
@@ -299,6 +330,28 @@ impl Gpu {
         // SAFETY: the arguments are those of `spill_runs` in shard.cu; `open_shard` keeps runs within their cells, and the caller holds
         // the locks of those that are written.
         doing("spill", unsafe { launch.launch(grid) }).map(drop)
+    }
+
+    /// Launches the upload of a layer of the listed slots: one kernel for each kind of slot that has a part of the layer.
+    pub(super) fn load_layer_runs(&self, list: &SlotList, layer: usize, stream: &CudaStream) -> Result<(), GpuError> {
+        let table = self.runs.as_ref().expect("only a shard has a list of slots");
+        let (runs, run_count) = table.of(layer..layer + 1);
+        let own_runs = &table.runs[table.starts[layer]..table.starts[layer + 1]];
+        for (kind, &count) in list.counts.iter().enumerate() {
+            if count == 0 || own_runs.iter().all(|run| run[RUN_KIND] != kind as u64) {
+                continue;
+            }
+            let grid = config([(count * own_runs.len()).min(LOAD_BLOCKS), 1, 1]);
+            let slots = list.slots[kind].address();
+            let (count, windowed) = (count as u32, kind as u32);
+            let mut launch = stream.launch_builder(&self.kinds[0].load_layer_runs);
+            launch.arg(&table.kinds[kind].slots).arg(&slots).arg(&count).arg(&windowed).arg(&self.mapped.address);
+            launch.arg(&table.page_bytes).arg(&runs).arg(&run_count);
+            // SAFETY: the arguments are those of `load_layer_runs` in shard.cu; `SlotList::set` keeps slots within their pools, and
+            // `open_shard` runs within their cells.
+            doing("uploading a layer", unsafe { launch.launch(grid) })?;
+        }
+        Ok(())
     }
 
     /// Launches the upload of a slot.
