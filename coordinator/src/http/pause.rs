@@ -16,6 +16,7 @@ use millrace_control::models::Served;
 use millrace_control::pause::{Answered, Files, Outcome};
 use millrace_control::types::{RequestSpec, RequestStats, Timings};
 use millrace_core::ids::{RequestId, TokenId};
+use millrace_core::message::PromptImages;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -77,6 +78,7 @@ pub(super) struct Pause {
     /// The next question's request, without its prompt.
     next: RequestSpec,
     prompt: Vec<TokenId>,
+    prompt_images: PromptImages,
     is_marked: bool,
     tokens: Vec<TokenId>,
     answer: Answer,
@@ -142,6 +144,7 @@ impl Gateway {
             images: images.clone(),
             next,
             prompt: prompt.clone(),
+            prompt_images: generation.extras.options.images.clone(),
             is_marked: !generation.extras.options.retain.is_empty(),
             tokens: Vec::new(),
             answer: Answer::default(),
@@ -179,13 +182,28 @@ impl Pause {
     }
 
     fn prefill(self, timings: &Timings) {
-        let Self { gateway, api, client, served, body, images, mut next, prompt, is_marked, tokens, answer, kept: _kept } = self;
+        let Self {
+            gateway,
+            api,
+            client,
+            served,
+            body,
+            images,
+            mut next,
+            prompt,
+            prompt_images,
+            is_marked,
+            tokens,
+            answer,
+            kept: _kept,
+        } = self;
         let unbound = gateway.app.dispatcher.gateway();
         let Ok(rules) = unbound.bind(&served, None) else { return unbound.routing.pauses.count(Outcome::NoNode) };
         let Ok(mut body) = gateway.parse(&body) else { return rules.routing.pauses.count(Outcome::Busy) };
         images.describe(&mut body);
         let context = gateway.context(&client, &served);
-        let answered = Answered { prompt: &prompt, answer: &tokens, has_reasoning: answer.has_reasoning(), is_marked, timings };
+        let has_reasoning = answer.has_reasoning();
+        let answered = Answered { prompt: &prompt, images: &prompt_images, answer: &tokens, has_reasoning, is_marked, timings };
         let asked = Asked { api, context: &context, keeps_states: rules.keeps_states(&served) };
         let is_rewritten = |next: &[TokenId]| answered.is_rewritten(next, context.block_tokens as usize);
         let Some(history) = pause::history(asked, body, &answer, is_rewritten) else {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::identity::{Chain, TenantKey, block_names};
 use millrace_core::ids::{AttemptId, NodeId, RequestId, TokenId};
-use millrace_core::message::{Assignment, Frame, Peer, SessionTurn, Source, Ticket};
+use millrace_core::message::{Assignment, Frame, Peer, PromptImages, SessionTurn, Source, Ticket};
 use millrace_core::route::policy::Policy;
 use parking_lot::Mutex;
 
@@ -35,6 +35,8 @@ const RETOKENIZED_TOKENS_MIN: usize = 256;
 #[derive(Clone, Copy, Debug)]
 pub struct Answered<'a> {
     pub prompt: &'a [TokenId],
+    /// Those of the prompt.
+    pub images: &'a PromptImages,
     pub answer: &'a [TokenId],
     pub has_reasoning: bool,
     /// Its client has asked for a prefix to be retained.
@@ -98,6 +100,19 @@ impl Answered<'_> {
         let is_retokenized = same >= self.prompt.len() && !self.has_reasoning;
         let is_minor = is_retokenized && next.len() - same < RETOKENIZED_TOKENS_MIN;
         !has_only_grown && !is_minor && same / block_tokens < next.len().saturating_sub(1) / block_tokens
+    }
+
+    /// The blocks that a node without spare ones may evict for the history: those of the prompt after `same_blocks`.
+    fn replaced_turn(&self, chain: Chain, same_blocks: usize, block_tokens: usize) -> Option<SessionTurn> {
+        let blocks = self.prompt.len() / block_tokens;
+        if self.is_marked || blocks <= same_blocks {
+            return None;
+        }
+        let last = block_names(&chain.with_images(self.images), &self.prompt[..blocks * block_tokens], block_tokens).pop()?;
+        let mut turn = SessionTurn::default();
+        turn.marks.push((last, blocks as u32));
+        turn.shared_blocks = same_blocks as u32;
+        Some(turn)
     }
 
     fn same_tokens(&self, next: &[TokenId]) -> usize {
@@ -210,7 +225,7 @@ impl Gateway {
         let RequestSpec { tenant, tokens, mut sampling, options, cache_salt, .. } = history;
         sampling.max_new = 1;
         let chain = Chain::new(key, &self.fingerprint, &cache_salt);
-        let replaced = self.replaced_turn(&chain, answered, same_blocks);
+        let replaced = answered.replaced_turn(chain, same_blocks, self.block_tokens());
         let mut assignment = Assignment::new(Ticket {
             attempt,
             gateway: self.me,
@@ -237,20 +252,6 @@ impl Gateway {
         Outcome::Sent
     }
 
-    /// The blocks that a node without spare ones may evict for the history: those of the answered prompt after `same_blocks`.
-    /// A prompt with images has other hashes, so the node finds none.
-    fn replaced_turn(&self, chain: &Chain, answered: Answered, same_blocks: usize) -> Option<SessionTurn> {
-        let blocks = answered.prompt.len() / self.block_tokens();
-        if answered.is_marked || blocks <= same_blocks {
-            return None;
-        }
-        let last = block_names(chain, &answered.prompt[..blocks * self.block_tokens()], self.block_tokens()).pop()?;
-        let mut turn = SessionTurn::default();
-        turn.marks.push((last, blocks as u32));
-        turn.shared_blocks = same_blocks as u32;
-        Some(turn)
-    }
-
     /// The node that will get the next question, and another that may have states which it lacks.
     ///
     /// A session lives where it decodes, unless every prompt goes to a prefill node. A KV transfer carries only the last state.
@@ -267,6 +268,9 @@ impl Gateway {
 
 #[cfg(test)]
 mod tests {
+    use millrace_core::identity::Fingerprint;
+    use millrace_core::message::PromptImage;
+
     use super::*;
 
     #[test]
@@ -276,13 +280,36 @@ mod tests {
         let timings = Timings::default();
         let pays = |has_reasoning, same: TokenId, new: TokenId| {
             let next = Vec::from_iter((0..same).chain(1000..1000 + new));
-            Answered { prompt: &prompt, answer: &answer, has_reasoning, is_marked: false, timings: &timings }
-                .is_rewritten(&next, 16)
+            Answered {
+                prompt: &prompt,
+                images: &PromptImages::default(),
+                answer: &answer,
+                has_reasoning,
+                is_marked: false,
+                timings: &timings,
+            }
+            .is_rewritten(&next, 16)
         };
         assert!(!pays(true, 199, 300), "the chat has only grown");
         assert!(pays(false, 40, 9), "the prompt is rewritten");
         assert!(!pays(false, 40, 8), "no block is filled before the last token");
         assert!(pays(true, 100, 20), "the answer has lost its reasoning");
         assert!(!pays(false, 150, 255) && pays(false, 150, 256), "the answer is tokenized differently");
+    }
+
+    #[test]
+    fn a_replaced_turn_is_named_with_its_images() {
+        let prompt = Vec::from_iter(0..100);
+        let mut image = PromptImage::default();
+        image.spans.push(40);
+        let mut images = PromptImages::default();
+        images.images.push(image);
+        let timings = Timings::default();
+        let answered =
+            Answered { prompt: &prompt, images: &images, answer: &[], has_reasoning: true, is_marked: false, timings: &timings };
+        let chain = Chain::new(TenantKey([1; 32]), &Fingerprint([0; 32]), &[]);
+        let cached = block_names(&chain.clone().with_images(&images), &prompt[..96], 16);
+        assert_ne!(cached, block_names(&chain, &prompt[..96], 16));
+        assert_eq!(answered.replaced_turn(chain, 1, 16).unwrap().marks, [(cached[5], 6)]);
     }
 }

@@ -5,6 +5,7 @@ use millrace_control::pause::Answered;
 use millrace_control::types::{RequestSpec, Timings};
 use millrace_core::batch::{BackgroundEnd, BackgroundStats};
 use millrace_core::ids::TokenId;
+use millrace_core::message::PromptImages;
 
 use crate::event::Client;
 use crate::gateway::{Desk, Gateway, name};
@@ -69,7 +70,8 @@ impl Gateway {
         let mut history = RequestSpec::greedy(spec.tenant.clone(), spec.tokens.clone(), 1);
         history.cache_salt.clone_from(&spec.cache_salt);
         // No prompt begins like this one, so the whole history counts as rewritten.
-        let answered = Answered { prompt: &[TokenId::MAX; 2], answer: &[], has_reasoning: true, is_marked: false, timings };
+        let images = &PromptImages::default();
+        let answered = Answered { prompt: &[TokenId::MAX; 2], images, answer: &[], has_reasoning: true, is_marked: false, timings };
         desk.replica.gateway.prefill_during_pause(desk.clock, request, history, answered, None);
     }
 }

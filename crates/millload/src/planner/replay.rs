@@ -12,7 +12,7 @@ use millrace_control::pause::Answered;
 use millrace_control::types::{
     DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSION_RETRY_AFTER_S, SESSIONS_FULL_PREFIX, SubmitError, Timings, Usage,
 };
-use millrace_core::message::{Breakpoint, TOKENS_MAX};
+use millrace_core::message::{Breakpoint, PromptImages, TOKENS_MAX};
 use millrace_core::sampling::{Sampling, mix};
 use millrace_simulator::{Fault, Simulator, ending_at};
 
@@ -196,7 +196,8 @@ impl<'a> Replay<'a> {
         let mut history = self.plan.prompt(next, &answers);
         history.truncate((prompt.len() + answer.len()).min(history.len() - 1));
         let tenant = if self.options.class_tenants { class } else { DEFAULT_TENANT };
-        let answered = Answered { prompt: &prompt, answer, has_reasoning: true, is_marked: false, timings };
+        let images = &PromptImages::default();
+        let answered = Answered { prompt: &prompt, images, answer, has_reasoning: true, is_marked: false, timings };
         self.simulator.prefill_during_pause(i.into(), RequestSpec::greedy(tenant.into(), history, 1), answered);
     }
 

@@ -1,5 +1,6 @@
 //! Prefill during the pause: after a final answer, the next question computes only itself.
 
+use data_encoding::BASE64;
 use millrace_e2e::eventually;
 use millrace_e2e::launch::Launch;
 
@@ -99,7 +100,11 @@ async fn of_nodes(cluster: &Cluster, name: &str) -> f64 {
 
 async fn start(model: &'static str, block_tokens: usize, route: &'static str) -> (Cluster, Client) {
     let setup = Setup { model, block_tokens, ..Setup::new(0) };
-    let directory = setup.directory();
+    start_in(setup.directory(), setup, route).await
+}
+
+async fn start_in(directory: TempDir, setup: Setup, route: &'static str) -> (Cluster, Client) {
+    let block_tokens = setup.block_tokens;
     let kv_blocks = (POOL_TOKENS / block_tokens) as u32;
     let prefill = u32::from(route != "whole");
     let plan = Plan { coordinators: 1, prefill, decode: 1, kv_blocks, route, ..Plan::of(directory.path().into()) };
@@ -167,6 +172,78 @@ async fn with_a_recurrent_model_on_the_disaggregated_route() {
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_recurrent_model_and_large_blocks() {
     questions_compute_only_themselves("tiny-qwen3-5", 128, "whole").await;
+}
+
+/// The log probabilities of a chat's answer, which show other KV where its tokens may not.
+fn logprobs(response: &Value) -> Vec<f64> {
+    let tokens = response["choices"][0]["logprobs"]["content"].as_array().unwrap();
+    tokens.iter().map(|token| token["logprob"].as_f64().unwrap()).collect()
+}
+
+/// Pauses after a chat, and asks the next question first as `change` makes it. That prompt has the same tokens and other KV, so it
+/// must not hit the history. The true question then computes only itself. Returns the cached tokens of the changed prompt.
+async fn only_the_same_chat_hits(cluster: &Cluster, client: &Client, mut body: Value, change: impl Fn(&mut Value)) -> usize {
+    let question = text('B', 60);
+    body["logprobs"] = true.into();
+    let answer = client.answer_and_pause(Api::Chat, &body).await;
+    let mut next = with_question(Api::Chat, &body, &answer, &question);
+    let mut changed = next.clone();
+    change(&mut changed);
+    cluster.ctl("config set cache.pause_prefill=false").await;
+    let other = client.post(Api::Chat.path(), &changed).await;
+    assert!(computed_tokens(Api::Chat, &other) > 600, "{other}");
+    let response = client.check_question(cluster, Api::Chat, &next, &question).await;
+    assert_eq!(other["usage"]["prompt_tokens"], response["usage"]["prompt_tokens"]);
+
+    next["cache_salt"] = "uncached".into();
+    let uncached = logprobs(&client.post(Api::Chat.path(), &next).await);
+    let is_near = |response: &Value| logprobs(response).iter().zip(&uncached).all(|(own, other)| (own - other).abs() < 1e-4);
+    assert!(is_near(&response) && !is_near(&other), "{uncached:?}, {response}, {other}");
+    Api::Chat.cached_tokens(&other)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_history_is_computed_with_its_adapter() {
+    let (cluster, client) = start("tiny-qwen3-5", 16, "split").await;
+    cluster.ctl(&format!("lora add tuned {}", data("lora/tiny-qwen3-5").display())).await;
+    let mut body = tool_loop(Api::Chat, "adapter", false, &client.letters().await);
+    body["model"] = "tuned".into();
+    let to_base_model = |body: &mut Value| body["model"] = cluster.model.as_str().into();
+    assert_eq!(only_the_same_chat_hits(&cluster, &client, body, to_base_model).await, 0);
+}
+
+/// A model that takes images, with a template that drops reasoning.
+fn vision_model(family: &str) -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    for file in files(&data(&format!("vision/{family}"))) {
+        std::fs::copy(&file, directory.path().join(file.file_name().unwrap())).unwrap();
+    }
+    let template = std::fs::read_to_string(data("templates/drops-reasoning.jinja")).unwrap();
+    let parts = "{%- macro parts(content) %}{% if content is string %}{{ content }}{% else %}{% for part in content %}\
+        {{ '<|vision_start|><|image_pad|><|vision_end|>' if part.type == 'image' else part.text }}\
+        {% endfor %}{% endif %}{% endmacro %}";
+    let template =
+        template.replace("m.content | trim", "parts(m.content)").replace("messages[0].content", "parts(messages[0].content)");
+    std::fs::write(directory.path().join("chat_template.jinja"), format!("{parts}{template}")).unwrap();
+    directory
+}
+
+/// The template drops the reasoning before a tool's picture, so the history has that picture at other positions.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_history_is_computed_with_its_images() {
+    let content = |picture: &str| {
+        let file = BASE64.encode(&std::fs::read(data("vision/pictures").join(picture)).unwrap());
+        let image = json!({"type": "image_url", "image_url": {"url": format!("data:image/png;base64,{file}")}});
+        json!([image, {"type": "text", "text": text('T', 100)}])
+    };
+    for (family, route) in [("qwen3_5", "whole"), ("qwen3_vl", "split")] {
+        let (cluster, client) = start_in(vision_model(family), Setup { model: family, ..Setup::new(0) }, route).await;
+        let mut body = tool_loop(Api::Chat, family, false, &client.letters().await);
+        body["messages"][1]["content"] = content("sideways.png");
+        body["messages"][3]["content"] = content("wide.png");
+        let to_other_picture = |body: &mut Value| body["messages"][3]["content"] = content("mirrored.png");
+        only_the_same_chat_hits(&cluster, &client, body, to_other_picture).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
