@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import json
 import os
+import re
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -37,6 +40,28 @@ def families() -> list[Path]:
     if chosen != "all":
         others = others[int(chosen) % SLICES :: SLICES]
     return [DATA / name for name in representatives + others]
+
+
+def deep_model(name: str, layers: int, folder: str) -> Path:
+    """Writes a tiny model whose three layers are repeated."""
+    model = Path(shutil.copytree(DATA / name, Path(folder, "deep")))
+    stored = (model / "model.safetensors").read_bytes()
+    start = 8 + int.from_bytes(stored[:8], "little")
+    header, data = json.loads(stored[8:start]), stored[start:]
+    for layer, key in itertools.product(range(3, layers), list(header)):
+        if f".layers.{layer % 3}." in key:
+            values = data[slice(*header[key]["data_offsets"])]
+            place = {"data_offsets": [len(data), len(data) + len(values)]}
+            header[re.sub(r"\d+", str(layer), key, count=1)] = header[key] | place
+            data += values
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    (model / "model.safetensors").write_bytes(len(text).to_bytes(8, "little") + text + data)
+    config = json.loads((model / "config.json").read_text()) | {"num_hidden_layers": layers}
+    if "layer_types" in config:
+        config["layer_types"] = [config["layer_types"][layer % 3] for layer in range(layers)]
+    (model / "config.json").write_text(json.dumps(config))
+    return model
 
 
 @functools.cache

@@ -1,11 +1,7 @@
 """Contexts larger than the device: their tokens on the mock driver, and their calls on the null device."""
 
 import contextlib
-import itertools
-import json
 import random
-import re
-import shutil
 import sys
 import tempfile
 import unittest
@@ -16,7 +12,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 import client
 import counts
 import null_device
-from mock_driver import DATA, cluster, environment
+from mock_driver import DATA, cluster, deep_model, environment
 
 LAYERS, BLOCK_TOKENS, DEVICE_BLOCKS = 16, 16, 8
 BLOCK_BYTES = LAYERS * BLOCK_TOKENS * 2 * 2 * 16 * 4
@@ -25,26 +21,6 @@ PROMPT, TOKENS = random.Random(0).choices(range(3, 300), k=488), 24
 FAST = "--skip-fast-path-check --speculative-tokens 0"
 SMALL = f"--kv-blocks {DEVICE_BLOCKS} --kv-host-size {80 * BLOCK_BYTES} {FAST}"
 STREAMED = "millrace_node_kv_offload_streamed_bytes_total"
-
-
-def deep_model(folder):
-    """A tiny Llama whose three layers are repeated."""
-    model = Path(shutil.copytree(DATA / "tiny-llama-gqa-tied", Path(folder, "deep")))
-    stored = (model / "model.safetensors").read_bytes()
-    start = 8 + int.from_bytes(stored[:8], "little")
-    header, data = json.loads(stored[8:start]), stored[start:]
-    for layer, key in itertools.product(range(3, LAYERS), list(header)):
-        if f".layers.{layer % 3}." in key:
-            values = data[slice(*header[key]["data_offsets"])]
-            place = {"data_offsets": [len(data), len(data) + len(values)]}
-            header[re.sub(r"\d+", str(layer), key, count=1)] = header[key] | place
-            data += values
-    text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
-    (model / "model.safetensors").write_bytes(len(text).to_bytes(8, "little") + text + data)
-    config = json.loads((model / "config.json").read_text()) | {"num_hidden_layers": LAYERS}
-    (model / "config.json").write_text(json.dumps(config))
-    return model
 
 
 def ask(running, prompt=PROMPT, tokens=TOKENS):
@@ -57,7 +33,7 @@ def ask(running, prompt=PROMPT, tokens=TOKENS):
 class MockDriver(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.model = deep_model(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cls.model = deep_model("tiny-llama-gqa-tied", LAYERS, cls.enterClassContext(tempfile.TemporaryDirectory()))
         with cluster(cls.model) as running:
             running.start("decode", f"--kv-blocks 64 {FAST}")
             running.wait_until_ready()

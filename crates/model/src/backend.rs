@@ -138,6 +138,16 @@ pub(crate) trait Backend: Send + Sized + 'static {
     fn write_back(&mut self, pass: &mut Self::Pass<'_>, layer: &Layer<Self>, report: &mut dyn FnMut(u16))
     -> Result<(), ModelError>;
 
+    /// Follows [`Self::write_back`] if the pass goes on. A backend that uploads caches by layer starts those of the next layer.
+    fn upload_next_layer(&mut self) -> Result<(), ModelError> {
+        Ok(())
+    }
+
+    /// Comes before the first operation that reads a layer's caches, unless that is [`Self::attend`].
+    fn await_caches(&mut self, _layer: &Layer<Self>) -> Result<(), ModelError> {
+        Ok(())
+    }
+
     /// Drops all tokens but those of [`PassInput::tail`], which has some.
     fn keep_tail(&mut self, pass: &mut Self::Pass<'_>) -> Result<(), ModelError>;
 
@@ -203,6 +213,11 @@ pub(crate) trait Backend: Send + Sized + 'static {
 
     /// Between passes: copies the recurrent states of these blocks that a device has kept to the host. The caller holds their locks.
     fn write_back_states(&mut self, _blocks: &[millrace_types::ids::Slot]) -> Result<(), ModelError> {
+        Ok(())
+    }
+
+    /// Between passes: a cancelled pass has run on with these blocks, so a device's copies of them may hold anything.
+    fn discard_blocks(&mut self, _blocks: &[millrace_types::ids::Slot]) -> Result<(), ModelError> {
         Ok(())
     }
 

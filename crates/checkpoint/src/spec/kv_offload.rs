@@ -1,4 +1,4 @@
-//! Which models a GPU can upload layer by layer, for `--kv-offload` and for a step beside a load.
+//! Which models a GPU can stream layer by layer, for `--kv-offload`.
 
 use millrace_types::device::KvOffload;
 use millrace_types::layout::{KvDtype, KvLayout};

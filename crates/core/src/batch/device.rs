@@ -13,6 +13,7 @@
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
+use core::ops::Range;
 
 use super::sequence::{Phase, Sequence};
 use super::{Batch, Rank};
@@ -188,6 +189,20 @@ impl Batch {
         let more = largest(lacking, |more| with(more).fits(report));
         *planned = with(more);
         tokens.min((counted_end + more) * block_tokens - start)
+    }
+
+    /// How many of the tokens at these positions the device has windows for, in a step that has no other row. `None` for none.
+    pub(super) fn fit_device_alone(&self, tokens: Range<usize>) -> Option<usize> {
+        let Some(report) = self.device_report() else { return Some(tokens.len()) };
+        let block_tokens = usize::from(self.config.block_tokens);
+        let first_window = match self.pool.windows() {
+            Some(windows) => windows.first_needed(tokens.start),
+            None if has_states(report) => tokens.start.saturating_sub(1) / block_tokens,
+            None => return Some(tokens.len()),
+        };
+        let fits = |blocks: usize| Need { blocks, windows: blocks.saturating_sub(first_window) }.fits(report);
+        let end = tokens.end.min(largest(tokens.end.div_ceil(block_tokens), fits) * block_tokens);
+        (end > tokens.start).then(|| end - tokens.start)
     }
 
     /// Whether a running sequence may be in the next step.

@@ -151,6 +151,7 @@ impl Batch {
         {
             return None;
         }
+        let tokens = self.fit_device_alone(start..start + tokens)?;
         let tokens = self.take_windows_ahead(rank, start..start + tokens)?;
         let sequence = &self.sequences[&rank];
         let (end, sample) = (start + tokens, start + tokens == sequence.tokens.len());
@@ -330,11 +331,11 @@ impl Batch {
 mod tests {
     use super::*;
     use crate::batch::BatchConfig;
+    use crate::device::{DeviceMemory, DeviceReport};
     use crate::identity::Fingerprint;
 
-    #[test]
-    fn the_end_of_a_long_chain_takes_only_its_own_slots() {
-        let mut batch = Batch::new(BatchConfig {
+    fn batch() -> Batch {
+        Batch::new(BatchConfig {
             block_tokens: 16,
             slots: 50,
             step_tokens_max: 64,
@@ -344,7 +345,28 @@ mod tests {
             headroom_blocks: 1,
             waiting_max: 4,
             fingerprint: Fingerprint([0; 32]),
-        });
+        })
+    }
+
+    #[test]
+    fn a_step_beside_a_load_has_only_the_states_that_the_device_holds() {
+        let mut memory = DeviceMemory::default();
+        (memory.total_bytes, memory.block_bytes, memory.window_bytes, memory.has_states) = (40, 1, 3, true);
+        let mut report = DeviceReport::default();
+        report.blocks = 10;
+        report.memories.push(memory);
+        let mut batch = batch();
+        assert_eq!(batch.fit_device_alone(320..480), Some(160));
+        batch.device_reported(report);
+        // The history's 20 blocks and its last state leave room for four whole blocks.
+        assert_eq!(batch.fit_device_alone(320..480), Some(64));
+        assert_eq!(batch.fit_device_alone(320..330), Some(10));
+        assert_eq!(batch.fit_device_alone(544..560), None);
+    }
+
+    #[test]
+    fn the_end_of_a_long_chain_takes_only_its_own_slots() {
+        let mut batch = batch();
         let names = Vec::from_iter((1..=6_346_u128).map(|number| BlockHash(number.to_le_bytes())));
         let (id, end) = (AttemptId::default(), Wanted { least: 6_300, ..Wanted::whole(Owner(1), &names, 0) });
         assert!(batch.hold(id, end).is_none());

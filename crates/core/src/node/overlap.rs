@@ -29,10 +29,9 @@ impl Overlap {
 }
 
 impl Node {
-    /// Lets steps run beside loads. A device cannot upload windows or states by layer, so with both this has no effect.
-    pub(super) fn allow_overlap(&mut self) {
-        let has_device_windows = self.batch.pool().windows().is_some() && self.batch.device_report().is_some();
-        self.tiers.overlaps = self.layout.layers > 1 && !has_device_windows;
+    /// Lets steps run beside loads.
+    pub(super) const fn allow_overlap(&mut self) {
+        self.tiers.overlaps = self.layout.layers > 1;
     }
 
     /// Called in each turn in which no ordinary step begins.

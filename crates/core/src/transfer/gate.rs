@@ -97,6 +97,11 @@ impl Gate {
         self.standing.digest_sum = self.standing.digest_sum.wrapping_add(digest);
     }
 
+    /// The slots that may be written.
+    pub fn slots(&self) -> impl Iterator<Item = Slot> {
+        self.table.iter().skip(self.stands.have_blocks as usize).map(|at| at.slot)
+    }
+
     /// What stands.
     #[must_use]
     pub fn standing(&self) -> &Standing {

@@ -393,8 +393,16 @@ impl Backend for Cuda {
         pass.arriving.drain(..).try_for_each(|landing| landing.wait())?;
         let spans = pass.state_spans.as_ref().filter(|_| layer.is_recurrent()).unwrap_or(&pass.plan.spans);
         self.pool.spill(layer.index, spans, &mut pass.spills, report)?;
-        // The report returns once the host has the next layer, which attention begins to upload.
+        // The report returns once the host has the next layer, whose upload begins then.
         if self.pool.is_beside_load() { pass.spills.wait(report) } else { Ok(()) }
+    }
+
+    fn upload_next_layer(&mut self) -> Result<(), ModelError> {
+        self.pool.upload_next_layer()
+    }
+
+    fn await_caches(&mut self, layer: &Layer<Self>) -> Result<(), ModelError> {
+        self.pool.await_layer(layer.index)
     }
 
     fn keep_tail(&mut self, pass: &mut Pass<'_>) -> Result<(), ModelError> {
@@ -531,6 +539,10 @@ impl Backend for Cuda {
 
     fn write_back_states(&mut self, blocks: &[millrace_types::ids::Slot]) -> Result<(), ModelError> {
         self.pool.write_back_states(blocks)
+    }
+
+    fn discard_blocks(&mut self, blocks: &[millrace_types::ids::Slot]) -> Result<(), ModelError> {
+        self.pool.discard_blocks(blocks)
     }
 
     fn can_launch(&self, rows: &[Row]) -> bool {

@@ -35,7 +35,7 @@ use tch::{Kind, Tensor};
 
 use self::ahead::Prepared;
 use self::caches::LayerCaches;
-use self::layered::Layered;
+use self::layered::{LayerTargets, Layered};
 use self::states::Deferred;
 pub(super) use self::windows::SPARE_WINDOW;
 pub(crate) use self::windows::device_memory;
@@ -76,7 +76,8 @@ pub(super) struct Pool {
     deferred: Option<BTreeMap<usize, Deferred>>,
     prepared: Option<Prepared>,
     /// `None` if the model's layers cannot be uploaded one by one.
-    layered: Option<Layered>,
+    layer_targets: Option<LayerTargets>,
+    layered: Layered,
 }
 
 /// Cells of the slab, by the device's slot and the host's page.
@@ -138,11 +139,10 @@ impl Pool {
             report,
             deferred: None,
             prepared: None,
-            layered: None,
+            layer_targets: None,
+            layered: Layered::default(),
         };
-        if spec.kv_offload_obstacle().is_none() {
-            pool.allow_layers(paths.kv_offload)?;
-        }
+        pool.allow_layers(spec, paths.kv_offload)?;
         Ok(pool)
     }
 

@@ -36,6 +36,10 @@ impl<'m> Activations<'m> {
         layer: &Layer<B>,
     ) -> Result<(), ModelError> {
         self.split = layer.stream_mixes.as_ref().map(|[mixer, _]| mixer.split(backend, pass)).transpose()?;
+        // Recurrent layers and the compressors of sparse attention read their caches in this half already.
+        if !matches!(layer.mixer, Mixer::Attention(_) | Mixer::Mla(_)) {
+            backend.await_caches(layer)?;
+        }
         match &layer.mixer {
             Mixer::Attention(heads) => backend.qkv(pass, layer, heads),
             Mixer::Mla(mla) => backend.mla_qkv(pass, layer, mla),

@@ -224,11 +224,6 @@ impl<B: TensorOps> Decoder<B> {
                 return Ok(());
             }
         }
-        // A replayed pass changes host memory only in `finish`.
-        if let Some(backup) = &mut run.backup {
-            let states = self.pages.state_pages(self.own_layers());
-            states.for_each(|page| backup.save(run.input.rows, page, &self.slab, self.block_tokens));
-        }
         Ok(())
     }
 
@@ -250,6 +245,7 @@ impl<B: TensorOps> Decoder<B> {
             if run.cancelled.get() || is_cached && tail.is_some_and(|tail| tail.rows.is_empty()) {
                 return Ok(false);
             }
+            backend.upload_next_layer()?;
             if is_cached && activations.is_empty() && self.expert_group.is_none() && tail.take().is_some() {
                 backend.keep_tail(&mut run.pass)?;
             }

@@ -54,6 +54,9 @@ pub(crate) trait Stage: Forward + SharedExperts {
     /// See [`Backend::write_back_states`].
     fn write_back_states(&mut self, blocks: &[Slot]) -> Result<(), ModelError>;
 
+    /// See [`Backend::discard_blocks`].
+    fn discard_blocks(&mut self, blocks: &[Slot]) -> Result<(), ModelError>;
+
     /// The shapes of the f32 hidden states for `rows`: between stages, and after the last.
     fn hidden_shapes(&self, rows: &[Row]) -> [[i64; 2]; 2];
 
@@ -186,6 +189,10 @@ impl<B: TensorOps> Stage for Decoder<B> {
 
     fn write_back_states(&mut self, blocks: &[Slot]) -> Result<(), ModelError> {
         self.backend.write_back_states(blocks)
+    }
+
+    fn discard_blocks(&mut self, blocks: &[Slot]) -> Result<(), ModelError> {
+        self.backend.discard_blocks(blocks)
     }
 
     fn hidden_shapes(&self, rows: &[Row]) -> [[i64; 2]; 2] {

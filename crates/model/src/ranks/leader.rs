@@ -119,6 +119,7 @@ impl<'a> Gathered<'a> {
             seen_writes: vec![0; slab.slots()],
             seen_remaps: vec![0; slab.slots()],
             slab,
+            discarded: Vec::new(),
             started: VecDeque::new(),
             passes: 0,
             is_busy: false,
@@ -151,6 +152,8 @@ pub(crate) struct Leader {
     memories: Vec<DeviceMemory>,
     /// `None` where every pass brings its recurrent states to the host.
     deferred: Option<DeferredStates>,
+    /// See [`Pass::discarded`].
+    discarded: Vec<Slot>,
     /// Oldest first.
     started: VecDeque<Started>,
     passes: u64,
@@ -258,6 +261,9 @@ impl Leader {
             // The ranks have uploaded all that the load wrote. If the pass was cancelled, they have run on without waiting for it.
             self.seen_writes[slot] = if reports.is_cancelled { u64::MAX } else { self.slab.writes(slot) };
         }
+        if pass.is_beside_load && reports.is_cancelled {
+            self.discarded = pass.rows().iter().flat_map(|row| row.table.to_vec()).collect();
+        }
         self.started.push_back(Started { number, awaited, hidden, reports });
         self.is_busy = false;
         Ok(number)
@@ -324,6 +330,7 @@ impl Leader {
         pass.remapped = pass.blocks().filter_map(|slot| self.remapped(slot)).collect();
         changed.extend(pass.blocks().filter(|slot| self.refresh(*slot)));
         pass.changed = changed;
+        pass.discarded = std::mem::take(&mut self.discarded);
         self.deferred.iter_mut().for_each(|deferred| deferred.note(rows, &self.seen_writes));
         let locks = ledger::lock(&self.slab, &spans);
         self.crew.ledger.open(pass.number, spans, locks);

@@ -133,6 +133,8 @@ pub(super) struct Pass {
     pub(super) confirms: bool,
     /// The host gets the later layers of its blocks while it runs.
     pub(super) is_beside_load: bool,
+    /// The blocks of the pass before, if that was beside a load and was cancelled.
+    pub(super) discarded: Vec<Slot>,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
@@ -175,6 +177,7 @@ impl Pass {
             write_backs: Vec::new(),
             confirms: false,
             is_beside_load: false,
+            discarded: Vec::new(),
         }
     }
 
@@ -190,6 +193,7 @@ impl Pass {
             write_backs: blocks,
             confirms: false,
             is_beside_load: false,
+            discarded: Vec::new(),
         }
     }
 

@@ -215,6 +215,9 @@ impl Worker {
             report(DONE);
             return Ok(None);
         }
+        if !pass.discarded.is_empty() {
+            self.stage.discard_blocks(&pass.discarded)?;
+        }
         pass.remapped.iter().for_each(|mapping| mapping.apply(&self.view));
         // This raises the write count, so that a device uploads the block again.
         pass.changed.iter().for_each(|slot| drop(self.view.write(slot.0 as usize, 0)));

@@ -339,7 +339,7 @@ impl Drive {
                 self.spans.start(self.links.get(&job.link), job);
             }
             NodeOutput::StopSpans(attempt) => self.spans.stop(attempt),
-            NodeOutput::OpenGate(attempt, link, gate) => self.streams.gates.open(attempt, link, *gate),
+            NodeOutput::OpenGate(attempt, link, gate) => self.streams.open_gate(attempt, link, *gate),
             NodeOutput::MoveGate(attempt, link) => self.streams.gates.relink(attempt, link),
             NodeOutput::ReadGate(attempt) => {
                 if let Some(stands) = self.streams.gates.stands(attempt) {

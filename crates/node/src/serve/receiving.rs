@@ -79,6 +79,15 @@ pub(super) struct StreamContext {
 }
 
 impl StreamContext {
+    /// Opens a gate, and makes a device give up what it has under the gate's slots. A step beside a load may begin before a block's
+    /// first write, if the block's first layers are windows or states that it does not get.
+    pub(super) fn open_gate(&self, attempt: AttemptId, link: LinkNo, gate: Gate) {
+        for slot in gate.slots() {
+            self.pages.model.invalidate(slot.0 as usize);
+        }
+        self.gates.open(attempt, link, gate);
+    }
+
     /// Changes which pages a block has.
     pub(super) fn apply(&self, windows: &Windows, op: PageOp) {
         if let PageOp::Discard { slot } = op {

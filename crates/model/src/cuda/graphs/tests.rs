@@ -251,7 +251,7 @@ mod slow {
     }
 
     #[test]
-    fn a_cancelled_padded_step_is_undone_also_after_deferred_ones() {
+    fn a_cancelled_decode_step_is_undone_also_after_deferred_ones() {
         let _lock = mocks::ops();
         let mut pair = Pair::new("tiny-qwen3-5", 4, FastPaths::ALL_ON_MOCK_DRIVER);
         pair.step(&[(0, 3)], true);

@@ -1,13 +1,19 @@
-//! Blocks that a step uploads one layer at a time, each layer during the one before ([`millrace_kernels::cuda::LayerBlock`]).
+//! Blocks that a step uploads one layer at a time, each layer during the one before.
 //!
-//! There are two kinds. A step beside a load gives its history slots as usual, but the host has each layer only just in time. And with
-//! `--kv-offload`, blocks that get no slot are streamed through a staging area, which borrows the first slots ([`KvOffload`]).
+//! There are two kinds. A step beside a load gives its history slots as usual, also window slots, but the host has each layer only just
+//! in time. And with `--kv-offload`, blocks that get no slot are streamed through a staging area, which borrows the first slots
+//! ([`KvOffload`]).
 //!
-//! A streamed block counts as a slot after the last. Attention then gets tables of pages, which name both kinds for all layers.
+//! A streamed block counts as a slot after the last. Attention then gets tables of pages, which name both kinds for all layers. That
+//! needs layers of one size ([`LayerBlock`]).
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
+use millrace_checkpoint::ModelSpec;
 use millrace_kernels::cuda::LayerBlock;
 use millrace_types::device::KvOffload;
 use millrace_types::ids::Slot;
@@ -16,34 +22,60 @@ use tch::Tensor;
 use super::{Kernels, Pool, caches};
 use crate::ModelError;
 use crate::backend::Row;
-use crate::cuda::reference;
-use crate::cuda::slot_map::{Fill, Placed};
+use crate::cuda::slot_map::{Fill, Placed, SlotMap};
+use crate::cuda::{plan, reference};
 
 /// What is uploaded to measure the bus.
 const TIMED_BYTES: usize = 256 << 20;
+
+/// How the kernels are told where a layer goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LayerTargets {
+    /// All layers have one size, so a block is a run of pages. Only such blocks can be streamed.
+    Pages,
+    /// Full slots and window slots, whose layers may differ.
+    Slots,
+}
 
 /// The uploads by layer of the current step.
 #[derive(Default)]
 pub(super) struct Layered {
     /// The step may touch a layer's pages on the host only once it has reported the layer before.
     is_beside_load: bool,
+    /// The blocks and windows that have slots.
+    placed: Vec<Placed>,
     /// The index in the staging area of each streamed block, by host slot.
     streamed: HashMap<usize, usize>,
-    /// Those that have slots, and then the streamed ones.
-    blocks: Vec<LayerBlock>,
-    /// The layers that have been launched.
-    layers: usize,
+    /// The layers whose uploads have been launched.
+    launched: usize,
+    /// Those of them that the compute stream waits for.
+    awaited: usize,
 }
 
 impl Pool {
-    /// For a model without an [obstacle](millrace_checkpoint::ModelSpec::kv_offload_obstacle). The pool must be empty.
-    pub(super) fn allow_layers(&mut self, kv_offload: bool) -> Result<(), ModelError> {
+    /// Prepares uploads by layer, if the model has them. The pool must be empty.
+    pub(super) fn allow_layers(&mut self, spec: &ModelSpec, kv_offload: bool) -> Result<(), ModelError> {
+        if spec.kv_offload_obstacle().is_none() {
+            return self.allow_pages(kv_offload);
+        }
+        // LongRoPE's two versions of a layer are far apart in a load. Kernels have no table of runs for whole blocks.
+        if spec.long_rope().is_some() || self.shard.is_whole() {
+            return Ok(());
+        }
+        if let Kernels::Gpu(gpu) = &mut self.kernels {
+            gpu.allow_slot_layer_uploads()?;
+        }
+        self.layer_targets = Some(LayerTargets::Slots);
+        Ok(())
+    }
+
+    fn allow_pages(&mut self, kv_offload: bool) -> Result<(), ModelError> {
         let mut offload = KvOffload::new(self.report.blocks, self.layers.len() as u16, 0);
         if let Kernels::Gpu(gpu) = &mut self.kernels {
             let blocks_max = self.map.capacity() * if kv_offload { self.layers.len() } else { 1 };
             gpu.allow_layer_uploads(&caches::for_kernels(&self.layers, &self.shard), &self.slab, blocks_max)?;
         }
-        self.layered = Some(Layered::default());
+        self.layer_targets = Some(LayerTargets::Pages);
         if kv_offload {
             offload.block_upload_ns = self.time_upload()?.min(self.time_upload()?);
             self.report.offload = Some(offload);
@@ -57,20 +89,23 @@ impl Pool {
         let placed: Vec<Placed> = (0..blocks).map(|slot| Placed { slot, host: slot, fill: Fill::Arrival }).collect();
         self.wait()?;
         let began = Instant::now();
-        self.begin_layers(&placed)?;
-        (0..self.layers.len()).try_for_each(|layer| self.await_layer(layer))?;
+        self.begin_layers(placed)?;
+        for layer in 0..self.layers.len() {
+            self.upload_next_layer()?;
+            self.await_layer(layer)?;
+        }
         self.end_layers()?;
         Ok(began.elapsed().as_nanos() as u64 / blocks as u64)
     }
 
     /// Whether a step can run beside a load.
     pub(in crate::cuda) fn has_layers(&self) -> bool {
-        self.layered.is_some()
+        self.layer_targets.is_some()
     }
 
     /// Whether the current step does.
     pub(in crate::cuda) fn is_beside_load(&self) -> bool {
-        self.layered.as_ref().is_some_and(|own| own.is_beside_load)
+        self.layered.is_beside_load
     }
 
     /// How many blocks `rows` must stream. Their slots may be the host's or the device's.
@@ -94,7 +129,7 @@ impl Pool {
     /// oldest of the longest sequence. If too few can be streamed, the step will find no room.
     pub(super) fn choose_streamed(&mut self, rows: &[Row], is_beside_load: bool) -> Result<(), ModelError> {
         self.end_layers()?;
-        self.layered.iter_mut().for_each(|own| own.is_beside_load = is_beside_load);
+        self.layered.is_beside_load = is_beside_load && self.has_layers();
         let (count, Some(offload)) = (self.overflow(rows), self.report.offload) else { return Ok(()) };
         let staging = offload.staging_blocks(count).min(self.map.capacity());
         self.map.resize(staging..self.map.capacity());
@@ -112,13 +147,13 @@ impl Pool {
         let mut hosts: Vec<usize> = read.map(|slot| slot.0 as usize).filter(|host| taken.insert(*host)).collect();
         hosts.sort_by_key(|host| self.map.has(*host, self.slab.writes(*host)));
         self.prepared = None;
-        self.layered.as_mut().expect("an offloading pool has layers").streamed = hosts.into_iter().zip(0..count).collect();
+        self.layered.streamed = hosts.into_iter().zip(0..count).collect();
         Ok(())
     }
 
     /// The slot that a host's block counts as, if the step streams it.
     pub(super) fn streamed_slot(&self, host: usize) -> Option<usize> {
-        let streamed = &self.layered.as_ref()?.streamed;
+        let streamed = &self.layered.streamed;
         if streamed.is_empty() { None } else { Some(self.map.capacity() + streamed.get(&host)?) }
     }
 
@@ -129,7 +164,7 @@ impl Pool {
             let written = self.written_hosts(rows);
             own.extend(uploads.extract_if(.., |upload| !written.contains(&upload.host)));
         }
-        self.begin_layers(&own)
+        self.begin_layers(own)
     }
 
     fn written_hosts(&self, rows: &[Row]) -> HashSet<usize> {
@@ -139,74 +174,117 @@ impl Pool {
         written.map(|slot| slot.0 as usize).collect()
     }
 
-    fn begin_layers(&mut self, placed: &[Placed]) -> Result<(), ModelError> {
-        let Some(own) = self.layered.as_mut().filter(|own| placed.len() + own.streamed.len() > 0) else { return Ok(()) };
-        own.blocks.extend(placed.iter().map(|placed| LayerBlock::new(placed.host, placed.slot * self.layers.len())));
-        own.blocks.extend(own.streamed.iter().map(|(host, index)| LayerBlock::new(*host, 2 * index)));
-        own.blocks[placed.len()..].sort_unstable_by_key(|block| block.first_page);
-        let bytes = (own.streamed.len() * self.layout.block_bytes()) as u64;
-        (self.report.uploaded_bytes, self.report.streamed_bytes) =
-            (self.report.uploaded_bytes + bytes, self.report.streamed_bytes + bytes);
-        if let Kernels::Gpu(gpu) = &mut self.kernels {
-            gpu.set_layer_blocks(&own.blocks, !own.streamed.is_empty())?;
+    fn begin_layers(&mut self, placed: Vec<Placed>) -> Result<(), ModelError> {
+        self.layered.placed = placed;
+        if self.layered.is_empty() {
+            return Ok(());
         }
+        let bytes = (self.layered.streamed.len() * self.layout.block_bytes()) as u64;
+        self.report.uploaded_bytes += bytes;
+        self.report.streamed_bytes += bytes;
+        self.name_layer_targets()?;
         self.upload_next_layer()
     }
 
-    /// Call before each layer's attention, in order. It starts the next layer's upload.
-    pub(in crate::cuda) fn await_layer(&mut self, layer: usize) -> Result<(), ModelError> {
-        if self.layered.as_ref().is_none_or(|own| own.blocks.is_empty()) {
+    /// Waits for the uploads by layer so far, and tells the kernels those of [`Self::layered`].
+    fn name_layer_targets(&mut self) -> Result<(), ModelError> {
+        let (own, Kernels::Gpu(gpu)) = (&self.layered, &mut self.kernels) else { return Ok(()) };
+        if self.layer_targets == Some(LayerTargets::Slots) {
+            return Ok(gpu.set_layer_slots(&Vec::from_iter(own.placed.iter().map(|placed| placed.slot)))?);
+        }
+        let placed = own.placed.iter().map(|placed| LayerBlock::new(placed.host, placed.slot * self.layers.len()));
+        let blocks = Vec::from_iter(placed.chain(own.streamed_blocks()));
+        Ok(gpu.set_layer_blocks(&blocks, !own.streamed.is_empty())?)
+    }
+
+    /// Starts to upload the next layer. Beside a load, the layer before it must have been reported, and the step not be cancelled.
+    pub(in crate::cuda) fn upload_next_layer(&mut self) -> Result<(), ModelError> {
+        let (layer, end) = (self.layered.launched, self.cached_layers());
+        if self.layered.is_empty() || layer == end {
             return Ok(());
         }
-        if layer + 1 < self.layers.len() {
-            self.upload_next_layer()?;
+        if layer + 1 == end && self.is_beside_load() {
+            // The load has written the later layers since the step began, and has now ended.
+            for Placed { slot, host, .. } in self.layered.placed.clone() {
+                let version = self.slab.writes(host);
+                self.map_of(slot).renew(host, version);
+            }
         }
-        if let Kernels::Gpu(gpu) = &mut self.kernels {
-            gpu.order_after_layer()?;
+        match &mut self.kernels {
+            Kernels::Gpu(gpu) => gpu.upload_layer(layer)?,
+            Kernels::Reference => self.upload_layer_by_libtorch(layer)?,
+        }
+        self.layered.launched += 1;
+        Ok(())
+    }
+
+    fn upload_layer_by_libtorch(&self, layer: usize) -> Result<(), ModelError> {
+        let streamed = self.layered.streamed_blocks();
+        let page_bytes = self.shard.slot_bytes() / self.layers.len();
+        for (page, cache, run) in self.layers[layer].runs(&self.shard) {
+            for placed in self.layered.placed.iter().filter(|placed| self.kind_of(placed.slot) == usize::from(cache.is_windowed)) {
+                reference::load(&self.slot(placed.slot)?, (cache.offset, run), &self.slab.read(placed.host, page))?;
+            }
+            for block in &streamed {
+                let offset = block.first_page * page_bytes + cache.offset;
+                reference::load(&self.cells.f_view([-1])?, (offset, run), &self.slab.read(block.host_slot, page))?;
+            }
         }
         Ok(())
     }
 
-    fn upload_next_layer(&mut self) -> Result<(), ModelError> {
-        let own = self.layered.as_mut().expect("the step uploads by layer");
-        if own.layers + 1 == self.layers.len() {
-            // A load has written the later layers since the step began, and has now ended.
-            own.placed().for_each(|host| self.map.renew(host, self.slab.writes(host)));
-        }
-        match &mut self.kernels {
-            Kernels::Gpu(gpu) => gpu.upload_layer(own.layers)?,
-            Kernels::Reference => {
-                let (all, page_bytes) = (self.cells.f_view([-1])?, self.shard.slot_bytes() / self.layers.len());
-                for (page, cache, run) in self.layers[own.layers].runs(&self.shard) {
-                    let load = |block: &LayerBlock| {
-                        reference::load(
-                            &all,
-                            (block.first_page * page_bytes + cache.offset, run),
-                            &self.slab.read(block.host_slot, page),
-                        )
-                    };
-                    own.blocks.iter().try_for_each(load)?;
-                }
+    /// Makes what is launched from now on wait for the uploads of this layer and of those before it.
+    pub(in crate::cuda) fn await_layer(&mut self, layer: usize) -> Result<(), ModelError> {
+        while self.layered.awaited < self.layered.launched.min(layer + 1) {
+            if let Kernels::Gpu(gpu) = &mut self.kernels {
+                gpu.order_after_layer()?;
             }
+            self.layered.awaited += 1;
         }
-        own.layers += 1;
         Ok(())
     }
 
     /// Waits for the step's uploads. If it has ended early, the device forgets the blocks of which it has only some layers.
     pub(in crate::cuda) fn end_layers(&mut self) -> Result<(), ModelError> {
-        let Some(own) = self.layered.as_mut().map(std::mem::take).filter(|own| !own.blocks.is_empty()) else { return Ok(()) };
-        if own.layers < self.layers.len() {
-            own.placed().for_each(|host| self.map.forget(host));
+        let own = std::mem::take(&mut self.layered);
+        if own.is_empty() {
+            return Ok(());
         }
-        if let Kernels::Gpu(gpu) = &mut self.kernels {
-            gpu.set_layer_blocks(&[], false)?;
+        if own.launched < self.cached_layers() {
+            for placed in own.placed {
+                self.map_of(placed.slot).forget(placed.host);
+            }
+        }
+        self.name_layer_targets()
+    }
+
+    /// See [`crate::backend::Backend::discard_blocks`]. A host page may have held a state before, so their full slots may hold NaNs,
+    /// which no later block may find there (see [`Self::clear_former_states`]).
+    pub(in crate::cuda) fn discard_blocks(&mut self, blocks: &[Slot]) -> Result<(), ModelError> {
+        let hosts = Vec::from_iter(self.host_slots(blocks));
+        let slots = Vec::from_iter(hosts.iter().filter_map(|host| self.map.slot_of(*host)).map(|slot| slot as i64));
+        let _ = self.cells.f_index_fill_(0, &plan::whole(&slots, self.cells.device())?, 0)?;
+        for host in hosts {
+            self.map.forget(host);
         }
         Ok(())
     }
 
+    /// The layers up to the last one that has pages. Those after it share the KV of earlier ones, or have no mixer.
+    fn cached_layers(&self) -> usize {
+        self.layers.iter().rposition(|layer| !layer.pages.is_empty()).map_or(0, |last| last + 1)
+    }
+
+    /// The map of a slot's kind.
+    fn map_of(&mut self, slot: usize) -> &mut SlotMap {
+        match &mut self.windows {
+            Some(own) if slot >= self.map.capacity() => &mut own.slots.map,
+            _ => &mut self.map,
+        }
+    }
+
     fn streams(&self) -> bool {
-        self.layered.as_ref().is_some_and(|own| !own.streamed.is_empty())
+        !self.layered.streamed.is_empty()
     }
 
     /// Rows that have the device's slots, with each block's first page instead. `None` if the step streams nothing.
@@ -229,8 +307,14 @@ impl Pool {
 }
 
 impl Layered {
-    /// The host slots of the blocks that have slots.
-    fn placed(&self) -> impl Iterator<Item = usize> {
-        self.blocks[..self.blocks.len() - self.streamed.len()].iter().map(|block| block.host_slot)
+    fn is_empty(&self) -> bool {
+        self.placed.is_empty() && self.streamed.is_empty()
+    }
+
+    /// In the order of the staging area.
+    fn streamed_blocks(&self) -> Vec<LayerBlock> {
+        let mut blocks = Vec::from_iter(self.streamed.iter().map(|(host, index)| LayerBlock::new(*host, 2 * index)));
+        blocks.sort_unstable_by_key(|block| block.first_page);
+        blocks
     }
 }

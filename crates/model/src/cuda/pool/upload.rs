@@ -164,7 +164,7 @@ impl Pool {
     }
 
     /// 0 for a full slot, 1 for a window slot.
-    fn kind_of(&self, slot: usize) -> usize {
+    pub(super) fn kind_of(&self, slot: usize) -> usize {
         usize::from(slot >= self.map.capacity())
     }
 

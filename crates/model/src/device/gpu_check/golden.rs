@@ -57,8 +57,12 @@ pub(super) fn check(folder: &Path, asked: Target, report: &mut Report) -> Outcom
         let rows = Vec::from_iter(sequences(goldens, layout).iter().map(|sequence| sequence.row(usize::MAX)));
         sampling::check(&mut load(slots)?, &mut cpu(Dtype::F32)?, &rows, TOLERANCE)
     });
-    if checkpoint.spec().kv_offload_obstacle().is_none() {
+    let spec = checkpoint.spec();
+    let can_offload = spec.kv_offload_obstacle().is_none();
+    if can_offload || spec.kv_windows_or_states(layout).is_some() && spec.long_rope().is_none() {
         report.check(name, "a step beside a load", || beside_a_load(&mut load(slots)?, &mut cpu(Dtype::F32)?, goldens));
+    }
+    if can_offload {
         let holds = |blocks: &usize| KvOffload::new(*blocks as u32, layout.layers, 0).longest_blocks() >= longest;
         let offloading = Target { paths: target.paths.offloading_kv(true), ..target };
         let blocks = [slots, (1..longest).find(holds).unwrap_or(longest)];
@@ -152,11 +156,12 @@ fn beside_a_load(engine: &mut ModelEngine, source: &mut ModelEngine, goldens: &[
             slots.for_each(|slot| slab.write(*slot, page.into()).copy_from_slice(&stored.read(*slot, page.into())));
         };
         history.iter().for_each(|slot| (0..layout.layers.into()).for_each(|page| slab.write(*slot, page).fill(0xff)));
-        (0..2).for_each(arrive);
+        let ahead = engine.layer_pages_max();
+        (0..ahead).for_each(arrive);
         let mut input = StepInput::new(vec![sequence.row(usize::MAX)]);
         input.repeatable = true;
         let output = engine.execute(input, &mut |layer| {
-            arrive(layer + 2);
+            arrive(layer + ahead);
             ControlFlow::Continue(())
         })?;
         sequence.golden.check(0, &output.rows[0])?;

@@ -1,5 +1,6 @@
 // Preloaded into a node: its KV files are written at TEST_WRITE_BYTES_PER_S, if that is set. And every read of the file that the
 // path TEST_UNREADABLE is a hard link to fails with EIO, as a bad sector does. A file that replaces that one is readable.
+// While the path TEST_HELD is a hard link to a file, a read of the byte TEST_HELD_FROM_END before that file's end waits.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -19,11 +20,22 @@ static void delay(int fd, size_t count) {
     if (strstr(path, "-v1/")) usleep(count * 1000000 / atol(rate));
 }
 
-static int is_unreadable(int fd) {
-    const char *link = getenv("TEST_UNREADABLE");
-    struct stat bad, own;
-    return link && fstat(fd, &own) == 0 && S_ISREG(own.st_mode) && stat(link, &bad) == 0 && bad.st_dev == own.st_dev &&
-           bad.st_ino == own.st_ino;
+// The size of the file, or 0 unless the path in `variable` is a hard link to it.
+static off_t linked_bytes(const char *variable, int fd) {
+    const char *link = getenv(variable);
+    struct stat linked, own;
+    int is_linked = link && fstat(fd, &own) == 0 && S_ISREG(own.st_mode) && stat(link, &linked) == 0 &&
+                    linked.st_dev == own.st_dev && linked.st_ino == own.st_ino;
+    return is_linked ? own.st_size : 0;
+}
+
+static int is_unreadable(int fd) { return linked_bytes("TEST_UNREADABLE", fd) > 0; }
+
+static int is_held(int fd, size_t count, off64_t offset) {
+    off_t bytes = linked_bytes("TEST_HELD", fd);
+    if (bytes == 0) return 0;
+    off_t held = bytes - atol(getenv("TEST_HELD_FROM_END"));
+    return offset <= held && held < offset + (off_t)count;
 }
 
 ssize_t write(int fd, const void *bytes, size_t count) {
@@ -43,5 +55,6 @@ ssize_t read(int fd, void *bytes, size_t count) {
 
 ssize_t pread64(int fd, void *bytes, size_t count, off64_t offset) {
     if (is_unreadable(fd)) return errno = EIO, -1;
+    while (is_held(fd, count, offset)) usleep(1000);
     return ((ssize_t(*)(int, void *, size_t, off64_t))dlsym(RTLD_NEXT, "pread64"))(fd, bytes, count, offset);
 }
