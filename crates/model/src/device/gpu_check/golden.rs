@@ -45,7 +45,9 @@ pub(super) fn check(folder: &Path, asked: Target, report: &mut Report) -> Outcom
     let (checkpoint, file) = (&Checkpoint::open(folder)?, folder.join(FILE));
     let goldens = &read(&file).map_err(|error| format!("{}: {error}", file.display()))?;
     let (name, layout) = (&checkpoint.default_name(), checkpoint.kv_layout(Dtype::F32.into(), 16));
-    let slots = goldens.iter().map(|golden| golden.blocks(layout)).sum();
+    // The blocks of a recurrent model may have fewer tokens in one type than in the other.
+    let slots_in = |layout| goldens.iter().map(|golden| golden.blocks(layout)).sum::<usize>();
+    let slots = slots_in(layout).max(slots_in(checkpoint.kv_layout(Dtype::Bf16.into(), 16)));
     let target = asked.checked(checkpoint, Dtype::F32, report);
     let load = |device_blocks| target.load(checkpoint, Dtype::F32, [slots, device_blocks]);
     report.check(name, "golden tokens in f32", || in_turns(&mut [load(slots)?], goldens, 64));
