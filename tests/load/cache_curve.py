@@ -103,7 +103,9 @@ class Bench:
     def follow(self, arm: str, before: Any, disks: Disks) -> None:
         after = self.serve(disks)
         action = before["advice"][0]
-        self.compare(arm, f"gain over {100 * before['hit_rate']:.1f} %", after["hit_rate"] - before["hit_rate"], action["gain"])
+        self.compare(
+            arm, f"gain over {100 * before['hit_rate']:.1f} %", after["hit_rate"] - before["hit_rate"], action["gain"]
+        )
         if any(later["gain"] > ERROR_MAX for later in after["advice"]):
             self.faults.append(f"{arm}: after {action['text']!r} it advises {after['advice']}")
 
@@ -112,7 +114,16 @@ class Bench:
         with Cluster(args.bin) as cluster:
             millload, plan, model = args.bin / "millload", cluster.folder / "plan.jsonl", cluster.folder / "model"
             shape = [f"--block-tokens={args.block_tokens}", "--output-scale=0.001", f"--speed={args.speed}"]
-            run(millload, "plan", "-o", plan, "trace", args.traces / "claude_code_mix.jsonl", "--vocabulary=3..300", *shape)
+            run(
+                millload,
+                "plan",
+                "-o",
+                plan,
+                "trace",
+                args.traces / "claude_code_mix.jsonl",
+                "--vocabulary=3..300",
+                *shape,
+            )
             write_model(model)
             blocks = round(factor * args.ids * args.block_tokens / 16)
             cluster.up(model, f"--coordinators 1 --prefill 0 --decode 1 --dtype f32 {MOCK} --kv-blocks {blocks}")
@@ -123,7 +134,11 @@ class Bench:
         """Runs the histories' turns on a new cluster, and gives its report."""
         with Cluster(self.args.bin) as cluster:
             write_model(cluster.folder / "model", 262_144)
-            common = [f"--model={cluster.folder / 'model'}", "--dtype=bf16", f"--block-size={self.scaled(BLOCK_TOKENS)}"]
+            common = [
+                f"--model={cluster.folder / 'model'}",
+                "--dtype=bf16",
+                f"--block-size={self.scaled(BLOCK_TOKENS)}",
+            ]
             gateways = cluster.start_coordinators(3, common)
             env = {"MILLRACE_CHECKSUM_TIMING": f"llama-8b,device=h100,prompt-scale={self.args.scale},time-scale=0.02"}
             if disks.limit_bytes:

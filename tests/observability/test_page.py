@@ -166,7 +166,7 @@ class Page(unittest.TestCase):
         elif path == "ui/history":
             history = [overloaded(now)] if self.is_overloaded else [bucket(now, age) for age in range(90)]
             route.fulfill(json={"now_ms": now, "history": history})
-        elif path.startswith("ui/cache"):
+        elif path.partition("?")[0] == "ui/cache":
             route.fulfill(json=cache_report(1000 * int(path.partition("period_s=")[2] or 3 * 86_400)))
         elif path.startswith("ui/requests/"):
             route.fulfill(json={"requests": [details(request(now, 29))]})
@@ -251,7 +251,7 @@ class Page(unittest.TestCase):
             expect(page.locator(".advice li")).to_have_text(["+8.0 points. Give each node a disk tier of 4.0 TiB."])
             for part in (".hit-rate", "[data-table=causes]", ".advice"):
                 expect(page.locator(part)).to_be_in_viewport(ratio=1)
-        expect(page.locator(".hit-rate")).to_contain_text("in the last 3 days")
+        expect(page.locator(".hit-rate")).to_contain_text("in the last 3 days, which saved 3 hours of prefill")
         page.get_by_label("Period").select_option(label="Last 15 minutes")
         expect(page.locator(".hit-rate")).to_contain_text("in the last 15 minutes")
         expect(page.locator("#figures h2", has_text="hit rate")).to_have_text("Prefix cache hit rate, last minute")

@@ -92,7 +92,7 @@ function breakdown(model, tenants) {
 
 function ofModel(model, report) {
   if (!model.prompt_tokens) return [html("p", { class: "muted" }, `${model.model}: no requests in this period.`)];
-  const saved = `, which saved ${duration(model.saved_prefill_us)} of prefill.`;
+  const saved = `, which saved ${model.saved_prefill_us < 12e7 ? duration(model.saved_prefill_us) : period(model.saved_prefill_us / 1e3)} of prefill.`;
   return [
     html("p", { class: "hit-rate" }, html("strong", {}, percent(model.hit_rate)), ` of the prompt tokens of ${model.model} hit in the last ${period(report.period_ms)}${saved}`),
     html("div", { class: "report" }, causes(model), advice(model.advice), model.curve?.length > 0 && curve(model.curve, model.warnings)),

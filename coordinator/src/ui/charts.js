@@ -64,7 +64,7 @@ function pathOf(values, top) {
 
 function plot(chart, slices) {
   const minutes = (slices.length * BUCKET_MS) / 60_000;
-  const lines = Object.entries(chart.lines).map(([name, value]) => [name, slices.map((slice) => (slice.seconds ? value(slice) : null))]);
+  const lines = Object.entries(chart.lines).map(([name, value]) => [name, slices.map((slice) => (slice.isDrawn ? value(slice) : null))]);
   const most = Math.max(...lines.flatMap(([, values]) => values));
   const top = chart.top ?? (most > 0 ? (chart.round ?? roundUp)(most) : 1);
   const tip = (slice, x) => {
@@ -92,8 +92,8 @@ export function drawCharts({ now_ms: now, history }) {
   const slices = Array.from({ length }, (_, index) => {
     const at_ms = newest - (length - 1 - index) * BUCKET_MS;
     // The newest bucket is not full yet; its first moments would give wild rates.
-    const seconds = at_ms < first ? 0 : Math.max(BUCKET_MS / 2, Math.min(BUCKET_MS, now - at_ms)) / 1000;
-    return { at_ms, buckets: byTime.get(at_ms) ?? [], seconds };
+    const seconds = Math.max(BUCKET_MS / 2, Math.min(BUCKET_MS, now - at_ms)) / 1000;
+    return { at_ms, buckets: byTime.get(at_ms) ?? [], seconds, isDrawn: at_ms >= first };
   });
   const recent = slices.slice(-HEADLINE_BUCKETS);
   const minute = { buckets: recent.flatMap((slice) => slice.buckets), seconds: sum(recent, (slice) => slice.seconds) };
