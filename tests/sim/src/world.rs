@@ -215,7 +215,10 @@ pub fn run_large(seed: u64, nodes: usize, seconds: u64) -> Outcome {
     world.run_for(seconds * 500_000);
     let leads = |host: &HostState| host.replica().is_some_and(|replica| replica.status().role == millrace_log::Role::Leader);
     let leader = world.hosts.iter().position(leads);
-    leader.into_iter().chain((REPLICAS..world.hosts.len()).step_by(10)).for_each(|host| world.crash(host));
+    // The tenth is chosen around a node that is decoding, so that an attempt breaks.
+    let decoding = world.gateway.live.iter().find_map(|id| world.gateway.requests[id].decode_node());
+    let first = decoding.map_or(REPLICAS, |name| REPLICAS + (world.host_named(name) - REPLICAS) % 10);
+    leader.into_iter().chain((first..world.hosts.len()).step_by(10)).for_each(|host| world.crash(host));
     world.run_for(seconds * 500_000);
     world.become_calm();
     world.outcome(seed)

@@ -5,7 +5,7 @@ use millrace_control::history::{Action, ChangeCount, Fault, Part, Place, Remedy,
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::journal::cache::miss::{Name, part_name, place_name};
+use crate::journal::cache::miss::{Name, part_name};
 
 const MONTH_MS: f64 = 30.0 * 24.0 * 3_600_000.0;
 const HOUR_US: f64 = 3.6e9;
@@ -77,8 +77,6 @@ impl Advisor<'_> {
     }
 
     fn sentence(&self, remedy: &Remedy) -> String {
-        let places =
-            |faults: &[Fault]| listed(&distinct(faults.iter().map(|fault| place_name(fault.place, &(self.name)(fault.node)))));
         let nodes = |faults: &[Fault]| listed(&distinct(faults.iter().map(|fault| (self.name)(fault.node))));
         match remedy {
             Remedy::KeepPrefix { tenant: Some(tenant), change } => format!("Tenant {tenant}: {}", change_sentence(change)),
@@ -88,10 +86,10 @@ impl Advisor<'_> {
                 let measured =
                     faults.first().map(|fault| format!(" It reads {}.", rate(fault.read_bytes_per_s))).unwrap_or_default();
                 let needed = needed_bytes_per_s.map(|needed| format!(" From {} on, reading beats computing.", rate(needed)));
-                format!("Speed up {}, or raise --kv-read-rate.{measured}{}", places(faults), needed.unwrap_or_default())
+                format!("Speed up {}, or raise --kv-read-rate.{measured}{}", self.tiers_of(faults), needed.unwrap_or_default())
             }
             Remedy::MendStorage { faults } => {
-                format!("Repair or replace the storage behind {}. `millctl doctor` names the fault.", places(faults))
+                format!("Repair {}, or replace the drive. `millctl doctor` names the fault.", self.tiers_of(faults))
             }
             Remedy::SpeedUpWrites { faults } => {
                 format!("Speed up the writes of {}: blocks leave memory before they are stored.", nodes(faults))
@@ -102,6 +100,16 @@ impl Advisor<'_> {
                     nodes(faults)
                 )
             }
+        }
+    }
+
+    fn tiers_of(&self, faults: &[Fault]) -> String {
+        let is_shared = |fault: &&Fault| fault.place == Some(Place::Shared);
+        let disks = distinct(faults.iter().filter(|fault| !is_shared(fault)).map(|fault| (self.name)(fault.node)));
+        match (faults.iter().any(|fault| is_shared(&fault)), disks.is_empty()) {
+            (true, true) => "shared storage".to_owned(),
+            (true, false) => format!("shared storage and the disk tier of {}", listed(&disks)),
+            (false, _) => format!("the disk tier of {}", listed(&disks)),
         }
     }
 

@@ -133,7 +133,7 @@ pub(crate) fn part_name(part: Part) -> String {
     }
 }
 
-pub(crate) fn place_name(place: Option<Place>, node: &str) -> String {
+fn place_name(place: Option<Place>, node: &str) -> String {
     match place {
         Some(Place::Memory) => format!("memory on {node}"),
         Some(Place::Disk) => format!("the disk tier of {node}"),

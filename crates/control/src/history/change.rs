@@ -80,7 +80,7 @@ pub(super) struct Comparison {
     /// The tokens after the change that an earlier prompt had.
     pub shared: Vec<Range<u32>>,
     pub has_earlier_turn: bool,
-    /// The earlier turn had so many tokens, and its anchors are not known.
+    /// An earlier prompt may have had so many leading tokens, with or without a change.
     pub doubtful_tokens: u32,
 }
 
@@ -123,7 +123,12 @@ impl History {
         let source = text.source.and_then(|key| self.summaries.peek(&key).cloned());
         // Text from a prompt that differs sooner would miss wherever it stood.
         let is_closest = |other: &Arc<Summary>| other.owner == prompt.owner && prompt.next_mark(prompt.same_tokens(other)) > seen;
-        comparison.shared = after_changing_start(text.ranges, seen.max(cached), prefix_end);
+        // A hit that a loss has ended says nothing of the prefix, so only text after the next mark proves a change.
+        let proof_start = prefix_end.max(prompt.next_mark(seen));
+        let unproven =
+            text.ranges.first().filter(|first| first.start < proof_start && first.end >= prefix_end + OPENING_TOKENS_MAX);
+        comparison.doubtful_tokens = unproven.map_or(0, |first| first.end.min(proof_start));
+        comparison.shared = after_changing_start(text.ranges, seen.max(cached), proof_start);
         comparison.change = source.filter(is_closest).and_then(|other| prompt.change_from(&other, survey, cached));
         if comparison.change.is_none() {
             comparison.shared.clear();

@@ -1,9 +1,10 @@
-//! Worlds with long sessions and full pools, in which no hit may be missed.
+//! Worlds with long sessions and full pools, in which no hit may be missed and no miss be explained falsely.
 
+use millrace_control::history::Cause;
 use millrace_sim::tiers::histories::{Reached, run};
 
-/// One world of each kind, and those that add disaggregated routes, shared storage, slow storage and a tier that goes down.
-const SEEDS: [u64; 15] = [1, 2, 3, 4, 5, 7, 8, 10, 15, 17, 26, 27, 37, 76, 77];
+/// One world of each kind, and those that add disaggregated routes, shared storage, slow or full storage and a tier that goes down.
+const SEEDS: [u64; 17] = [1, 2, 3, 4, 5, 7, 8, 10, 15, 16, 26, 27, 30, 37, 46, 77, 226];
 
 /// What the worlds must reach together, and how often at least.
 const FLOORS: &[(&str, u64)] = &[
@@ -31,6 +32,16 @@ const FLOORS: &[(&str, u64)] = &[
     ("blocks computed: NotLoaded(SlowStorage)", 500),
     ("blocks computed: NotLoaded(Stalled)", 50),
     ("blocks computed: NotLoaded(HolderLost)", 200),
+    ("tokens explained as damaged", 1_000),
+    ("tokens explained as deleted", 1_000),
+    ("tokens explained as evicted", 1_000),
+    ("tokens explained as in_flight", 200),
+    ("tokens explained as node_lost", 1_000),
+    ("tokens explained as passed_over", 1_000),
+    ("tokens explained as slow_storage", 1_000),
+    ("tokens explained as stalled", 200),
+    ("tokens explained as storage_down", 200),
+    ("tokens explained as unwritten", 1_000),
 ];
 
 #[test]
@@ -44,5 +55,8 @@ fn worlds_with_long_histories_miss_no_hit() {
         let count = reached.of(situation);
         assert!(count >= *least, "{count} of \"{situation}\", expected at least {least}");
     }
+    let explained = |cause: &Cause| reached.of(&format!("tokens explained as {}", cause.as_str()));
+    let avoidable: u64 = Cause::ALL.iter().filter(|cause| **cause != Cause::New).map(explained).sum();
+    assert!(20 * explained(&Cause::Unknown) <= avoidable, "I23: under 95 % of {avoidable} missed tokens have a known cause");
     assert_eq!(run(7, false), run(7, false), "a seed is one history");
 }

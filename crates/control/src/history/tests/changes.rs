@@ -35,6 +35,14 @@ fn another_question_is_no_change() {
 }
 
 #[test]
+fn a_branch_whose_hit_ends_early_is_no_change() {
+    let parent = Chat { system: text(0, 20_000), ..Chat::of(&[1]) };
+    let branch = Chat { system: text(0, 10_200), ..Chat::of(&[2]) }.hitting(9_728);
+    let explanation = second(&parent, &branch);
+    assert_eq!((explanation.tokens_of(Cause::Changed), explanation.spans[0].reason.cause), (0, Cause::Unknown));
+}
+
+#[test]
 fn a_file_that_another_conversation_has_read_is_no_change() {
     let mut history = History::default();
     Chat::of(&[1, 2, 50, 51, 52]).run(&mut history);

@@ -237,3 +237,37 @@ async fn a_gateway_that_has_lost_its_history_says_that_it_cannot_know() {
     let next = [tokens, prompt(2, 160)].concat();
     assert_eq!(rig.ask(&next).await.timings["cache_miss"]["tokens"], json!({"new": 161}));
 }
+
+/// The report of a new cluster whose one node has these flags, after 60 turns of eight histories. Its pool holds one of them.
+async fn report_after_turns(flags: &str) -> Value {
+    let mut rig = Rig::mock().await;
+    rig.add(FIRST, &format!("--checksum-engine 100 --kv-blocks 70 --kv-write-delay 0 --kv-disk kv {flags}")).await;
+    for turn in 0..60 {
+        rig.ask(&history((millrace_core::sampling::mix(turn) % 8) as usize, 1024)).await;
+    }
+    rig.ctl("cache report").await["models"][0].take()
+}
+
+#[track_caller]
+fn assert_gain_as_advised(before: &Value, after: &Value) {
+    let gain = after["hit_rate"].as_f64().unwrap() - before["hit_rate"].as_f64().unwrap();
+    let predicted = before["advice"][0]["gain"].as_f64().unwrap();
+    assert!(gain > 0.2 && (gain - predicted).abs() < 0.03, "{gain} after {before}");
+    assert_eq!((&after["advice"], &after["warnings"]), (&json!([]), &json!([])), "{after}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advised_disk_size_gains_what_was_predicted() {
+    let before = report_after_turns("--kv-disk-size 1MiB").await;
+    let action = &before["advice"][0];
+    assert_eq!([&action["action"], &action["tier"]], ["grow", "disk"], "{before}");
+    assert_gain_as_advised(&before, &report_after_turns(&format!("--kv-disk-size {}", action["bytes"])).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advised_read_rate_gains_what_was_predicted() {
+    let before = report_after_turns("--kv-read-rate 2KB").await;
+    let action = &before["advice"][0];
+    assert_eq!(action["action"], "speed_up_reads", "{before}");
+    assert_gain_as_advised(&before, &report_after_turns(&format!("--kv-read-rate {}", action["needed_bytes_per_s"])).await);
+}

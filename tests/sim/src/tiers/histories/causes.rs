@@ -92,8 +92,17 @@ impl Histories {
             {
                 cause = fate;
             }
+            // The same holds if another source has delivered the dropped block.
+            let is_after_gap = || (0..computed.position).any(|position| !request.was_stored(Volume::Disk(computed.host), position));
+            if tier == Tier::Disk && confirmed.contains(&LoadEnd::Evicted) && is_after_gap() {
+                cause = Cause::SlowWrites;
+            }
             let is_stated = |end: &LoadEnd| {
-                let states = |short: &ShortLoad| short.end() == *end && positions(short).contains(&computed.position);
+                // A node does not look behind a gap on storage that it has given up as too slow.
+                let is_behind =
+                    |short: &ShortLoad| *end == LoadEnd::SlowStorage && positions(short).end < computed.position && is_after_gap();
+                let states =
+                    |short: &ShortLoad| short.end() == *end && (positions(short).contains(&computed.position) || is_behind(short));
                 stated.is_none_or(|stated| stated.iter().any(states))
             };
             if let Some(end) = confirmed.into_iter().find(is_stated) {
@@ -190,7 +199,9 @@ impl Histories {
         match end {
             LoadEnd::SlowStorage if shortfall.is_stored() => {
                 let read_us = shortfall.blocks as u64 * self.shape.read_block_us + self.lasted_us(request, storage_pause);
-                RATE_ERROR * read_us > LOAD_SLACK_US + 2 * compute_us
+                // A holder judges all the blocks that it was asked for, and may then report only the last of those that it has.
+                let is_holder_slow = shortfall.tier == Tier::HolderDisk && self.shape.read_block_us > 2 * COMPUTE_BLOCK_US;
+                is_holder_slow || RATE_ERROR * read_us > LOAD_SLACK_US + 2 * compute_us
             }
             LoadEnd::StorageDown => {
                 // A tier is opened again only after its jobs have ended, which takes long if it writes slowly.

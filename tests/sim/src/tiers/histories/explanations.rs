@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use millrace_control::history::{Cause, Found, History, Place, Reason, Span, Summary, Survey};
+use millrace_control::history::{Cause, Found, History, Holding, Place, Reason, Span, Summary, Survey};
 use millrace_control::types::RequestSpec;
 use millrace_core::ids::{AttemptId, BlockHash, Time};
 use millrace_core::message::{Evict, LoadEnd, LossReport, ScoredToken, ShortLoad, Ticket};
@@ -84,16 +84,19 @@ impl Histories {
         found.node = node;
         found.start = self.explainer.history.start(self.now_ms(), &summary);
         summary.find_anchors(&spec, found.start);
-        let held_at_arrival = std::array::from_fn(|host| self.held_prefix(host, &survey.names, stored));
+        let held_at_arrival = std::array::from_fn(|host| self.held_prefix(host, &survey, stored));
         self.explainer.prompts.insert(ticket.attempt, Prompt { summary, survey, found, held_at_arrival });
     }
 
-    /// With very slow writes, a node also has the blocks that it has copied for a write that has not ended.
-    fn held_prefix(&self, host: Host, blocks: &[BlockHash], stored: &Stored) -> usize {
-        let in_files = self.listed_prefix(host, blocks, stored);
-        let Some(node) = self.world.hosts[host].node.as_ref().filter(|_| self.shape.writes_slowly()) else { return in_files };
+    /// A node also has the blocks that it has copied for a write that has not ended, so one that lists more than its files is asked.
+    fn held_prefix(&self, host: Host, survey: &Survey, stored: &Stored) -> usize {
+        let in_files = self.listed_prefix(host, &survey.names, stored);
+        let lists_more = |holding: &Holding| Some(holding.node) == self.world.number(host) && holding.blocks as usize > in_files;
+        let Some(node) = self.world.hosts[host].node.as_ref().filter(|_| survey.holdings.iter().any(lists_more)) else {
+            return in_files;
+        };
         let held = BTreeSet::from_iter(node.machine.held_blocks());
-        blocks.iter().take_while(|block| held.contains(block)).count().max(in_files)
+        survey.names.iter().take_while(|block| held.contains(block)).count().max(in_files)
     }
 
     pub(super) fn hear_losses(&mut self, host: Host, report: &LossReport) {
@@ -182,7 +185,8 @@ impl Histories {
                 host.is_some_and(|host| position < prompt.held_at_arrival[host] && !is_asked(host))
             }
             Cause::Evicted => was_lost && self.ledger.has_full_disk,
-            Cause::Unwritten => was_lost && volume.is_some_and(|volume| !request.was_stored(volume, position)),
+            // A disk gives up the records after one whose write was dropped.
+            Cause::Unwritten => was_lost && volume.is_some_and(|volume| (0..=position).any(|at| !request.was_stored(volume, at))),
             Cause::Deleted => happened(&|trouble| trouble == Trouble::Deletion(request.tenant), 0),
             Cause::Damaged => volume.is_some_and(|volume| {
                 let is_stray =
