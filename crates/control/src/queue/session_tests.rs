@@ -289,6 +289,7 @@ fn a_session_that_lost_its_history_waits_for_room_and_is_never_refused() {
     for has_shared_storage in [false, true] {
         let mut cluster = Cluster::full();
         cluster.capacity.has_shared_storage = has_shared_storage;
+        cluster.capacity.running = 1;
         cluster.grow(later(11));
         cluster.grow(later(12));
         cluster.pass_with(SECOND, 1..=11);
@@ -298,6 +299,20 @@ fn a_session_that_lost_its_history_waits_for_room_and_is_never_refused() {
         cluster.pass_with(HOLD_MAX, 1..=11);
         assert_eq!(cluster.refusal(sent), None);
         assert!(cluster.is_admitted(sent));
+    }
+}
+
+#[test]
+fn a_session_that_lost_its_history_does_not_use_up_its_slo_while_the_nodes_are_idle() {
+    for (running, ttft, is_admitted) in [(0, SECOND, true), (1, SECOND, false), (0, 60 * SECOND, false)] {
+        let mut cluster = Cluster::full();
+        cluster.capacity.running = running;
+        cluster.grow(later(11));
+        cluster.grow(later(12));
+        cluster.pass_with(SECOND, 1..=11);
+        let slo = Limit { ttft: Some(ttft), serves_late: false, is_clients: true };
+        let sent = cluster.send(Ask { gateway: 1, cached: 0, limit: Some(slo), ..later(12) });
+        assert_eq!(cluster.is_admitted(sent), is_admitted, "{running} running, an SLO of {ttft:?}");
     }
 }
 

@@ -66,7 +66,9 @@ impl Sessions {
         let fits = self.usage.blocks + unheard_blocks + blocks <= limit_blocks || self.usage.blocks == 0;
         let is_idle = self.was_busy.is_none_or(|then| now.saturating_duration_since(then) >= IDLE_MAX);
         let is_next = turn.kind == Kind::Returning || !self.yields(now, patience);
-        if !(fits && is_next || is_idle || self.is_owed(turn, blocks, limit_blocks)) {
+        // A returning session would wait on idle nodes until it is too late for its SLO, and then be refused for that.
+        let waits_in_vain = turn.kind == Kind::Returning && patience < IDLE_MAX && self.capacity.running == 0;
+        if !(fits && is_next || is_idle || waits_in_vain || self.is_owed(turn, blocks, limit_blocks)) {
             return Some(Obstacle::WorkingSet);
         }
         if turn.kind == Kind::New && self.lacks_compute(turn) {
