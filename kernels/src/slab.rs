@@ -3,7 +3,7 @@
 //! Each cell has its own lock, so a cell in flight to another node cannot be overwritten, and a cell being received cannot be read
 //! half. Which slot belongs to which sequence is decided by `core::pool`; the slab only refuses what would tear bytes.
 //! Its memory is one piece, slot by slot, in huge pages where the system has them, so that a cell's place is known without its lock and may be
-//! prefetched. It is taken as it is first touched: a large pool costs nothing until it is used.
+//! prefetched. It is taken as it is first touched: a large pool costs nothing until it is used. Core dumps leave it out.
 //!
 //! A *paged* slab has more cells than memory. A cell then has bytes only while it is mapped to one of the slab's pages, which lets
 //! sliding-window layers do without most of theirs.
@@ -13,6 +13,8 @@ mod shared;
 mod table;
 
 use std::fs::File;
+use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -160,6 +162,29 @@ impl KvSlab {
     /// [`SlabError::NoMemory`] when the system has not so much, or gives memory only as it is touched.
     pub fn populate(&self) -> Result<(), SlabError> {
         self.piece().populate().map_err(|error| SlabError::NoMemory { bytes: self.piece().bytes(), error: error.to_string() })
+    }
+
+    /// As [`Self::populate`], for a range of its [`Self::bytes`]. Several threads may call it at once.
+    ///
+    /// # Errors
+    /// The range does not begin on a page of the system, or as [`Self::populate`].
+    ///
+    /// # Panics
+    /// When the range ends beyond the memory.
+    pub fn populate_range(&self, bytes: Range<usize>) -> io::Result<()> {
+        self.pages.populate(bytes)
+    }
+
+    /// The size of its memory.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.piece().bytes()
+    }
+
+    /// Whether it is a view of a [`SharedSlab`].
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.pages.is_shared()
     }
 
     /// Its memory.

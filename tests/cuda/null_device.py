@@ -59,6 +59,7 @@ def driver() -> tempfile.TemporaryDirectory[str]:
 def environment(card: str, traces: Path) -> dict[str, str]:
     """Puts a process on null devices that pose as `card`. They have no numbers to compare at startup."""
     env = {"LD_PRELOAD": f"{driver().name}/libcuda.so.1", "LD_LIBRARY_PATH": driver().name}
+    env |= {"MILLRACE_LAZY_HOST_POOL": "true"}
     env |= {"NULL_DEVICE": card, "NULL_DEVICE_TRACE": str(traces), "MILLRACE_LIBTORCH_CUDA": str(CUDA)}
     return env | {"MILLRACE_SKIP_FAST_PATH_CHECK": "true"}
 

@@ -190,6 +190,7 @@ def gpu_defaults() -> None:
         expect(flags(stated, "--max-num-batched-tokens") + flags(stated, "--step-tokens"), [f"{flag}=4096"])
     for settings, memory in {
         "decode.kvHostSize=200GiB": "214Gi",
+        "decode.kvHostSize=1000GiB,decode.tensorParallelSize=8": "1155Gi",
         "decode.kvCacheSize=60GiB": "67Gi",
         "decode.resources.requests.memory=48Gi": "48Gi",
         "decode.resources.limits.memory=12Gi": "12Gi",

@@ -37,6 +37,9 @@ pub struct GpuMemoryFlags {
     /// Host memory for the KV of a GPU node, such as 200GiB, including a copy of the GPU's pool [default: twice that pool, if it fits]
     #[arg(long, value_name = "SIZE")]
     pub kv_host_size: Option<ByteSize>,
+    /// Number of GPU nodes that divide this machine's memory, or this container's, equally for their host KV pools [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub nodes_per_host: Option<u16>,
     /// Serve sequences that are larger than the GPU's KV pool: each step streams their older blocks from host memory, layer by layer
     #[arg(long)]
     pub kv_offload: bool,

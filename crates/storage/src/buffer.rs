@@ -1,27 +1,30 @@
-//! Memory that is aligned for direct I/O.
+//! Memory that is aligned for direct I/O. It holds KV, so core dumps leave it out.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
+use memmap2::{Advice, MmapMut};
 use millrace_core::tier::record::ALIGN;
 use parking_lot::Mutex;
 
 pub(crate) struct Buffer {
-    memory: Vec<u8>,
-    start: usize,
+    /// A mapping begins on a page, whose size is a multiple of [`ALIGN`].
+    memory: MmapMut,
     len: usize,
 }
 
 impl Buffer {
     pub fn new(bytes: usize) -> Self {
-        let memory = vec![0; bytes.next_multiple_of(ALIGN) + ALIGN];
-        let start = memory.as_ptr().addr().wrapping_neg() % ALIGN;
-        Self { memory, start, len: bytes }
+        let memory = MmapMut::map_anon(bytes.next_multiple_of(ALIGN)).expect("the process has memory for an I/O buffer");
+        if let Err(error) = memory.advise(Advice::DontDump) {
+            tracing::warn!(%error, "a core dump would contain a buffer of KV");
+        }
+        Self { memory, len: bytes }
     }
 
     /// The bytes, and zeros up to a multiple of [`ALIGN`].
     pub fn padded(&self) -> &[u8] {
-        &self.memory[self.start..][..self.len.next_multiple_of(ALIGN)]
+        &self.memory
     }
 }
 
@@ -29,13 +32,13 @@ impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.memory[self.start..][..self.len]
+        &self.memory[..self.len]
     }
 }
 
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.memory[self.start..][..self.len]
+        &mut self.memory[..self.len]
     }
 }
 

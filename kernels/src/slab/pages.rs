@@ -3,11 +3,12 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 use std::ptr::slice_from_raw_parts_mut;
 use std::sync::Arc;
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use rustix::mm::{Advice, madvise};
 
 use super::{CELL_ALIGN, CellMut, CellRef};
 use crate::piece::Piece;
@@ -16,13 +17,30 @@ pub(super) struct Pages {
     piece: Arc<Piece>,
     locks: Box<[RwLock<()>]>,
     page_bytes: usize,
+    is_shared: bool,
 }
 
 impl Pages {
     pub fn map(page_bytes: usize, count: usize, file: Option<&File>) -> io::Result<Arc<Self>> {
         // No part is made, so the locks alone give access to the bytes.
         let (piece, _) = Piece::map(page_bytes, page_bytes.next_multiple_of(CELL_ALIGN), count, file)?;
-        Ok(Arc::new(Self { piece, locks: (0..count).map(|_| RwLock::new(())).collect(), page_bytes }))
+        // A core dump would have every tenant's KV, and take as long to write as the pool is large.
+        // SAFETY: this advice changes nothing in the memory, which is the piece's own.
+        unsafe { madvise(piece.start().as_ptr().cast(), piece.bytes(), Advice::LinuxDontDump) }?;
+        let locks = (0..count).map(|_| RwLock::new(())).collect();
+        Ok(Arc::new(Self { piece, locks, page_bytes, is_shared: file.is_some() }))
+    }
+
+    pub const fn is_shared(&self) -> bool {
+        self.is_shared
+    }
+
+    /// Faults in these bytes of the piece, and keeps their contents.
+    pub fn populate(&self, bytes: Range<usize>) -> io::Result<()> {
+        assert!(bytes.end <= self.piece.bytes(), "bytes {bytes:?} of {}", self.piece.bytes());
+        let start = self.piece.start().as_ptr().wrapping_add(bytes.start);
+        // SAFETY: the range is within the piece, and this advice changes none of its bytes.
+        Ok(unsafe { madvise(start.cast(), bytes.len(), Advice::LinuxPopulateWrite) }?)
     }
 
     pub const fn piece(&self) -> &Arc<Piece> {

@@ -154,6 +154,8 @@ Result cuModuleGetFunction(Function **function, Module *module, const char *name
 }
 Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned, unsigned, unsigned,
                       Stream *stream, void **args, void **) {
+    // A slow bus: each upload of a layer takes so many microseconds more.
+    if (const char *us = getenv("MOCK_DRIVER_UPLOAD_US"); us && function->name.rfind("load_layer", 0) == 0) usleep(atoi(us));
     if (x == 0 || y == 0 || z == 0 || y > 65535 || z > 65535) return INVALID_VALUE;
     // Only the steps that a GPU would replay as graphs pass attention no table length.
     bool is_padded = function->name.rfind("attend", 0) == 0 && *(unsigned *)args[4] == 0;

@@ -1,7 +1,9 @@
 // The page-locked memory of a stand-in for the driver. It refuses what driver 580 refuses: 512 GiB in one registration, and a copy
-// that leaves the registration in which it begins.
+// that leaves the registration in which it begins. REGISTRATION_BYTES_MAX lowers the limit of one registration, and
+// REGISTERED_BYTES_MAX limits their sum.
 
 #include <cstddef>
+#include <cstdlib>
 #include <iterator>
 #include <map>
 #include <mutex>
@@ -11,6 +13,11 @@ class Registered {
     // The end of each, by its start.
     std::map<const char *, const char *> ranges;
 
+    static size_t limit(const char *variable, size_t unset) {
+        const char *value = getenv(variable);
+        return value ? strtoull(value, nullptr, 10) : unset;
+    }
+
 public:
     // Never destroyed, because memory may be unregistered at exit.
     static Registered &all() {
@@ -19,7 +26,10 @@ public:
     }
     bool add(const void *memory, size_t bytes) {
         std::lock_guard guard(lock);
-        return bytes < (512ull << 30) && ranges.emplace((const char *)memory, (const char *)memory + bytes).second;
+        size_t sum = bytes;
+        for (auto [start, end] : ranges) sum += end - start;
+        if (bytes > limit("REGISTRATION_BYTES_MAX", (512ull << 30) - 1) || sum > limit("REGISTERED_BYTES_MAX", sum)) return false;
+        return ranges.emplace((const char *)memory, (const char *)memory + bytes).second;
     }
     bool remove(const void *memory) {
         std::lock_guard guard(lock);

@@ -43,6 +43,10 @@ pub fn check() {
     assert!(matches!(gpu.assign(0, HOST_SLOTS), Err(GpuError::Shape { what: "slot of the host", .. })));
     assert!(gpu.prefetch(&[DEVICE_SLOTS]).is_err());
     a_pool_of_over_512_gib_is_registered_and_copied_in_pieces();
+    // As on Linux 6.11.
+    unsafe { std::env::set_var("REGISTRATION_BYTES_MAX", ((2u64 << 30) - 1).to_string()) };
+    a_pool_of_over_512_gib_is_registered_and_copied_in_pieces();
+    unsafe { std::env::remove_var("REGISTRATION_BYTES_MAX") };
 }
 
 /// Only the pages that are touched take memory.

@@ -27,6 +27,7 @@ const OWNED: &[&str] = &[
     "device",
     "threads",
     "core-group",
+    "nodes-per-host",
     "tensor-parallel-size",
     "pipeline-parallel-size",
     "data-parallel-size",

@@ -47,6 +47,7 @@ use crate::cuda::plan::{Plan, SingleTokens, Spans, Written};
 use crate::cuda::reference;
 use crate::cuda::slot_map::SlotMap;
 use crate::cuda::spills::{Landing, Spills};
+use crate::memory::page_lock;
 use crate::tensors::{self, on_device};
 use crate::{ModelError, Settings};
 
@@ -404,8 +405,8 @@ fn open_gpu(
     let mut shapes = layers.iter().filter_map(|layer| layer.shape);
     let only_shape = shapes.next().filter(|first| shapes.all(|shape| shape == *first));
     if let Some(shape) = only_shape.filter(|_| shard.is_whole()) {
-        return Ok(Gpu::open(ordinal, shape, pool, slab)?);
+        return Ok(page_lock::populated(slab, ordinal, || Gpu::open(ordinal, shape, pool, slab))?);
     }
     let own = Shard::new(shard.slot_bytes() - shard.window_bytes(), shard.own_pages(), caches::for_kernels(layers, shard));
-    Ok(Gpu::open_shard(ordinal, pool, slab, &own.with_windows(windows))?)
+    Ok(page_lock::populated(slab, ordinal, || Gpu::open_shard(ordinal, pool, slab, &own.with_windows(windows)))?)
 }

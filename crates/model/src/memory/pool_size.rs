@@ -25,6 +25,9 @@ const SPARE_BYTES_MIN: u64 = 128 * MIB;
 const AUTO_PERCENT: u64 = 80;
 /// Bookkeeping for each layer of a block: its lock, and a share of the block's hash table entries.
 const PAGE_OVERHEAD_BYTES: u64 = 128;
+/// For each 4 KiB that a rank page-locks, NVIDIA's driver keeps 32 bytes, and the rank's page tables 8.
+const LOCKED_PAGE_BYTES: u64 = 4096;
+const LOCKED_PAGE_OVERHEAD_BYTES: u64 = 40;
 /// The range of `--kv-blocks`.
 const BLOCKS_MIN: u64 = millrace_checkpoint::spec::GpuNeeds::BLOCKS_MIN;
 const BLOCKS_MAX: u64 = 1 << 24;
@@ -81,8 +84,8 @@ pub enum PoolError {
     /// The node's share of the GPU leaves no room for a pool.
     #[error(
         "not enough GPU memory: weights ({weights}) and activations and runtime ({runtime}) leave no KV pool in {share} \
-         (--gpu-memory-utilization {utilization}); use a GPU for each node, a higher share, lower --step-tokens, \
-         --speculative-tokens 0 if it has a draft model or head, or a smaller model"
+         (--gpu-memory-utilization {utilization}); split the model with a larger --tensor-parallel-size, or use a GPU for each \
+         node, a higher share, lower --step-tokens, --speculative-tokens 0 if it has a draft model or head, or a smaller model"
     )]
     DeviceShare {
         /// The weights on the device.
@@ -96,7 +99,8 @@ pub enum PoolError {
     },
     /// Weights and a pool of a stated size exceed the GPU.
     #[error(
-        "not enough GPU memory: weights ({weights}) and KV pool ({pool}) exceed the free {free}; lower --kv-cache-size or --kv-blocks"
+        "not enough GPU memory: weights ({weights}) and KV pool ({pool}) exceed the free {free}; lower --kv-cache-size or --kv-blocks, \
+         or raise --tensor-parallel-size"
     )]
     DevicePool {
         /// The weights on the device.
@@ -109,7 +113,7 @@ pub enum PoolError {
     /// The host pool is smaller than the device's, or exceeds the host's memory.
     #[error(
         "a host KV pool of {size} (--kv-host-size) is out of range: it holds a copy of the GPU's pool, so it needs at least {least}, \
-         and the host's memory limit allows at most {most}"
+         and the host's memory limit allows at most {most}, after the driver's 1% for each rank and the shares of other nodes"
     )]
     HostPool {
         /// Its size.
@@ -178,6 +182,8 @@ pub(crate) struct Budget {
     resource: Option<&'static str>,
     /// How many times larger a block is than `--block-tokens` asked for.
     block_growth: u64,
+    /// The ranks that each page-lock the whole pool; 0 on a CPU.
+    locking_ranks: u64,
 }
 
 impl Budget {
@@ -190,10 +196,23 @@ impl Budget {
         let resource = Limit::resource().filter(|limit| limit.free_bytes < limit_bytes);
         let (limit_bytes, contained) =
             (resource.map_or(limit_bytes, |limit| limit.free_bytes), cgroup.is_some() || resource.is_some());
-        Self { layout, weight_bytes, limit_bytes, contained, resource: resource.map(|limit| limit.name), block_growth }
+        Self {
+            layout,
+            weight_bytes,
+            limit_bytes,
+            contained,
+            resource: resource.map(|limit| limit.name),
+            block_growth,
+            locking_ranks: 0,
+        }
     }
 
-    /// The share of one of so many data-parallel ranks on the host.
+    /// For a pool that so many ranks page-lock.
+    pub(crate) const fn locked_by(self, ranks: usize) -> Self {
+        Self { locking_ranks: ranks as u64, ..self }
+    }
+
+    /// The share of one of so many nodes or data-parallel ranks on the host.
     pub(crate) fn divided(self, nodes: usize) -> Self {
         Self { limit_bytes: self.limit_bytes / nodes as u64, ..self }
     }
@@ -256,7 +275,10 @@ impl Budget {
     }
 
     fn block_cost_bytes(&self) -> u64 {
-        (self.layout.cell_bytes().next_multiple_of(CELL_ALIGN) as u64 + PAGE_OVERHEAD_BYTES) * u64::from(self.layout.layers)
+        let layers = u64::from(self.layout.layers);
+        let bytes = self.layout.cell_bytes().next_multiple_of(CELL_ALIGN) as u64 * layers;
+        let locking_bytes = (bytes * self.locking_ranks * LOCKED_PAGE_OVERHEAD_BYTES).div_ceil(LOCKED_PAGE_BYTES);
+        bytes + layers * PAGE_OVERHEAD_BYTES + locking_bytes
     }
 }
 
@@ -277,6 +299,7 @@ mod tests {
             contained: true,
             resource: None,
             block_growth: 1,
+            locking_ranks: 0,
         }
     }
 

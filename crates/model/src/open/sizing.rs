@@ -166,6 +166,7 @@ fn host_budget(request: &Request<'_>, checkpoint: &Checkpoint, specs: &[ModelSpe
     let layout = request.layout(checkpoint);
     Budget::of_process(beside.host_layout(layout), request.model.block_tokens, others.or(weight_bytes))
         .divided(request.topology.as_ref().map_or(1, Topology::nodes_per_host))
+        .locked_by(if request.placement.device == DeviceChoice::Cpu { 0 } else { local.len() })
 }
 
 fn device_budget(request: &Request<'_>, checkpoint: &Checkpoint, spec: &ModelSpec, (gpu, paths): (Gpu, FastPaths)) -> DeviceBudget {

@@ -96,6 +96,8 @@ so a GPU pool that still has them gets its own.
   {{- $gib := mul 32 $gpus -}}
   {{- with $values.kvHostSize -}}
     {{- $gib = add (include "millrace.gibFor" . | mul $nodes) (mul 4 $gpus) -}}
+    {{- /* The driver takes 1% of the pool for each rank of a node. gibFor covers the first. */ -}}
+    {{- $gib = add $gib (div (include "millrace.gibFor" . | mul (sub $gpus $nodes)) 100) -}}
   {{- else -}}
     {{- if ne $values.kvCacheSize "auto" -}}
       {{- $gib = add (include "millrace.gibFor" $values.kvCacheSize | mul $nodes) (mul 4 $gpus) | max $gib -}}

@@ -15,19 +15,22 @@ use crate::Dtype;
 use crate::fast_paths::{FastPath, FastPaths};
 
 pub(crate) const CUDA_BYTES: u64 = GpuNeeds::CUDA_BYTES;
+/// The share of a machine's memory that its nodes may take. The system cannot reclaim page-locked memory, and needs some itself.
+const MACHINE_PERCENT_MAX: u64 = 95;
 
 /// Sizes a GPU node's pools by its flags.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DeviceSize {
     gpu_memory_utilization: Option<f64>,
     kv_host_size: Option<ByteSize>,
+    nodes_per_host: Option<u16>,
     /// With `--kv-offload`: the fewest layers on a GPU, and the blocks of the model's context.
     offload: Option<(u16, usize)>,
 }
 
 impl From<GpuMemoryFlags> for DeviceSize {
-    fn from(GpuMemoryFlags { gpu_memory_utilization, kv_host_size, .. }: GpuMemoryFlags) -> Self {
-        Self { gpu_memory_utilization, kv_host_size, offload: None }
+    fn from(GpuMemoryFlags { gpu_memory_utilization, kv_host_size, nodes_per_host, .. }: GpuMemoryFlags) -> Self {
+        Self { gpu_memory_utilization, kv_host_size, nodes_per_host, offload: None }
     }
 }
 
@@ -103,6 +106,8 @@ impl DeviceSize {
         let each = devices.iter().map(fit).collect::<Result<Vec<_>, _>>()?;
         let wanted = each.into_iter().min().or(stated).unwrap_or(flag_blocks);
         let least = stated.unwrap_or(BLOCKS_MIN);
+        let own = host.divided(self.nodes_per_host.map_or(1, usize::from));
+        let blocks_fit = own.locked_blocks_fit();
         let host_blocks = match self.kv_host_size {
             Some(size) => size.0 / layout.block_bytes() as u64,
             None => {
@@ -112,14 +117,16 @@ impl DeviceSize {
                 let stateless = (factors.reduce(f64::min).unwrap_or(1.0) * wanted as f64) as u64;
                 let longest =
                     |(layers, context): (u16, usize)| KvOffload::new(wanted as u32, layers, 0).longest_blocks().min(context) as u64;
+                // Without a container, `share` divides the machine already.
+                let most = if host.contained { own.pinned_blocks_max(share) } else { host.pinned_blocks_max(share) };
                 (HOST_POOL_RATIO * wanted)
                     .max(stateless)
                     .max(wanted + self.offload.map_or(0, longest))
-                    .min(host.pinned_blocks_max(share))
+                    .min(most)
+                    .min(blocks_fit)
                     .max(least)
             }
         };
-        let blocks_fit = host.blocks_fit().min(host.blocks_max());
         if !(least..=blocks_fit).contains(&host_blocks) {
             let bytes = |blocks: u64| ByteSize(blocks.saturating_mul(layout.block_bytes() as u64));
             return Err(PoolError::HostPool { size: bytes(host_blocks), least: bytes(least), most: bytes(blocks_fit) });
@@ -145,6 +152,12 @@ impl DeviceSize {
 }
 
 impl Budget {
+    /// The most that a host pool of a stated size takes.
+    fn locked_blocks_fit(&self) -> u64 {
+        let limit_bytes = if self.contained { self.limit_bytes } else { self.limit_bytes / 100 * MACHINE_PERCENT_MAX };
+        Self { limit_bytes, ..*self }.blocks_fit().min(self.blocks_max())
+    }
+
     /// The most that a default host pool takes. Page-locked memory cannot be reclaimed, so the nodes of a machine share half of it
     /// as they share its GPUs.
     fn pinned_blocks_max(&self, share: f64) -> u64 {
@@ -209,11 +222,19 @@ mod tests {
     }
 
     fn host(limit_gib: u64, contained: bool) -> Budget {
-        Budget { resource: None, layout: LAYOUT, weight_bytes: None, limit_bytes: limit_gib * GIB, contained, block_growth: 1 }
+        Budget {
+            resource: None,
+            layout: LAYOUT,
+            weight_bytes: None,
+            limit_bytes: limit_gib * GIB,
+            contained,
+            block_growth: 1,
+            locking_ranks: 0,
+        }
     }
 
     fn flags(gpu_memory_utilization: Option<f64>, host_gib: Option<u64>) -> DeviceSize {
-        DeviceSize { gpu_memory_utilization, kv_host_size: host_gib.map(ByteSize::gib), offload: None }
+        DeviceSize { gpu_memory_utilization, kv_host_size: host_gib.map(ByteSize::gib), ..DeviceSize::default() }
     }
 
     /// Device and host blocks on a large machine.
@@ -278,11 +299,32 @@ mod tests {
     }
 
     #[test]
+    fn each_rank_adds_the_drivers_overhead() {
+        let fits = |gib, ranks| {
+            flags(None, Some(gib)).pools(&host(1024, false).locked_by(ranks), &[gpu(80)], PoolSize::Unstated, 0).is_ok()
+        };
+        // 931 GiB are a terabyte.
+        assert_eq!([fits(931, 1), fits(931, 8), fits(900, 8), fits(980, 1)], [true, false, true, false]);
+    }
+
+    #[test]
+    fn the_nodes_of_a_host_divide_its_memory() {
+        let host_gib = |stated_gib, host: Budget| {
+            let flags = DeviceSize { nodes_per_host: Some(2), ..flags(None, stated_gib) };
+            let pools = flags.pools(&host, &[DeviceBudget { devices: 2, ..gpu(80) }], PoolSize::Unstated, 0);
+            pools.ok().map(|pools| pools.host / 512)
+        };
+        assert_eq!([480, 500].map(|gib| host_gib(Some(gib), host(1024, false))), [Some(480), None]);
+        assert_eq!([host_gib(None, host(204, true)), host_gib(None, host(400, false))], [Some(80), Some(89)]);
+    }
+
+    #[test]
     fn what_does_not_fit_is_refused_with_the_figures() {
         let taken = DeviceBudget { free_bytes: 30 * GIB, ..gpu(80) };
         for (flags, gpu, size, words) in [
             (flags(None, None), taken, PoolSize::Unstated, "only 30.0 GiB of the GPU's 80.0 GiB"),
             (flags(Some(0.5), None), gpu(24), PoolSize::Unstated, "weights (15.0 GiB)"),
+            (flags(Some(0.5), None), gpu(24), PoolSize::Unstated, "--tensor-parallel-size"),
             (flags(None, None), gpu(24), PoolSize::Bytes(10 * GIB), "KV pool (10.0 GiB)"),
             (flags(None, Some(1)), gpu(80), PoolSize::Blocks, "at least 4.0 GiB"),
             (flags(None, Some(2000)), gpu(80), PoolSize::Unstated, "--kv-host-size"),
