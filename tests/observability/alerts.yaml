@@ -344,6 +344,24 @@ tests:
     input_series:
       - {series: 'millrace_node_engine_slowdown{job="millrace", instance="a", node="n"}', values: _x25 9x15}
     alert_rule_test: [{eval_time: 29m, alertname: MillraceEngineSlow}]
+  - name: MillraceKvOffloadSlowsOthers fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_kv_offload_slowed_tokens_total{job="millrace", instance="a", node="m"}', values: 0+9x40}
+      - {series: 'millrace_node_kv_offload_late_tokens_total{job="millrace", instance="b", node="n"}', values: 0+9x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceKvOffloadSlowsOthers
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, node: m}
+            exp_annotations: {summary: "KV that m streams from host memory keeps delaying other sequences."}
+          - exp_labels: {job: millrace, severity: warning, node: n}
+            exp_annotations: {summary: "KV that n streams from host memory keeps delaying other sequences."}
+  - name: MillraceKvOffloadSlowsOthers is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_kv_offload_slowed_tokens_total{job="millrace", instance="a", node="n"}', values: 0x25 9x15}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceKvOffloadSlowsOthers}]
   - name: MillraceNodeCannotSendKv fires
     interval: 1m
     input_series:

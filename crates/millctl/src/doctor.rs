@@ -148,6 +148,11 @@ async fn engines(reach: &Reach) -> Vec<Check> {
     ranks(&living).into_iter().chain(checks.into_iter().flatten()).collect()
 }
 
+/// The findings about the GPUs of `nodes`, each with its cure, for the output of `serve`.
+pub fn gpu_warnings(nodes: &[&Value]) -> Vec<String> {
+    gpus::checks(nodes).into_iter().filter_map(|check| Some(format!("{}; {}", check.detail, check.cure?))).collect()
+}
+
 /// Lists the nodes that have several ranks. A node whose rank fails ends as a whole, which the check of nodes reports.
 fn ranks(living: &[&Value]) -> Option<Check> {
     let split: Vec<String> =

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use bytesize::ByteSize;
+use millrace_types::layout::Dtype;
+
 use super::{HubError, HubErrorKind, Progress, Result};
 use crate::lora::{LoraAdapter, LoraModule};
 use crate::spec::Parallel;
@@ -11,6 +14,9 @@ use crate::{Checkpoint, CheckpointError, GenerationDefaults, HfOverrides, Parts,
 
 /// The endings of tensors that hold the codes of a quantised weight, and the ending of that weight.
 const CODES: [(&str, &str); 3] = [(".qweight", ".weight"), (".weight_packed", ".weight"), ("_blocks", "")];
+
+/// The weights take at most this share of each GPU in a layout that is advised, so that KV has room too.
+const ADVISED_WEIGHTS_PERCENT: u64 = 75;
 
 /// The flags that a model must fit. The default asks only that Millrace supports it.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +36,8 @@ pub struct Requirements {
     pub quantized: bool,
     /// The least share of the weights' size that this machine's memory must hold. `None` where GPUs hold them.
     pub host_share: Option<f64>,
+    /// The memory of the largest GPU, if GPUs hold the weights and it is known.
+    pub gpu_bytes: Option<u64>,
 }
 
 impl Requirements {
@@ -49,6 +57,9 @@ impl Requirements {
         }
         let mut splits = self.parallel.iter().filter(|parallel| parallel.world() > 1);
         splits.try_for_each(|parallel| spec.check_parallel(*parallel)).map_err(unsupported)?;
+        if let Some(gpu_bytes) = self.gpu_bytes {
+            self.parallel.iter().try_for_each(|parallel| check_gpu(model, *parallel, gpu_bytes))?;
+        }
         self.adapters.iter().try_for_each(|LoraModule { name, path }| {
             let checked = self.check_adapter(model, path, progress);
             checked.map_err(|reason| unsupported(CheckpointError::NotAnAdapter { name: name.clone(), reason }))
@@ -72,6 +83,31 @@ impl Requirements {
         }
         adapter.check(&model.lora_base(&model.spec())).map_err(|error| error.to_string())
     }
+}
+
+/// Refuses only weights that exceed the whole GPU. Whether a step and KV fit beside them is measured by the node.
+fn check_gpu(model: &Checkpoint, parallel: Parallel, gpu_bytes: u64) -> Result<()> {
+    let spec = model.spec();
+    let weight_bytes = model.gpu_weight_bytes(Dtype::Bf16);
+    let fullest = |parallel: Parallel| {
+        let firsts = parallel.ranks_of(0).filter(|rank| rank.tensor == 0);
+        firsts.filter_map(|rank| spec.for_rank(rank).ok()).map(|part| weight_bytes(&part)).max()
+    };
+    let Some(needed) = fullest(parallel).filter(|bytes| *bytes > gpu_bytes) else { return Ok(()) };
+    let has_room = |tensor: &usize| {
+        fullest(Parallel { tensor: *tensor, ..parallel }).is_some_and(|bytes| bytes <= gpu_bytes / 100 * ADVISED_WEIGHTS_PERCENT)
+    };
+    let advice = match spec.tensor_sizes(parallel.expert).into_iter().find(has_room) {
+        Some(tensor) => format!("--tensor-parallel-size {tensor}"),
+        None => "--tensor-parallel-size and --pipeline-parallel-size".into(),
+    };
+    let message = format!(
+        "the model's weights need {} on a GPU that has {}; split it with {advice}, or choose a smaller or quantized model \
+         (`millctl model show MODEL --device GPU` lists the layouts that fit)",
+        ByteSize(needed),
+        ByteSize(gpu_bytes)
+    );
+    Err(HubError::new(HubErrorKind::Mismatch, message))
 }
 
 fn unsupported(error: impl std::fmt::Display) -> HubError {

@@ -1,12 +1,41 @@
 //! What nodes report of their GPUs: which fast paths are on, and which have failed, in the check at startup or later.
+//! It also names the nodes whose KV pool cuts the context.
+
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 
 use super::checks::{Check, Verdict};
 use crate::table::{list, text};
 
-/// A warning for each failed fast path of `nodes` and for each of their own, or one line for all GPU nodes. Nothing for a cluster of CPUs.
+/// Nothing for a cluster of CPUs.
 pub(super) fn checks(nodes: &[&Value]) -> Vec<Check> {
+    let mut checks = devices(nodes);
+    checks.extend(cut_contexts(nodes));
+    checks
+}
+
+/// A warning for each group of GPU nodes whose pools cut the context alike.
+fn cut_contexts(nodes: &[&Value]) -> Vec<Check> {
+    let mut groups = BTreeMap::<_, Vec<String>>::new();
+    for node in nodes.iter().filter(|node| node["gpu"].is_object()) {
+        let tokens = |field: &str| node["capabilities"][field].as_u64().unwrap_or(0);
+        if tokens("context_tokens") < tokens("max_model_len") {
+            let cut = (tokens("context_tokens"), tokens("max_model_len"), node["kv_offload"] == true);
+            groups.entry(cut).or_default().push(text(&node["name"]));
+        }
+    }
+    let check = |((served, wanted, offloads), names): ((u64, u64, bool), Vec<String>)| {
+        let detail = format!("the KV pool of {} limits the context to {served} of {wanted} tokens", names.join(", "));
+        let longer = if offloads { "raise --kv-host-size" } else { "add --kv-offload" };
+        let cure = format!("{longer} or give the pool more GPU memory, or accept the limit with --max-model-len {served}");
+        Check { name: "context".into(), verdict: Verdict::Warn, detail, cure: Some(cure) }
+    };
+    groups.into_iter().map(check).collect()
+}
+
+/// A warning for each failed fast path of `nodes` and for each of their own, or one line for all GPU nodes.
+fn devices(nodes: &[&Value]) -> Vec<Check> {
     let check = |verdict, detail, cure| Check { name: "gpu".into(), verdict, detail, cure };
     let (mut warnings, mut lines) = (Vec::new(), Vec::new());
     for node in nodes.iter().filter(|node| node["gpu"].is_object()) {

@@ -153,6 +153,8 @@ impl UpArgs {
         let mut requirements = self.nodes.requirements(kinds);
         requirements.overrides = self.hf_overrides.clone().unwrap_or_default();
         (requirements.context_tokens, requirements.quantized) = (self.served.tokens_max(), self.quantization.is_some());
+        // Mock engines load no weights.
+        requirements.gpu_bytes = requirements.gpu_bytes.filter(|_| self.checksum_engine.is_none());
         requirements
     }
 

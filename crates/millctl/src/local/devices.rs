@@ -8,6 +8,8 @@ use clap::Args;
 use millrace_options::FromNode;
 use millrace_options::defaults::GPU_MEMORY_UTILIZATION;
 
+use super::nvidia_smi;
+
 const CPU: &str = "cpu";
 const AUTO: &str = "auto";
 const CUDA: &str = "cuda";
@@ -31,6 +33,15 @@ impl DeviceArgs {
     /// The number of different GPUs in `--device`.
     pub fn gpus(&self) -> u16 {
         self.list().into_iter().flatten().collect::<BTreeSet<_>>().len().try_into().unwrap_or(u16::MAX)
+    }
+
+    /// The memory of the machine's largest GPU. `None` if that is not known, or a node may be on the CPU.
+    pub fn gpu_bytes(&self) -> Option<u64> {
+        if self.list().contains(&None) {
+            return None;
+        }
+        let known: Option<Vec<u64>> = nvidia_smi::memories().iter().copied().collect();
+        known?.into_iter().max()
     }
 
     /// Says so if a flag for GPUs has no effect.
@@ -61,6 +72,10 @@ impl DeviceArgs {
                 vec![format!("--device=cuda:{}", gpus.start), format!("--gpu-memory-utilization={}", utilization / sharing as f64)]
             }
         };
+        let gpu_nodes = nodes.iter().filter(|other| !other.is_empty()).count();
+        if !gpus.is_empty() && gpu_nodes > 1 {
+            flags.push(format!("--nodes-per-host={gpu_nodes}"));
+        }
         // Without any GPU the nodes get it too, and say why they refuse it.
         let takes_size = !gpus.is_empty() || nodes.iter().all(Range::is_empty);
         flags.extend(self.kv_host_size.filter(|_| takes_size).map(|size| format!("--kv-host-size={}", size.as_u64())));
@@ -97,7 +112,11 @@ fn assign(list: &[Option<usize>], ranks: &[usize], machine: Option<usize>) -> Ve
 fn machine_gpus() -> usize {
     let is_gpu = |name: &str| name.strip_prefix("nvidia").is_some_and(|ordinal| ordinal.parse::<u16>().is_ok());
     let files = std::fs::read_dir("/dev").into_iter().flatten().flatten();
-    let installed = files.filter(|file| file.file_name().to_str().is_some_and(is_gpu)).count();
+    let installed = match files.filter(|file| file.file_name().to_str().is_some_and(is_gpu)).count() {
+        // WSL 2 has no such files.
+        0 => nvidia_smi::memories().len(),
+        count => count,
+    };
     visible(installed, std::env::var("CUDA_VISIBLE_DEVICES").ok().as_deref())
 }
 
@@ -139,7 +158,7 @@ mod tests {
         assert_eq!(first(&[4, 0], &[2, 2, 2], None), [4, 0, 4]);
         assert_eq!(first(&[0, 1, 2], &[2, 2], Some(3)), [0, 0], "the machine has no fourth");
         let shared = flags("--device cuda:0,cuda:1,cuda:2 --gpu-memory-utilization 0.8", 3).unwrap();
-        assert!(shared.iter().all(|flags| flags.ends_with("=0.8")), "{shared:?}");
+        assert!(shared.iter().all(|flags| flags.contains("=0.8 ")), "{shared:?}");
     }
 
     #[test]
@@ -151,8 +170,10 @@ mod tests {
     #[test]
     fn nodes_take_the_devices_in_turn_and_divide_a_shared_one() {
         let gpu = |ordinal, share| format!("--device=cuda:{ordinal} --gpu-memory-utilization={share}");
-        assert_eq!(flags("--device cuda:0,cuda:1", 3).unwrap(), [gpu(0, 0.45), gpu(1, 0.9), gpu(0, 0.45)]);
-        assert_eq!(flags("--device cuda:2,cuda:02 --gpu-memory-utilization 0.5", 2).unwrap(), [gpu(2, 0.25), gpu(2, 0.25)]);
+        let three = [gpu(0, 0.45), gpu(1, 0.9), gpu(0, 0.45)].map(|flags| flags + " --nodes-per-host=3");
+        assert_eq!(flags("--device cuda:0,cuda:1", 3).unwrap(), three);
+        let two = [gpu(2, 0.25), gpu(2, 0.25)].map(|flags| flags + " --nodes-per-host=2");
+        assert_eq!(flags("--device cuda:2,cuda:02 --gpu-memory-utilization 0.5", 2).unwrap(), two);
         let mixed = flags("--device cuda:0,cpu --kv-host-size 1KiB", 2).unwrap();
         assert_eq!(mixed, [gpu(0, 0.9) + " --kv-host-size=1024", "--device=cpu".into()]);
         for wrong in ["--device gpu", "--device cuda:0,", "--device 0,1", "--gpu-memory-utilization 90"] {

@@ -281,7 +281,7 @@ async fn wait_until_ready(crew: &Crew, wait: Duration, log: &Path) -> Result<()>
         }
         match download_progress(log).filter(|_| !state.serves) {
             Some(line) => loading.show_download(line),
-            None => loading.show(&[state]),
+            None => loading.show(&[state], |_| log.into()),
         }
         tokio::time::sleep(TICK).await;
     }

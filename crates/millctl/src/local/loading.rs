@@ -1,11 +1,13 @@
 //! Progress while nodes load the model: one line that is redrawn on a terminal, and a line now and then in a log.
 
 use std::io::{IsTerminal, Write};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use millrace_core::message::Role;
 
+use super::logs::log_tail;
 use super::{Say, State};
 
 /// How often [`Loading::show`] should be called.
@@ -34,9 +36,11 @@ impl Loading {
         self.began.elapsed()
     }
 
-    pub fn show(&mut self, states: &[State]) {
+    /// `log` gives the log file of a process.
+    pub fn show(&mut self, states: &[State], log: impl Fn(&str) -> PathBuf) {
         let Some(line) = line(states, self.elapsed(), resident_bytes) else { return self.clear() };
-        self.draw(&line);
+        let pool = states.iter().filter(|state| !state.serves).find_map(|state| pool_line(&state.name, &log(&state.name)));
+        self.draw(&pool.unwrap_or(line));
     }
 
     /// Shows a node's log line about its download. The time until a new one does not count as loading.
@@ -82,6 +86,13 @@ fn line(states: &[State], elapsed: Duration, resident: fn(u32) -> Option<u64>) -
     Some(format!("loading the model [{bar}] {loaded}/{all} nodes, {memory} in memory, {} s", elapsed.as_secs()))
 }
 
+/// The progress of a node that is allocating or page-locking its host pool, which takes minutes for a terabyte.
+fn pool_line(name: &str, log: &Path) -> Option<String> {
+    let tail = log_tail(log);
+    let last = tail.lines().last()?;
+    Some(format!("{name}: {}", &last[last.find("host KV pool: ")?..]))
+}
+
 fn resident_bytes(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.trim().strip_suffix("kB")?;
@@ -100,5 +111,22 @@ mod tests {
         assert_eq!(shown(&states).unwrap(), "loading the model [########--------] 1/2 nodes, 2.0 GiB in memory, 7 s");
         assert_eq!(shown(&states[..2]), None);
         assert!(resident_bytes(std::process::id()).unwrap() > 0);
+    }
+
+    #[test]
+    fn a_node_that_prepares_its_host_pool_shows_that_instead() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let (sender, said) = std::sync::mpsc::channel();
+        let mut loading = Loading::new(std::sync::Arc::new(move |line: &str| sender.send(line.to_owned()).unwrap()));
+        loading.is_terminal = false;
+        let mut shown = |text: &str| {
+            std::fs::write(&log, text).unwrap();
+            loading.told -= LINE_INTERVAL;
+            loading.show(&[State::new("decode-1", Role::Decode)], |_| log.path().into());
+            said.try_recv().unwrap()
+        };
+        let progress = "12:00 INFO page_lock: host KV pool: allocating 1.0 TiB, 7% done\n";
+        assert_eq!(shown(progress), "decode-1: host KV pool: allocating 1.0 TiB, 7% done");
+        assert!(shown(&format!("{progress}12:01 INFO page_lock: host KV pool page-locked\n")).starts_with("loading the model"));
     }
 }

@@ -17,6 +17,7 @@ mod loading;
 mod logs;
 mod model;
 mod node_args;
+mod nvidia_smi;
 mod obstacles;
 pub mod orphans;
 mod place;
@@ -335,6 +336,10 @@ impl Local {
             }
             let missing = missing(&states, &seen);
             if missing.is_empty() {
+                loading.clear();
+                for warning in &seen.warnings {
+                    (self.say)(&format!("warning: {warning}"));
+                }
                 self.report_restored(&seen).await;
                 return Ok(());
             }
@@ -354,7 +359,7 @@ impl Local {
                     explained.push(reason);
                 }
             }
-            loading.show(&states);
+            loading.show(&states, |name| place::log(&self.dir, name));
             tokio::select! {
                 () = tokio::time::sleep(TICK) => {}
                 _ = board.changed() => {}

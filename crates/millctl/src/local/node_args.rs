@@ -147,6 +147,9 @@ impl NodeArgs {
         let is_smaller =
             self.given("weights").or_else(|| std::env::var("MILLRACE_WEIGHTS").ok()).is_some_and(|format| format == "q8_0");
         requirements.host_share = (self.devices.gpus() == 0).then(|| if is_smaller { 0.5 } else { 1.0 } / f64::from(self.hosts));
+        // Data-parallel ranks may yet turn out to divide the experts.
+        let is_split_known = self.shares_experts || self.data_parallel_size.is_none() || !self.forwarded.expert_parallel;
+        requirements.gpu_bytes = self.devices.gpu_bytes().filter(|_| is_split_known);
         requirements.adapters.clone_from(&self.lora_modules);
         requirements.lora_rank_max = self.forwarded.lora_rank_max.map(usize::from);
         requirements

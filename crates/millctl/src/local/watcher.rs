@@ -58,6 +58,8 @@ pub struct View {
     pub not_ready: Option<String>,
     /// `auth.required`, if a quorum vouches for it.
     pub auth_required: Option<bool>,
+    /// What `doctor` would say about the GPUs of the nodes that are up.
+    pub warnings: Vec<String>,
 }
 
 impl View {
@@ -84,7 +86,9 @@ impl View {
         let has_caught_up = |member: &Value| member["not_ready"].is_null() || member["not_ready"] == NO_USABLE_NODE;
         let current = list(&answer["members"]).iter().filter(|member| status.quorum && has_caught_up(member));
         let vouched = status.members.iter().filter(|_| status.quorum && !status.stale);
+        let up: Vec<&Value> = list(&answer["nodes"]).iter().filter(|node| node["state"] == "up").collect();
         Self {
+            warnings: crate::doctor::gpu_warnings(&up),
             leader: status.leader.clone().filter(|_| status.quorum),
             term: status.members.iter().filter_map(|member| member.term).max().unwrap_or_default(),
             gateways: ready.filter_map(|member| Some((member.name.clone(), member.pid?))).collect(),

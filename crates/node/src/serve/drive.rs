@@ -59,6 +59,7 @@ pub(super) struct Drive {
     pub(super) streams: StreamContext,
     pub(super) windows: Option<Windows>,
     pub(super) details: NodeDetails,
+    pub(super) warnings: super::warnings::Warnings,
     /// Where lists of the coordinator's replicas go.
     pub(super) replicas: mpsc::Sender<ReplicasTold>,
     pub(super) status: watch::Sender<Status>,
@@ -96,6 +97,7 @@ impl Drive {
                 self.report_adapters();
                 self.report_group();
                 self.report_stall();
+                self.report_warnings();
                 self.report_paths();
                 self.publish_status();
             }
@@ -151,6 +153,14 @@ impl Drive {
         }
     }
 
+    fn report_warnings(&mut self) {
+        let warnings = self.warnings.current(self.now());
+        if warnings != self.details.warnings {
+            self.details.warnings = warnings;
+            self.send_details();
+        }
+    }
+
     fn report_paths(&mut self) {
         if let Some(samples) = self.node.take_path_samples() {
             self.details.paths = samples;
@@ -183,6 +193,7 @@ impl Drive {
             speculation: self.node.batch().speculation_stats(),
             background: self.node.batch().background_stats(),
             tokens_late_by_offload: self.node.batch().tokens_late_by_offload(),
+            tokens_slowed_by_offload: self.warnings.slowed_tokens(),
         });
     }
 
@@ -300,6 +311,9 @@ impl Drive {
     }
 
     fn begin_step(&mut self, step: StepInput) -> Result<()> {
+        if let Some(offload) = self.node.batch().kv_offload() {
+            self.warnings.step_begun(self.now(), &step, offload);
+        }
         if self.compute.begin(step) {
             return Ok(());
         }

@@ -65,6 +65,7 @@ pub(super) struct Status {
     /// On a GPU: its pool, and the blocks that admitted sequences need there.
     pub(super) device: Option<(DeviceReport, u32)>,
     pub(super) tokens_late_by_offload: u64,
+    pub(super) tokens_slowed_by_offload: u64,
     /// The host pool. On a GPU, `load` describes the device's.
     pub(super) pool: PoolStats,
     pub(super) speculation: SpeculationStats,
@@ -114,10 +115,17 @@ impl NodeProbe {
         let labels = HashMap::from([("node".to_owned(), self.name.clone())]);
         let registry = Registry::new_custom(Some("millrace_node".into()), Some(labels))?;
         self.status.borrow().metrics.iter().try_for_each(|metrics| metrics.register(&registry))?;
-        let Status { device, pool, tokens_late_by_offload: late_tokens, .. } = self.status.borrow().clone();
-        device
-            .iter()
-            .try_for_each(|(report, active_blocks)| register_device(&registry, report, (*active_blocks, late_tokens), &pool))?;
+        let Status { device, pool, tokens_late_by_offload: late, tokens_slowed_by_offload: slowed, .. } =
+            self.status.borrow().clone();
+        device.iter().try_for_each(|(report, active_blocks)| register_device(&registry, report, *active_blocks, &pool))?;
+        for (name, help, value) in [
+            ("kv_offload_late_tokens_total", "Tokens of other sequences that --kv-offload delayed beyond the TPOT SLO", late),
+            ("kv_offload_slowed_tokens_total", "Tokens of other sequences that waited 20 ms or more for --kv-offload", slowed),
+        ] {
+            let counter = IntCounter::new(name, help)?;
+            counter.inc_by(value);
+            registry.register(Box::new(counter))?;
+        }
         for (name, help, value) in gauges(&load, self.ready().is_ok()) {
             let gauge = Gauge::new(name, help)?;
             gauge.set(value);
@@ -182,12 +190,7 @@ fn register_background(registry: &Registry, stats: &BackgroundStats) -> promethe
     registry.register(Box::new(ends))
 }
 
-fn register_device(
-    registry: &Registry,
-    report: &DeviceReport,
-    (active_blocks, late_tokens): (u32, u64),
-    host: &PoolStats,
-) -> prometheus::Result<()> {
+fn register_device(registry: &Registry, report: &DeviceReport, active_blocks: u32, host: &PoolStats) -> prometheus::Result<()> {
     let blocks = IntGaugeVec::new(Opts::new("host_blocks", "Blocks of a GPU node's KV pool in host memory, by state"), &["state"])?;
     for (state, count) in [("free", host.free), ("evictable", host.evictable), ("pinned", host.pinned), ("in_use", host.in_use)] {
         blocks.with_label_values(&[state]).set(count.into());
@@ -205,7 +208,6 @@ fn register_device(
         ("host_hit_tokens_total", "Tokens that the GPU had evicted and took back from host memory", report.host_hit_tokens),
         ("device_uploaded_bytes_total", "KV copied from host memory to the GPU", report.uploaded_bytes),
         ("kv_offload_streamed_bytes_total", "KV that --kv-offload copied to the GPU for one step only", report.streamed_bytes),
-        ("kv_offload_late_tokens_total", "Tokens of other sequences that such a step delayed beyond the TPOT SLO", late_tokens),
     ] {
         let counter = IntCounter::new(name, help)?;
         counter.inc_by(value);

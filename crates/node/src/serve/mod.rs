@@ -29,6 +29,7 @@ mod sending;
 mod storage;
 #[cfg(test)]
 mod testing;
+mod warnings;
 mod weights;
 
 use std::collections::HashMap;
@@ -38,7 +39,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use millrace_core::batch::BatchConfig;
 use millrace_core::engine::Engine;
-use millrace_core::ids::{Epoch, NodeId, ReplicaId};
+use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};
 use millrace_core::message::{Capabilities, Hello, Join, ModelIdentity, NodeDetails};
 use millrace_core::node::{Node, NodeSetup, RoleSetup};
 use millrace_kernels::slab::KvSlab;
@@ -133,7 +134,9 @@ impl Config {
         let mut details = node.details();
         details.offers_model = offer.as_ref().map(|offer| offer.origin());
         details.ranks = engine.ranks();
-        (details.gpu, details.warnings) = (engine.gpu(), engine.warnings());
+        let warnings = warnings::Warnings::new(engine.warnings(), slab, self.model.layout.block_tokens);
+        details.gpu = engine.gpu();
+        details.warnings = warnings.current(Time(0));
         warn_of_short_context(&node, &details);
         details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
         details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
@@ -158,6 +161,7 @@ impl Config {
             streams,
             windows,
             details,
+            warnings,
             replicas,
             status,
             over: false,

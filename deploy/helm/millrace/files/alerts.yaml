@@ -133,6 +133,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is far slower than similar nodes."
+      - alert: MillraceKvOffloadSlowsOthers
+        expr: |-
+          max by (job, node) (rate(millrace_node_kv_offload_slowed_tokens_total{job="millrace"}[5m])) > 0
+          or max by (job, node) (rate(millrace_node_kv_offload_late_tokens_total{job="millrace"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "KV that {{ $labels.node }} streams from host memory keeps delaying other sequences."
       - alert: MillraceNodeCannotSendKv
         expr: max by (job, node) (max_over_time(millrace_node_unreached_receivers{job="millrace"}[5m])) > 0
         for: 6m
