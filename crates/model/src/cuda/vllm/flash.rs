@@ -29,8 +29,12 @@ const TWO: &str = "(Tensor q, Tensor k, Tensor v, Tensor? out, Tensor cu_seqlens
 
 /// Heads that FlashAttention 3 has sinks for.
 const SINK_HEADS_MAX: usize = 64;
-/// It splits the contexts of a step of up to so many tokens. Each part keeps its result in f32, so larger steps have fewer.
+/// It may split any context in a step of up to so many tokens. Each part keeps its result in f32, so larger steps have fewer.
 const SPLIT_TOKENS_MAX: i64 = 512;
+/// A long context is split until a step has so many query vectors: two tiles of 128 for each of an H100's 132 multiprocessors.
+const BUSY_QUERIES: i64 = 2 * 128 * 132;
+/// Positions in each part of such a context, at least.
+const PART_POSITIONS_MIN: i64 = 2048;
 const SPLITS_MAX: i64 = 32;
 
 /// The fast path `paged-flash`.
@@ -135,7 +139,7 @@ impl PagedFlash {
                     ("page_table", T(tables)),
                     ("q_v", call.latent_queries.into()),
                     ("s_aux", sinks.as_ref().into()),
-                    ("num_splits", Int(splits(call.queries.size()[0]))),
+                    ("num_splits", Int(splits(call.queries.size()[0], call.queries.size()[1], *context_max))),
                     ("is_rotary_interleaved", Bool(true)),
                     ("sm_margin", Int(0)),
                     ("cp_world_size", Int(1)),
@@ -175,6 +179,23 @@ impl PagedCall<'_> {
 }
 
 /// The most parts of a context. The kernel chooses how many each row gets, on the device, so a CUDA graph can hold it.
-fn splits(tokens: i64) -> i64 {
-    if tokens > SPLIT_TOKENS_MAX { 1 } else { (SPLIT_TOKENS_MAX / tokens).clamp(2, SPLITS_MAX) }
+///
+/// With 0 it would choose this bound too, but from the longest row alone. The parts of many short rows could then take gigabytes.
+fn splits(tokens: i64, heads: i64, context_max: i64) -> i64 {
+    let of_few_tokens = if tokens > SPLIT_TOKENS_MAX { 1 } else { (SPLIT_TOKENS_MAX / tokens).max(2) };
+    let queries = tokens * heads;
+    let of_long_context = ((BUSY_QUERIES + queries - 1) / queries).min(context_max / PART_POSITIONS_MIN);
+    of_few_tokens.max(of_long_context).min(SPLITS_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_context_is_split_while_the_step_leaves_multiprocessors_idle() {
+        // One of eight ranks of Llama 70B has eight heads.
+        assert_eq!([12, 512, 700, 2048, 8192].map(|tokens| splits(tokens, 8, 100_000)), [32, 9, 7, 3, 1]);
+        assert_eq!([splits(700, 8, 700), splits(700, 64, 100_000), splits(256, 8, 300)], [1, 1, 2]);
+    }
 }
