@@ -70,7 +70,7 @@ extern "C" __global__ void load_runs(Slots slots, u32 slot, u32 windowed, const 
 }
 
 // One layer of `count` blocks, each of which is a slot of the host and a page of the pool. `runs` are the layer's: offsets from those
-// two, and a length.
+// two, and a length. A prefetch takes all layers at once: its pages are whole slots, with one run.
 extern "C" __global__ void load_layer(u8 *cells, u64 page_bytes, const u8 *host, u64 host_slot_bytes, const u32 *blocks, u32 count,
                                       const u64 *runs, u32 run_count) {
     for (u64 item = blockIdx.x; item < (u64)count * run_count; item += gridDim.x) {
@@ -80,7 +80,7 @@ extern "C" __global__ void load_layer(u8 *cells, u64 page_bytes, const u8 *host,
     }
 }
 
-// One layer of the `count` slots in `list`, which are of one kind. `runs` are the layer's.
+// The `runs` of one layer, or of all, for the `count` slots in `list`, which are of one kind.
 extern "C" __global__ void load_layer_runs(Slots slots, const u32 *list, u32 count, u32 windowed, const u8 *host, u64 page_bytes,
                                            const Run *runs, u32 run_count) {
     for (u64 item = blockIdx.x; item < (u64)count * run_count; item += gridDim.x) {

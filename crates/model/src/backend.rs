@@ -72,6 +72,9 @@ pub(crate) trait Backend: Send + Sized + 'static {
     /// The next pass must do that, if it can.
     fn read_next_by_layer(&mut self) {}
 
+    /// The next pass goes through all layers in order, and calls [`Self::upload_next_layer`] in each.
+    fn allow_uploads_by_layer(&mut self) {}
+
     /// Prepares what all layers share.
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Self::Pass<'a>, ModelError>;
 

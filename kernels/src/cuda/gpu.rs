@@ -289,7 +289,7 @@ impl Gpu {
         let piece = slab.piece();
         let mapped = Mapped::new(piece, &context)?;
         let slots = pool.slots + window_slots;
-        let (homes, prefetches) = (Homes::new(slots, slab.slots(), &context)?, Prefetches::new(slots, &context)?);
+        let (homes, prefetches) = (Homes::new(slots, slab.slots(), &context)?, Prefetches::new(slots, slot_bytes, &context)?);
         Ok(Self { pool, slot_bytes, layers, compute, copies, kinds, mapped, homes, prefetches, runs: None, layer_uploads: None })
     }
 

@@ -36,7 +36,7 @@ use crate::cuda::heads::scale_queries;
 use crate::cuda::layer::{Absorbed, HeadNorms};
 use crate::cuda::lora::Lora;
 use crate::cuda::plan::{self, Ground, Plan, Spans};
-use crate::cuda::pool::Pool;
+use crate::cuda::pool::{Pool, Uploads};
 use crate::cuda::recurrent::{Sequences, open_kernels};
 use crate::cuda::residual::Residual;
 use crate::cuda::sample::{EditUploads, Launched, SamplePlan};
@@ -69,7 +69,7 @@ pub(crate) struct Cuda {
     schedule: Schedule,
     /// Of the next pass.
     graph_mode: Option<GraphMode>,
-    is_next_by_layer: bool,
+    uploads: Uploads,
     edits: EditUploads,
     ropes: Vec<Rope>,
     attention: Attention,
@@ -166,7 +166,7 @@ impl Cuda {
             launches: launch::Launches::default(),
             schedule: Schedule::default(),
             graph_mode: None,
-            is_next_by_layer: false,
+            uploads: Uploads::default(),
             edits: EditUploads::default(),
             ropes: spec.ropes.iter().map(|rope| Rope::new(rope, device)).collect::<Result<_, _>>()?,
             attention,
@@ -216,7 +216,7 @@ impl Cuda {
         pass.hidden.normed(norm, self.attention.kind, self.ops.as_ref())
     }
 
-    /// Launches the sampler. `ids` are the input tokens of a step that has taken them on the device.
+    /// `ids` are the input tokens of a step that has taken them on the device.
     fn sample(&mut self, plan: &SamplePlan<'_>, logits: Tensor, ids: Option<&Tensor>) -> Result<Launched, ModelError> {
         let edits = self.pool.gpu().map(|gpu| self.edits.upload(&plan.edit_words(), gpu, self.device)).transpose()?;
         plan.launch(logits, edits.flatten().as_ref().map(|words| (words, ids)), self.ops.as_ref())
@@ -264,14 +264,23 @@ impl Backend for Cuda {
     }
 
     fn read_next_by_layer(&mut self) {
-        self.is_next_by_layer = true;
+        self.uploads = Uploads::BesideLoad;
+    }
+
+    fn allow_uploads_by_layer(&mut self) {
+        self.uploads = self.uploads.max(Uploads::ByLayer);
     }
 
     fn begin<'a>(&mut self, input: PassInput<'a>) -> Result<Pass<'a>, ModelError> {
-        let (is_beside_load, _stream) = (std::mem::take(&mut self.is_next_by_layer), self.stream.enter()?);
+        let mut uploads = std::mem::take(&mut self.uploads);
+        // A graph cannot wait for each layer.
+        if uploads == Uploads::ByLayer && self.graphs.is_some() && self.padded_size(input.rows).is_some() {
+            uploads = Uploads::Before;
+        }
+        let _stream = self.stream.enter()?;
         let tokens = self.begin_launch()?;
         self.lora.begin(input.rows, input.tail.map_or(&[], |tail| &tail.rows))?;
-        let (mut rows, arriving) = self.pool.arrive(input.rows, input.prefetches, is_beside_load)?;
+        let (mut rows, arriving) = self.pool.arrive(input.rows, input.prefetches, uploads)?;
         self.pool.defer_states(input.rows, !self.is_alone);
         if let Some(pass) = self.begin_padded(&mut rows)? {
             return self.with_tokens(Pass { arriving, _stream, rows: input.rows, ..pass }, tokens);

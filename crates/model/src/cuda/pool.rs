@@ -35,6 +35,7 @@ use tch::{Kind, Tensor};
 
 use self::ahead::Prepared;
 use self::caches::LayerCaches;
+pub(super) use self::layered::Uploads;
 use self::layered::{LayerTargets, Layered};
 use self::states::Deferred;
 pub(super) use self::windows::SPARE_WINDOW;

@@ -293,6 +293,7 @@ impl<B: TensorOps> Forward for Decoder<B> {
         if step.backup.is_some() {
             self.backend.read_next_by_layer();
         }
+        self.backend.allow_uploads_by_layer();
         let pass = self.backend.begin(input)?;
         let mut run = Running { pass, input, backup: step.backup.as_mut(), report, cancelled: &cancelled };
         let mut hidden = None;

@@ -130,6 +130,7 @@ impl<B: TensorOps> Stage for Decoder<B> {
         let tail = Tail::of(rows).filter(|_| rank.is_last_stage());
         let input = PassInput { rows, tail: tail.as_ref(), prefetches };
         let (report, cancelled) = (&mut |layer| pages_after(layer).for_each(&mut *on_page), &Cell::new(false));
+        self.backend.allow_uploads_by_layer();
         let mut run = Running { pass: self.backend.begin(input)?, input, backup: None, report, cancelled };
         self.taps.iter_mut().try_for_each(|taps| taps.begin(rows))?;
         if let Some(hidden) = hidden {

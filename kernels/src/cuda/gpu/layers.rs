@@ -65,6 +65,14 @@ struct PageList {
     host_slot_bytes: u64,
 }
 
+/// The arguments of `load_layer`. Its two lists are an address and a length each.
+pub(super) struct PageUpload {
+    pub(super) page_bytes: u64,
+    pub(super) host_slot_bytes: u64,
+    pub(super) blocks: (u64, usize),
+    pub(super) runs: (u64, usize),
+}
+
 impl Gpu {
     /// Prepares uploads of up to `blocks_max` blocks by layer. Each layer has its runs within its own page of a slot.
     ///
@@ -156,7 +164,7 @@ impl Gpu {
         doing("ordering streams", own.stream.join(&self.compute))?;
         match &own.targets {
             Targets::Pages(list) => self.load_layer(list, layer, &own.stream)?,
-            Targets::Slots(list) => self.load_layer_runs(list, layer, &own.stream)?,
+            Targets::Slots(list) => self.load_listed_runs(list.by_kind(), layer..layer + 1, &own.stream)?,
         }
         let end = doing("recording an event", own.stream.record_event(None))?;
         self.layer_uploads.as_mut().ok_or(NOT_ALLOWED)?.ends.push_back(end);
@@ -194,12 +202,23 @@ impl Gpu {
         below("layer", layer, list.starts.len() - 1)?;
         let first = list.starts[layer];
         let runs = list.runs.address() + (first * size_of::<[u64; 3]>()) as u64;
-        let run_count = (list.starts[layer + 1] - first) as u32;
-        let (page_bytes, blocks, count) = (self.page_bytes() as u64, list.blocks.address(), list.count as u32);
+        let upload = PageUpload {
+            page_bytes: self.page_bytes() as u64,
+            host_slot_bytes: list.host_slot_bytes,
+            blocks: (list.blocks.address(), list.count),
+            runs: (runs, list.starts[layer + 1] - first),
+        };
+        self.load_pages(&upload, stream)
+    }
+
+    /// The caller has checked that the blocks and their runs are within both pools.
+    pub(super) fn load_pages(&self, upload: &PageUpload, stream: &CudaStream) -> Result<(), GpuError> {
+        let (blocks, count) = (upload.blocks.0, upload.blocks.1 as u32);
+        let (runs, run_count) = (upload.runs.0, upload.runs.1 as u32);
         let mut launch = stream.launch_builder(&self.kinds[0].load_layer);
-        launch.arg(&self.pool.cells.address).arg(&page_bytes).arg(&self.mapped.address).arg(&list.host_slot_bytes);
+        launch.arg(&self.pool.cells.address).arg(&upload.page_bytes).arg(&self.mapped.address).arg(&upload.host_slot_bytes);
         launch.arg(&blocks).arg(&count).arg(&runs).arg(&run_count);
-        let grid = config([(list.count * run_count as usize).clamp(1, LOAD_BLOCKS), 1, 1]);
+        let grid = config([(upload.blocks.1 * upload.runs.1).clamp(1, LOAD_BLOCKS), 1, 1]);
         // SAFETY: the arguments are those of `load_layer` in shard.cu; runs and blocks were checked when they were set.
         doing("uploading a layer", unsafe { launch.launch(grid) }).map(drop)
     }

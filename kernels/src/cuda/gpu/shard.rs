@@ -199,6 +199,11 @@ impl SlotList {
         Ok(Self { slots, counts: [0; 2] })
     }
 
+    /// The address and the length of each kind's list.
+    pub(super) fn by_kind(&self) -> [(u64, usize); 2] {
+        [0, 1].map(|kind| (self.slots[kind].address(), self.counts[kind]))
+    }
+
     /// No kernel may still read the list.
     pub(super) fn set(&mut self, table: &RunTable, slots: &[usize]) -> Result<(), GpuError> {
         self.counts = [0; 2];
@@ -253,6 +258,16 @@ impl RunTable {
     /// A slot's kind, and its index among those.
     fn find(&self, slot: usize) -> (usize, usize) {
         slot.checked_sub(self.kinds[0].count).map_or((0, slot), |window| (1, window))
+    }
+
+    /// The indices of the full slots among `slots`, and those of the window slots.
+    pub(super) fn by_kind(&self, slots: &[usize]) -> [Vec<u32>; 2] {
+        let mut lists = [Vec::new(), Vec::new()];
+        for slot in slots {
+            let (kind, index) = self.find(*slot);
+            lists[kind].push(index as u32);
+        }
+        lists
     }
 
     /// Notes the pages that a host slot has now.
@@ -332,22 +347,27 @@ impl Gpu {
         doing("spill", unsafe { launch.launch(grid) }).map(drop)
     }
 
-    /// Launches the upload of a layer of the listed slots: one kernel for each kind of slot that has a part of the layer.
-    pub(super) fn load_layer_runs(&self, list: &SlotList, layer: usize, stream: &CudaStream) -> Result<(), GpuError> {
+    /// Launches the upload of some layers of the listed slots: one kernel for each kind of slot that has a part of them. `lists` has the
+    /// address and the length of each kind's list.
+    pub(super) fn load_listed_runs(
+        &self,
+        lists: [(u64, usize); 2],
+        layers: Range<usize>,
+        stream: &CudaStream,
+    ) -> Result<(), GpuError> {
         let table = self.runs.as_ref().expect("only a shard has a list of slots");
-        let (runs, run_count) = table.of(layer..layer + 1);
-        let own_runs = &table.runs[table.starts[layer]..table.starts[layer + 1]];
-        for (kind, &count) in list.counts.iter().enumerate() {
+        let (runs, run_count) = table.of(layers.clone());
+        let own_runs = &table.runs[table.starts[layers.start]..table.starts[layers.end]];
+        for (kind, (slots, count)) in lists.into_iter().enumerate() {
             if count == 0 || own_runs.iter().all(|run| run[RUN_KIND] != kind as u64) {
                 continue;
             }
             let grid = config([(count * own_runs.len()).min(LOAD_BLOCKS), 1, 1]);
-            let slots = list.slots[kind].address();
             let (count, windowed) = (count as u32, kind as u32);
             let mut launch = stream.launch_builder(&self.kinds[0].load_layer_runs);
             launch.arg(&table.kinds[kind].slots).arg(&slots).arg(&count).arg(&windowed).arg(&self.mapped.address);
             launch.arg(&table.page_bytes).arg(&runs).arg(&run_count);
-            // SAFETY: the arguments are those of `load_layer_runs` in shard.cu; `SlotList::set` keeps slots within their pools, and
+            // SAFETY: the arguments are those of `load_layer_runs` in shard.cu; the callers keep slots within their pools, and
             // `open_shard` runs within their cells.
             doing("uploading a layer", unsafe { launch.launch(grid) })?;
         }

@@ -1,7 +1,7 @@
 //! Blocks that a step uploads one layer at a time, each layer during the one before.
 //!
-//! There are two kinds. A step beside a load gives its history slots as usual, also window slots, but the host has each layer only just
-//! in time. And with `--kv-offload`, blocks that get no slot are streamed through a staging area, which borrows the first slots
+//! There are two kinds. A history gets slots as usual, also window slots. It is in the host pool, or beside a load the host has each
+//! layer only just in time. And with `--kv-offload`, blocks that get no slot are streamed through a staging area, which borrows the first slots
 //! ([`KvOffload`]).
 //!
 //! A streamed block counts as a slot after the last. Attention then gets tables of pages, which name both kinds for all layers. That
@@ -28,6 +28,21 @@ use crate::cuda::{plan, reference};
 /// What is uploaded to measure the bus.
 const TIMED_BYTES: usize = 256 << 20;
 
+/// A step uploads up to so many blocks one by one. More go in a number of launches that does not grow with them.
+pub(super) const SINGLE_UPLOADS_MAX: usize = 16;
+
+/// When a step's blocks may be uploaded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::cuda) enum Uploads {
+    /// All before its first layer.
+    #[default]
+    Before,
+    /// Each layer during the one before, if the blocks are many.
+    ByLayer,
+    /// Only so: the step may touch a layer's pages on the host only once it has reported the layer before.
+    BesideLoad,
+}
+
 /// How the kernels are told where a layer goes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LayerTargets {
@@ -40,8 +55,7 @@ pub(super) enum LayerTargets {
 /// The uploads by layer of the current step.
 #[derive(Default)]
 pub(super) struct Layered {
-    /// The step may touch a layer's pages on the host only once it has reported the layer before.
-    is_beside_load: bool,
+    uploads: Uploads,
     /// The blocks and windows that have slots.
     placed: Vec<Placed>,
     /// The index in the staging area of each streamed block, by host slot.
@@ -105,7 +119,7 @@ impl Pool {
 
     /// Whether the current step does.
     pub(in crate::cuda) fn is_beside_load(&self) -> bool {
-        self.layered.is_beside_load
+        self.layered.uploads == Uploads::BesideLoad
     }
 
     /// How many blocks `rows` must stream. Their slots may be the host's or the device's.
@@ -127,9 +141,9 @@ impl Pool {
 
     /// Call first in a step. Sizes the staging area and chooses the streamed blocks: those that the device lacks anyway, then the
     /// oldest of the longest sequence. If too few can be streamed, the step will find no room.
-    pub(super) fn choose_streamed(&mut self, rows: &[Row], is_beside_load: bool) -> Result<(), ModelError> {
+    pub(super) fn choose_streamed(&mut self, rows: &[Row], uploads: Uploads) -> Result<(), ModelError> {
         self.end_layers()?;
-        self.layered.is_beside_load = is_beside_load && self.has_layers();
+        self.layered.uploads = if self.has_layers() { uploads } else { Uploads::Before };
         let (count, Some(offload)) = (self.overflow(rows), self.report.offload) else { return Ok(()) };
         let staging = offload.staging_blocks(count).min(self.map.capacity());
         self.map.resize(staging..self.map.capacity());
@@ -161,10 +175,18 @@ impl Pool {
     pub(super) fn take_layered(&mut self, rows: &[Row], uploads: &mut Vec<Placed>) -> Result<(), ModelError> {
         let mut own = Vec::new();
         if self.is_beside_load() {
-            let written = self.written_hosts(rows);
-            own.extend(uploads.extract_if(.., |upload| !written.contains(&upload.host)));
+            own = self.take_read_only(rows, uploads);
+        } else if self.layered.uploads == Uploads::ByLayer && uploads.len() > SINGLE_UPLOADS_MAX {
+            own = self.take_read_only(rows, uploads);
+            self.await_writers(&own);
         }
         self.begin_layers(own)
+    }
+
+    /// Takes the blocks that `rows` do not write out of `uploads`.
+    pub(super) fn take_read_only(&self, rows: &[Row], uploads: &mut Vec<Placed>) -> Vec<Placed> {
+        let written = self.written_hosts(rows);
+        uploads.extract_if(.., |upload| !written.contains(&upload.host)).collect()
     }
 
     fn written_hosts(&self, rows: &[Row]) -> HashSet<usize> {

@@ -6,7 +6,8 @@ use millrace_kernels::slab::SharedCell;
 use millrace_types::device::{DeviceReport, Prefetch};
 use millrace_types::ids::Slot;
 
-use super::{Kernels, Pool};
+use super::layered::SINGLE_UPLOADS_MAX;
+use super::{Kernels, Pool, Uploads};
 use crate::ModelError;
 use crate::backend::Row;
 use crate::cuda::reference;
@@ -19,9 +20,9 @@ impl Pool {
         &mut self,
         rows: &[Row<'a>],
         prefetches: &[Prefetch],
-        is_beside_load: bool,
+        uploads: Uploads,
     ) -> Result<(Vec<Row<'a>>, Vec<Landing>), ModelError> {
-        self.choose_streamed(rows, is_beside_load)?;
+        self.choose_streamed(rows, uploads)?;
         let mut known = self.take_prepared(rows);
         let mut claimed = [self.claim_blocks(rows, &known), self.claim_windows(rows)];
         if self.rebalance(&claimed, prefetches)? {
@@ -45,6 +46,7 @@ impl Pool {
 
     /// Gives slots to the recurrent states of `rows` alone, and waits for their uploads.
     pub(in crate::cuda) fn arrive_states(&mut self, rows: &[Row]) -> Result<(), ModelError> {
+        self.end_layers()?;
         self.prepared = None;
         self.map.begin_step();
         let claimed = [Vec::new(), self.claim_windows(rows)];
@@ -93,7 +95,8 @@ impl Pool {
         Row { table: table.into(), ..*row }
     }
 
-    /// The rows come with the host's slots and with the device's. Their own uploads do not queue behind prefetches.
+    /// The rows come with the host's slots and with the device's. Their own uploads queue behind prefetches only if they are
+    /// many and cannot go by layer.
     fn upload(
         &mut self,
         (on_host, rows): (&[Row], &[Row]),
@@ -110,6 +113,13 @@ impl Pool {
             gpu.order_after_prefetch(slots.filter(|slot| *slot < self.map.capacity()).chain(windows))?;
         }
         self.take_layered(on_host, &mut uploads)?;
+        if uploads.len() > SINGLE_UPLOADS_MAX {
+            let history = self.take_read_only(on_host, &mut uploads);
+            self.prefetch(&history)?;
+            if let Kernels::Gpu(gpu) = &mut self.kernels {
+                gpu.order_after_prefetch(history.iter().map(|upload| upload.slot))?;
+            }
+        }
         let landings = uploads.iter().map(|upload| self.load(upload)).collect::<Result<_, _>>()?;
         self.start_prefetches(prefetches)?;
         Ok(landings)
@@ -124,18 +134,26 @@ impl Pool {
             let claimed = self.windows.as_mut().map(|own| own.slots.map.claim(needs)).unwrap_or_default();
             placed.extend(self.fill_windows(&claimed).unwrap_or_default());
             let uploads = self.assign(&placed)?;
-            match &mut self.kernels {
-                Kernels::Gpu(gpu) => {
-                    // The write counts are read. This waits for a writer that they include; a later one makes the copy stale.
-                    uploads
-                        .iter()
-                        .for_each(|upload| self.shard.own_pages().for_each(|page| drop(self.slab.read(upload.host, page))));
-                    gpu.prefetch(&uploads.iter().map(|upload| upload.slot).collect::<Vec<_>>())?;
-                }
-                Kernels::Reference => uploads.iter().try_for_each(|upload| self.load(upload).map(drop))?,
-            }
+            self.prefetch(&uploads)?;
         }
         Ok(())
+    }
+
+    /// Starts to upload all layers of these blocks beside the compute stream.
+    fn prefetch(&mut self, uploads: &[Placed]) -> Result<(), ModelError> {
+        self.await_writers(uploads);
+        match &mut self.kernels {
+            Kernels::Gpu(gpu) => Ok(gpu.prefetch(&uploads.iter().map(|upload| upload.slot).collect::<Vec<_>>())?),
+            Kernels::Reference => uploads.iter().try_for_each(|upload| self.load(upload).map(drop)),
+        }
+    }
+
+    /// For uploads that hold no locks: waits for a writer that their write counts include. A later one makes the copy stale. A host hit
+    /// has had no writer since the device last had it.
+    pub(super) fn await_writers(&self, uploads: &[Placed]) {
+        for upload in uploads.iter().filter(|upload| upload.fill != Fill::HostHit) {
+            self.shard.own_pages().for_each(|page| drop(self.slab.read(upload.host, page)));
+        }
     }
 
     /// The slots of the slab that some of the scheduler's blocks have.

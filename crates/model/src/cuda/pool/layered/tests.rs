@@ -4,6 +4,7 @@ use std::ops::{ControlFlow, Range};
 
 use millrace_checkpoint::Checkpoint;
 use millrace_kernels::KvSlab;
+use millrace_types::device::Prefetch;
 use millrace_types::engine::{Engine, EngineError, OnLayer, StepInput};
 use tch::Device;
 
@@ -124,15 +125,64 @@ fn discarded_blocks_leave_nothing_in_their_slots() {
     let mut pool = Pool::new(&checkpoint.spec(), setup).unwrap();
     (0..slab.layers()).for_each(|page| slab.write(5, page).fill(0xff));
     let table = [Slot(5), Slot(2)];
-    drop(pool.arrive(&[Row::of(&[1], layout.block_tokens.into(), &table)], &[], false).unwrap());
+    drop(pool.arrive(&[Row::of(&[1], layout.block_tokens.into(), &table)], &[], Uploads::Before).unwrap());
     let slot = pool.slot(pool.map.slot_of(5).unwrap()).unwrap();
     assert_eq!(slot.max().int64_value(&[]), 0xff);
     pool.discard_blocks(&table).unwrap();
     assert_eq!((slot.max().int64_value(&[]), pool.map.slot_of(5)), (0, None));
 }
 
+/// Histories of one block each, which only the host pool has. Their slots are not neighbours.
+fn compare_after_host_pool(model: &str, paths: FastPaths) {
+    let sequences = SINGLE_UPLOADS_MAX + 2;
+    let checkpoint = Checkpoint::open(&mocks::tiny(model)).unwrap();
+    let settings = Settings { slots: 2 * sequences + 1, ..settings() };
+    let open = |on| ModelEngine::new(Source::Checkpoint(&checkpoint), &checkpoint.spec(), settings, on).unwrap();
+    let mut engine = open(BackendChoice::Cuda { device_blocks: settings.slots, paths });
+    let mut source = open(BackendChoice::CPU);
+    let block = usize::from(engine.layout().block_tokens);
+    // By layer, before a padded step, and by a prefetch. Each round has other tokens, so what the device has is wrong.
+    for (round, (new_tokens, is_prefetched)) in [(2, false), (1, false), (2, true)].into_iter().enumerate() {
+        let step = |positions: Range<usize>| {
+            let row = |sequence: usize| {
+                let tokens = Vec::from_iter(positions.clone().map(|at| ((at * at + 7 * sequence + 11 * round) % 200) as u32));
+                bench::greedy_row(&tokens, positions.start, 2 * sequence..2 * sequence + 2)
+            };
+            StepInput::new((0..sequences).map(row).collect())
+        };
+        source.execute(step(0..block), &mut go_on).unwrap();
+        for (slot, page) in (0..sequences).flat_map(|sequence| (0..source.slab().layers()).map(move |page| (2 * sequence, page))) {
+            engine.slab().write(slot, page).copy_from_slice(&source.slab().read(slot, page));
+        }
+        if is_prefetched {
+            let mut other = StepInput::new(vec![bench::greedy_row(&[1], 0, [2 * sequences])]);
+            let table = (0..sequences as u32).map(|sequence| Slot(2 * sequence)).collect();
+            other.prefetches = vec![Prefetch::new(other.rows[0].attempt, table)];
+            engine.execute(other, &mut go_on).unwrap();
+        }
+        let got = engine.execute(step(block..block + new_tokens), &mut go_on).unwrap();
+        let want = source.execute(step(block..block + new_tokens), &mut go_on).unwrap();
+        for (got, want) in got.rows.into_iter().zip(want.rows) {
+            let (got, want) = (got.token.unwrap(), want.token.unwrap());
+            assert!(got.id == want.id && (got.logprob - want.logprob).abs() < 1e-4, "{model}, round {round}: {got:?} for {want:?}");
+        }
+    }
+}
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn many_blocks_of_the_host_pool_arrive_by_layer_or_in_one_launch() {
+        for model in MODELS {
+            compare_after_host_pool(model, FastPaths::ALL);
+        }
+        let _lock = mocks::ops();
+        let _timing = mocks::Planted::new("late-uploads");
+        for model in ["tiny-llama-gqa-tied", "tiny-gpt-oss", "tiny-qwen3-5"] {
+            compare_after_host_pool(model, FastPaths::ALL_ON_MOCK_DRIVER);
+        }
+    }
 
     #[test]
     fn a_step_reads_each_layer_when_it_has_arrived_and_can_be_cancelled() {
