@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import shutil
 import sys
+import tempfile
 import unittest
 from pathlib import Path
 from unittest import mock
@@ -36,12 +38,12 @@ class NullDevice(unittest.TestCase):
     def test_a_step_is_launched_before_the_host_waits_for_the_one_before(self) -> None:
         # Each event is waited for when it is due, and again when it is dropped.
         tokens = kv = "WW"
-        self.assertRegex(decode_calls(""), f"^GDS(GD{tokens}{kv}S){{{STEPS - 1}}}{tokens}")
+        self.assertRegex(decode_calls(""), f"^GSD(GD{tokens}{kv}S){{{STEPS - 1}}}{tokens}")
 
     def test_sampling_options_keep_it_so(self) -> None:
         with mock.patch.dict(os.environ, NULL_DEVICE_DOWNLOADS_ZEROS="1"):
             calls = decode_calls("", presence_penalty=1, min_p=0.1, logit_bias={"5": 1}, logprobs=5)
-        self.assertRegex(calls, f"^GD+S(GD+W+S){{{STEPS - 1}}}")
+        self.assertRegex(calls, f"^GSD+(GD+W+S){{{STEPS - 1}}}")
 
     def test_without_it_the_host_waits_after_every_step(self) -> None:
         self.assertEqual(decode_calls("--no-async-scheduling"), "GSWDW" * STEPS)
@@ -69,6 +71,29 @@ class MockDriver(unittest.TestCase):
             for want, got in zip(cpu["logprobs"]["top_logprobs"], device["logprobs"]["top_logprobs"]):
                 self.assertEqual(got.keys(), want.keys())
                 self.assertLess(max(abs(got[token] - want[token]) for token in want), 1e-3)
+
+    def test_grammars_give_the_tokens_of_a_cpu_node_on_one_rank_and_on_two(self) -> None:
+        model = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for source in ("tiny-llama-gqa-tied", "byte-tokenizer"):
+            shutil.copytree(mock_driver.DATA / source, model, dirs_exist_ok=True)
+        prompts = [row["prompt_ids"] for row in mock_driver.goldens(model)[:3]]
+        # Each mask differs from the one before. The second grammar ends early.
+        cases = [
+            {"structured_outputs": {"regex": "([a-z][0-9][A-Z])+"}, "temperature": 0.9, "seed": 3},
+            {"structured_outputs": {"regex": "[a-f]{3}[0-9]{4}"}, "frequency_penalty": 1.5, "ignore_eos": False},
+        ]
+        answers = []
+        for env, ranks in [({}, 1), (mock_driver.environment(), 1), (mock_driver.environment(), 2)]:
+            flags = f"--kv-blocks=64 --speculative-tokens=0 --skip-fast-path-check --tensor-parallel-size={ranks}"
+            with mock_driver.cluster(model) as running:
+                running.start_node("decode-1", [*running.common, *flags.split()], env)
+                running.wait_until_ready()
+                choices = [
+                    one for case in cases for one in client.complete(running.url, prompts, 20, **case)["choices"]
+                ]
+                answers.append([choice["token_ids"] for choice in choices])
+                self.assertRegex(choices[0]["text"], "^([a-z][0-9][A-Z]){6}")
+        self.assertEqual(answers[1:], [answers[0]] * 2)
 
     def test_answers_that_stop_or_leave_change_no_other_and_no_cached_block(self) -> None:
         model = mock_driver.DATA / "tiny-llama-gqa-tied"

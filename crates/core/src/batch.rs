@@ -15,6 +15,7 @@ mod device;
 mod gaps;
 mod images;
 mod io;
+mod late_masks;
 mod loading;
 mod masks;
 mod migration;
@@ -185,6 +186,7 @@ pub struct Batch {
     preemptions: u64,
     speculator: speculate::Speculator,
     masking: masks::Masking,
+    late_masks: late_masks::Awaited,
     images: images::Images,
     adapters: adapters::Adapters,
     trial: Option<trials::CurrentTrial>,
@@ -230,6 +232,7 @@ impl Batch {
             preemptions: 0,
             speculator: speculate::Speculator::default(),
             masking: masks::Masking::default(),
+            late_masks: late_masks::Awaited::default(),
             images: images::Images::default(),
             adapters: adapters::Adapters::default(),
             trial: None,
@@ -273,6 +276,7 @@ impl Batch {
         self.admit_with_adapters();
         self.advance_trials();
         self.request_masks(now);
+        self.release_masks(now);
     }
 
     /// The next output; to be drained after each [`Self::feed`].
@@ -289,7 +293,8 @@ impl Batch {
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         let trial = self.trial.and_then(|trial| trial.begins_by);
-        self.sequences.values().filter_map(Sequence::until).chain(self.masking.wait_until).chain(trial).min()
+        let masks = self.masking.wait_until.into_iter().chain(self.late_masks_due());
+        self.sequences.values().filter_map(Sequence::until).chain(masks).chain(trial).min()
     }
 
     /// The longest sequence that it computes.

@@ -16,8 +16,8 @@ use millrace_checkpoint::{Checkpoint, CheckpointError, Extras, ModelConfig, Mode
 use millrace_kernels::{KvSlab, heap};
 use millrace_types::device::{DeviceReport, Prefetch};
 use millrace_types::engine::{
-    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, HeadKv, ImageEncoder, Masker, OnLayer, RankGroup, RowOptions,
-    RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
+    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, HeadKv, ImageEncoder, LateMasks, Masker, OnLayer, RankGroup,
+    RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
 };
 use millrace_types::layout::{KvCacheDtype, KvLayout, Windows};
 use millrace_types::message::{Adapter, GpuDetails, Ranks};
@@ -72,6 +72,8 @@ pub struct ModelEngine {
     prefetches: Vec<Prefetch>,
     /// Steps between [`Engine::submit`] and [`Engine::collect`], oldest first, each with its pass unless it has only scored prompts.
     in_flight: VecDeque<(OpenStep, Option<u64>)>,
+    /// A launched step after those, until [`Engine::give_masks`].
+    unmasked: Option<OpenStep>,
 }
 
 /// A step whose tokens are not sampled yet.
@@ -222,6 +224,7 @@ impl ModelEngine {
             schedules_async: false,
             prefetches: Vec::new(),
             in_flight: VecDeque::new(),
+            unmasked: None,
             windows: if slab.whole_slots() < slab.slots() { spec.kv_windows_or_states(layout) } else { spec.kv_windows(layout) },
             pages: spec.page_map(layout),
             is_recurrent: recurrent::is_recurrent(spec),
@@ -410,6 +413,15 @@ impl Engine for ModelEngine {
         true
     }
 
+    /// A recurrent state cannot take a token twice.
+    fn takes_late_masks(&self) -> bool {
+        !self.is_recurrent && self.launches_steps()
+    }
+
+    fn give_masks(&mut self, masks: &LateMasks) -> Result<(), EngineError> {
+        self.sample_with(masks)
+    }
+
     fn can_launch(&self, step: &StepInput) -> bool {
         self.is_launchable(step)
     }
@@ -419,7 +431,7 @@ impl Engine for ModelEngine {
     }
 
     fn submit(&mut self, step: StepInput) -> Result<(), EngineError> {
-        if self.decoder.leader().is_none() {
+        if self.pipeline_depth() == 1 {
             return self.launch(step);
         }
         let mut step = self.open_step(step);

@@ -19,7 +19,7 @@ use crate::speculate::Speculation;
 pub use adapters::{AdapterCache, AdapterJob, AdapterLoader};
 pub use group::{GroupState, RankGroup, RoundLoad};
 pub use images::{ImageEmbeddings, ImageEncoder, ImageJob, RowImages, RowSpan};
-pub use masks::{MaskJob, Masker, TokenMask};
+pub use masks::{LateMasks, MaskJob, Masker, TokenMask};
 pub use released::{Row, RowResult, Sampled, Step, step_by_execute};
 pub use step::{OnLayer, RowOutput, SampledToken, StepInput, StepOutput, StepRow};
 
@@ -43,6 +43,8 @@ pub struct RowOptions {
     pub masks: Vec<TokenMask>,
     /// The row was planned [ahead](StepRow::follows), so `new_tokens` lack its own token. They have it in the sequence's next step.
     pub is_ahead: bool,
+    /// The row was planned ahead of its grammar's mask, which [`Engine::give_masks`] brings.
+    pub awaits_mask: bool,
 }
 
 impl RowOptions {
@@ -58,6 +60,7 @@ impl RowOptions {
             draft: None,
             masks: Vec::new(),
             is_ahead: false,
+            awaits_mask: false,
         }
     }
 }
@@ -168,6 +171,18 @@ pub trait Engine: Send {
     /// With async scheduling: whether it takes rows with [`RowOptions::is_ahead`].
     fn takes_options_ahead(&self) -> bool {
         false
+    }
+
+    /// With async scheduling: whether it takes rows with [`RowOptions::awaits_mask`]. It must be able to compute such a row again,
+    /// because the token of a row whose mask comes too late is dropped.
+    fn takes_late_masks(&self) -> bool {
+        false
+    }
+
+    /// Lets the newest launched step sample, which [awaits masks](StepInput::awaits_masks). The node calls this before it collects
+    /// that step or submits another. A step that fails here is not collected.
+    fn give_masks(&mut self, _masks: &LateMasks) -> Result<(), EngineError> {
+        Err(EngineError("this engine takes no late masks".into()))
     }
 
     /// With async scheduling: whether [`Self::submit`] starts this step without waiting for the device. The node then calls

@@ -1,7 +1,7 @@
 //! Async scheduling: plans the next decode step while this one computes, before its tokens are known.
 //!
 //! The step ahead continues the sequences of the step in flight and no others, and only when the scheduler would do nothing else
-//! between the two. So admission, preemption, drafts and masks all happen with no step in flight, as without it. A sequence that
+//! between the two. So admission, preemption and drafts all happen with no step in flight, as without it. A sequence that
 //! stops, fails or is cancelled meanwhile keeps its blocks until its row ahead has ended, and that row's token is dropped.
 
 use alloc::vec::Vec;
@@ -12,7 +12,6 @@ use super::sequence::{Phase, Sequence};
 use super::{Batch, Flight, Rank};
 use crate::engine::{StepInput, StepRow};
 use crate::ids::Time;
-use crate::message::LogitsOptions;
 
 /// What a batch keeps for async scheduling.
 #[derive(Debug, Default)]
@@ -38,7 +37,7 @@ impl Batch {
 
     /// Whether the next step would be one ahead.
     pub(super) fn may_schedule_ahead(&self) -> bool {
-        self.ahead.is_enabled && self.flight.len() == 1 && !self.ahead.is_decided
+        self.ahead.is_enabled && self.flight.len() == 1 && !self.ahead.is_decided && !self.late_masks.blocks_a_step_ahead()
     }
 
     pub(super) fn schedule_ahead(&mut self, now: Time) -> Option<StepInput> {
@@ -57,6 +56,9 @@ impl Batch {
             return None;
         }
         let rows = before.iter().map(|(index, row)| self.sequence(row.rank).row_ahead(*index, row)).collect();
+        for row in flight.iter().filter(|row| self.sequences[&row.rank].grammar().is_some()) {
+            self.late_masks.add(row.rank);
+        }
         let cost = self.flight[0].cost.map(|_| super::speculate::step_cost(&flight));
         self.start_step(StepInFlight { began: now, rows: flight, cost });
         Some(StepInput::new(rows))
@@ -71,9 +73,23 @@ impl Batch {
             let has_room = sequence.tokens.len() < self.config.context_max as usize;
             sequence.phase == Phase::Running && has_room && sequence.answered() + 1 < sequence.sampling.max_new
         };
-        let may_run_ahead = |sequence: &Sequence| sequence.may_run_ahead(self.ahead.takes_options) && !self.is_streamed(sequence);
+        let may_run_ahead =
+            |sequence: &Sequence| self.options_allow_ahead(sequence) && sequence.may_run_ahead() && !self.is_streamed(sequence);
         let allowed = rows.iter().all(|row| is_plain(row) && may_run_ahead(&self.sequences[&row.rank]));
         allowed.then(|| (0..).zip(rows).filter(goes_on).map(|(index, row)| (index, row.clone())).collect())
+    }
+
+    /// Whether a sequence's options let its next step begin before the host has seen its token.
+    fn options_allow_ahead(&self, sequence: &Sequence) -> bool {
+        let Some(extras) = &sequence.extras else { return true };
+        let logits = &extras.options.logits;
+        if extras.options.needs_engine() {
+            return false;
+        }
+        if !self.ahead.takes_options {
+            return logits.is_plain();
+        }
+        !logits.needs_each_token_beside_grammar() && (logits.grammar.is_none() || self.late_masks.expects_mask(sequence))
     }
 
     /// Whether another sequence could join the next step, or could preempt one of `flight`, which it cannot while that is in a step.
@@ -98,10 +114,8 @@ impl Batch {
 
 impl Sequence {
     /// Whether it decodes here, and nothing on the host has to see its token before the next is sampled.
-    fn may_run_ahead(&self, takes_options: bool) -> bool {
-        let allows = |logits: &LogitsOptions| if takes_options { !logits.needs_each_token() } else { logits.is_plain() };
-        let is_plain = self.extras.as_ref().is_none_or(|extras| allows(&extras.options.logits) && !extras.options.needs_engine());
-        is_plain && !self.split && !self.is_paused && !self.stats_due && self.images().is_none() && !self.is_suspect()
+    fn may_run_ahead(&self) -> bool {
+        !self.split && !self.is_paused && !self.stats_due && self.images().is_none() && !self.is_suspect()
     }
 
     fn row_ahead(&mut self, follows: u32, flight: &Flight) -> StepRow {
@@ -112,7 +126,11 @@ impl Sequence {
         row.defers_state = true;
         row.follows = Some(follows);
         row.options = row_options(self, flight);
-        row.options.iter_mut().for_each(|options| options.is_ahead = true);
+        if let Some(options) = &mut row.options {
+            options.is_ahead = true;
+            options.awaits_mask = self.grammar().is_some();
+            options.masks.clear();
+        }
         row
     }
 }

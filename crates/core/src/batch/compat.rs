@@ -115,7 +115,9 @@ impl Batch {
             SchedulerOutput::Adapter(_) => unreachable!("the released interface has no adapters"),
             SchedulerOutput::FetchImage(_) | SchedulerOutput::Encode(_) => unreachable!("the released interface has no images"),
             SchedulerOutput::Trial(..) => unreachable!("the released interface has no suspects"),
-            SchedulerOutput::Mask(_) => unreachable!("the released interface leaves masks to the engine"),
+            SchedulerOutput::Mask(_) | SchedulerOutput::StepMasks(_) => {
+                unreachable!("the released interface leaves masks to the engine")
+            }
         })
     }
 

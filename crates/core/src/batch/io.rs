@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::engine::{AdapterJob, EngineError, ImageJob, MaskJob, StepInput, StepOutput};
+use crate::engine::{AdapterJob, EngineError, ImageJob, LateMasks, MaskJob, StepInput, StepOutput};
 use crate::ids::{AttemptId, BlockHash, SlotRef, Time, TokenId};
 use crate::message::{AdapterDigest, Assignment, AttemptFailed, BlockOp, FailKind, ImageRequest, OpenTransfer, ScoredToken, Trial};
 use crate::pool::PageOp;
@@ -65,6 +65,9 @@ pub enum SchedulerOutput {
     /// Do this beside the steps, and answer with [`SchedulerInput::Masked`]. Only after
     /// [`Batch::offload_masks`](super::Batch::offload_masks).
     Mask(MaskJob),
+    /// Give these to the step that [awaits masks](StepInput::awaits_masks). Only after
+    /// [`Batch::allow_late_masks`](super::Batch::allow_late_masks).
+    StepMasks(LateMasks),
     /// Ask the attempt's gateway for this.
     FetchImage(ImageRequest),
     /// Do this beside the steps, and answer with [`SchedulerInput::Encoded`]. Only after

@@ -18,7 +18,7 @@ use crate::ids::{Time, TokenId};
 use crate::message::FailKind;
 
 /// The longest that grammars delay a step.
-const STEP_WAIT_MAX_US: u64 = 2_000;
+pub(super) const STEP_WAIT_MAX_US: u64 = 2_000;
 /// CPU time that a sequence's masks may take on one node: this much, and the next constant for each output token.
 const BUDGET_US: u64 = 2_000_000;
 const BUDGET_PER_TOKEN_US: u64 = 50_000;
@@ -49,8 +49,8 @@ pub(super) struct Grammar {
     /// For the token at `position`, and after each token of `draft`.
     masks: Vec<TokenMask>,
     draft: Vec<TokenId>,
-    /// The last job came back within [`STEP_WAIT_MAX_US`].
-    is_punctual: bool,
+    /// How long the last job took to come back.
+    latency_us: Option<u64>,
     is_slow: bool,
     spent_us: u64,
 }
@@ -61,9 +61,14 @@ impl Grammar {
         self.masks[..=draft_tokens].to_vec()
     }
 
+    /// Whether the last job came back within `wait_us`.
+    pub fn was_within(&self, wait_us: u64) -> bool {
+        self.latency_us.is_some_and(|latency_us| latency_us <= wait_us)
+    }
+
     /// Takes back a job of a sequence with `answered` output tokens. The error is for the client.
     fn finish(&mut self, now: Time, job: MaskJob, answered: u32) -> Result<(), String> {
-        self.is_punctual = self.asked.take().is_some_and(|asked| now.since(asked) <= STEP_WAIT_MAX_US);
+        self.latency_us = self.asked.take().map(|asked| now.since(asked));
         (self.state, self.masks, self.draft) = (job.state, job.masks?, job.draft);
         self.draft.truncate(self.masks.len().checked_sub(1).ok_or("the grammar gave no token mask")?);
         (self.is_slow, self.spent_us) = (job.cpu_us >= SLOW_US, self.spent_us.saturating_add(job.cpu_us));
@@ -123,7 +128,7 @@ impl Batch {
     /// prolong it.
     pub(super) fn waits_for_masks(&mut self, now: Time) -> bool {
         let decoding = self.in_phase(Phase::Running).filter(|(_, s)| s.first_step.is_some());
-        let asked = decoding.filter_map(|(_, s)| s.grammar().filter(|grammar| grammar.is_punctual)?.asked);
+        let asked = decoding.filter_map(|(_, s)| s.grammar().filter(|grammar| grammar.was_within(STEP_WAIT_MAX_US))?.asked);
         self.masking.wait_until = asked.map(|asked| asked.after(STEP_WAIT_MAX_US)).filter(|until| *until > now).min();
         self.masking.wait_until.is_some()
     }

@@ -21,10 +21,14 @@ impl Batch {
         };
         self.timed(now.since(began), &rows, error.is_none());
         cost.filter(|_| error.is_none()).into_iter().for_each(|cost| self.time_drafts(cost, now.since(began)));
+        let unmasked = self.late_masks.end_step(now.since(began));
         let mut outputs = &mut outputs[..];
         for row in rows {
             let own = outputs.split_off_mut(..1 + row.draft.len()).unwrap_or_default();
-            self.apply(now, &row, own, error.as_deref());
+            let is_repeated = error.is_none() && unmasked.contains(&row.rank) && self.sequences[&row.rank].phase == Phase::Running;
+            if !is_repeated {
+                self.apply(now, &row, own, error.as_deref());
+            }
             self.sequences.get_mut(&row.rank).into_iter().for_each(|s| s.drops_results = s.phase == Phase::Doomed);
         }
     }

@@ -26,6 +26,7 @@ impl Node {
             SchedulerOutput::Pages(ops) => self.on_pages(ops),
             SchedulerOutput::Step(step) => self.on_step(step),
             SchedulerOutput::Mask(job) => self.effects.push_back(NodeOutput::Mask(job)),
+            SchedulerOutput::StepMasks(masks) => self.effects.push_back(NodeOutput::StepMasks(masks)),
             SchedulerOutput::FetchImage(asked) => self.tell_gateway(asked.attempt, Frame::ImageRequest(asked)),
             SchedulerOutput::Encode(job) => self.effects.push_back(NodeOutput::Encode(job)),
             SchedulerOutput::Adapter(job) => self.effects.push_back(NodeOutput::Adapter(job)),

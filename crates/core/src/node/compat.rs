@@ -298,7 +298,7 @@ fn action(output: NodeOutput) -> Action {
         NodeOutput::Adapter(_) => unreachable!("the released interface has no adapters"),
         NodeOutput::ClearHead(_) => unreachable!("the released interface has no draft heads"),
         NodeOutput::Encode(_) => unreachable!("the released interface has no images"),
-        NodeOutput::Mask(_) => unreachable!("the released interface leaves masks to the engine"),
+        NodeOutput::Mask(_) | NodeOutput::StepMasks(_) => unreachable!("the released interface leaves masks to the engine"),
         NodeOutput::Stalled(_) => unreachable!("the released interface has no step deadline"),
         NodeOutput::EngineBroken(_) => unreachable!("the released interface does not check its engine"),
         NodeOutput::JoinRound | NodeOutput::Drained => unreachable!("the released interface has no data-parallel groups"),

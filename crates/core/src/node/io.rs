@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{LinkNo, Note, SpanJob};
-use crate::engine::{AdapterJob, EngineError, GroupState, ImageJob, MaskJob, StepInput, StepOutput};
+use crate::engine::{AdapterJob, EngineError, GroupState, ImageJob, LateMasks, MaskJob, StepInput, StepOutput};
 use crate::ids::{AttemptId, Epoch, NodeId, ReplicaId};
 use crate::message::{AdapterDigest, Frame, ReplicaAddress, Source};
 use crate::pool::{PageOp, Resident};
@@ -142,6 +142,8 @@ pub enum NodeOutput {
     Step(StepInput),
     /// Do this beside the steps: [`NodeInput::Masked`] follows, unless its sequence ends first.
     Mask(MaskJob),
+    /// Give these to the step that [awaits masks](StepInput::awaits_masks). Its result follows only then.
+    StepMasks(LateMasks),
     /// Do this beside the steps: [`NodeInput::Encoded`] follows.
     Encode(ImageJob),
     /// Do this beside the steps: [`NodeInput::AdapterLoaded`] follows.

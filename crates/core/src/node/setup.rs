@@ -54,6 +54,9 @@ pub struct NodeSetup {
     pub async_scheduling: bool,
     /// [`Engine::takes_options_ahead`](crate::engine::Engine::takes_options_ahead).
     pub takes_options_ahead: bool,
+    /// [`Engine::takes_late_masks`](crate::engine::Engine::takes_late_masks). The driver then handles
+    /// [`NodeOutput::StepMasks`](super::NodeOutput::StepMasks).
+    pub takes_late_masks: bool,
     /// The shortest [step deadline](crate::watchdog); 0 for none.
     pub step_timeout_us: u64,
     /// How long a stopping node drains.
@@ -89,6 +92,7 @@ impl NodeSetup {
             pipeline_depth: 1,
             async_scheduling: false,
             takes_options_ahead: false,
+            takes_late_masks: false,
             step_timeout_us: 0,
             shutdown_timeout_us: super::DRAIN_MAX_US,
             checks_engine: false,
@@ -120,6 +124,7 @@ impl Node {
             pipeline_depth,
             async_scheduling,
             takes_options_ahead,
+            takes_late_masks,
             step_timeout_us,
             shutdown_timeout_us,
             checks_engine,
@@ -138,6 +143,9 @@ impl Node {
         }
         if takes_options_ahead {
             scheduler.allow_options_ahead();
+        }
+        if takes_late_masks {
+            scheduler.allow_late_masks();
         }
         scheduler.enable_speculation(speculation);
         scheduler.enable_adapters(adapters_max);

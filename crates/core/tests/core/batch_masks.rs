@@ -1,9 +1,9 @@
 //! Token masks that are computed outside the step: who waits for them, for how long, and what they may cost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use millrace_core::batch::{Batch, SchedulerInput, SchedulerOutput};
-use millrace_core::engine::{MaskJob, SampledToken, StepInput, StepOutput, TokenMask};
+use millrace_core::engine::{LateMasks, MaskJob, SampledToken, StepInput, StepOutput, TokenMask};
 use millrace_core::ids::{Time, TokenId};
 use millrace_core::message::{Assignment, AttemptFailed, FailKind, OpenTransfer, Ticket};
 use millrace_core::speculate::Speculation;
@@ -17,7 +17,8 @@ struct Rig {
     batch: Batch,
     now: Time,
     jobs: Vec<MaskJob>,
-    step: Option<StepInput>,
+    steps: VecDeque<StepInput>,
+    late_masks: Vec<LateMasks>,
     answers: BTreeMap<u128, Vec<TokenId>>,
     failed: Vec<AttemptFailed>,
 }
@@ -32,7 +33,15 @@ impl Rig {
     fn new(slots: u32) -> Self {
         let mut batch = Batch::new(config(slots));
         batch.offload_masks();
-        Self { batch, now: Time(0), jobs: Vec::new(), step: None, answers: BTreeMap::new(), failed: Vec::new() }
+        Self {
+            batch,
+            now: Time(0),
+            jobs: Vec::new(),
+            steps: VecDeque::new(),
+            late_masks: Vec::new(),
+            answers: BTreeMap::new(),
+            failed: Vec::new(),
+        }
     }
 
     fn feed(&mut self, input: SchedulerInput) {
@@ -40,7 +49,8 @@ impl Rig {
         while let Some(output) = self.batch.poll_output() {
             match output {
                 SchedulerOutput::Mask(job) => self.jobs.push(job),
-                SchedulerOutput::Step(step) => self.step = Some(step),
+                SchedulerOutput::Step(step) => self.steps.push_back(step),
+                SchedulerOutput::StepMasks(masks) => self.late_masks.push(masks),
                 SchedulerOutput::Token(out) => self.answers.entry(out.token.attempt.request.0).or_default().push(out.token.token),
                 SchedulerOutput::Failed(failed) => self.failed.push(failed),
                 _ => {}
@@ -56,7 +66,7 @@ impl Rig {
     /// Runs a step of 10 ms if there is one. Returns whose rows it had.
     fn run_step(&mut self) -> Vec<u128> {
         self.feed(SchedulerInput::Schedule);
-        let Some(step) = self.step.take() else { return Vec::new() };
+        let Some(step) = self.steps.pop_front() else { return Vec::new() };
         let mut output = StepOutput::for_step(&step);
         for (row, output) in step.rows.iter().zip(&mut output.rows) {
             output.token = row.sample.as_ref().map(|_| SampledToken::new(TOKEN, 0.0));
@@ -68,6 +78,35 @@ impl Rig {
         self.now = self.now.after(10_000);
         self.feed(SchedulerInput::Stepped(Ok(output)));
         step.rows.iter().map(|row| row.attempt.request.0).collect()
+    }
+
+    /// With async scheduling: a sequence with a grammar and one without have a decode step in flight, and a step ahead.
+    fn ahead() -> Self {
+        let mut rig = Self::new(64);
+        rig.batch.enable_async_scheduling();
+        rig.batch.allow_options_ahead();
+        rig.batch.allow_late_masks();
+        rig.add(constrained(steady(1, vec![1; 3], 50)));
+        rig.add(Assignment::new(steady(2, vec![2; 3], 50)));
+        rig.answer(1, 0);
+        assert_eq!(rig.run_step(), [1, 2]);
+        rig.answer(1, 0);
+        rig.plan();
+        assert_eq!(rig.steps.iter().map(StepInput::awaits_masks).collect::<Vec<_>>(), [false, true]);
+        rig
+    }
+
+    /// Plans all steps that the scheduler can.
+    fn plan(&mut self) {
+        (0..2).for_each(|_| self.feed(SchedulerInput::Schedule));
+    }
+
+    /// Ends the oldest step 10 ms from now.
+    fn end_step(&mut self) {
+        let mut output = StepOutput::for_step(&self.steps.pop_front().unwrap());
+        output.rows.iter_mut().for_each(|row| row.token = Some(SampledToken::new(TOKEN, 0.0)));
+        self.now = self.now.after(10_000);
+        self.feed(SchedulerInput::Stepped(Ok(output)));
     }
 
     /// Answers the oldest job with up to `masks` masks. Returns its tokens.
@@ -186,4 +225,50 @@ fn requests_whose_grammar_compiles_take_no_row_and_are_bounded_for_each_tenant()
     (21..=30).for_each(|request| rig.feed(SchedulerInput::Cancel(attempt(request))));
     rig.add(other);
     assert_eq!(rig.jobs.len(), 9);
+}
+
+#[test]
+fn a_step_ahead_gets_its_masks_while_it_computes() {
+    let mut rig = Rig::ahead();
+    for _ in 0..3 {
+        rig.end_step();
+        rig.plan();
+        assert!(rig.steps.len() == 1 && rig.late_masks.is_empty(), "no step follows one that has not sampled");
+        rig.now = rig.now.after(4_000);
+        assert_eq!(rig.answer(1, 0), [TOKEN]);
+        assert_eq!(std::mem::take(&mut rig.late_masks), [[(attempt(1), TokenMask::Any)]]);
+        rig.plan();
+        assert!(rig.steps[1].is_ahead() && rig.steps[1].awaits_masks());
+    }
+    assert_eq!([rig.answers[&1].len(), rig.answers[&2].len()], [4, 4]);
+}
+
+#[test]
+fn a_mask_that_comes_too_late_costs_only_its_own_row() {
+    let mut rig = Rig::ahead();
+    rig.end_step();
+    let start = rig.steps[0].rows[0].start;
+    assert_eq!(rig.batch.deadline(), Some(rig.now.after(5_000)));
+    rig.now = rig.now.after(5_000);
+    rig.feed(SchedulerInput::Tick);
+    assert_eq!(rig.late_masks, [LateMasks::new()]);
+    rig.answer(1, 0);
+    rig.plan();
+    assert_eq!(rig.steps.len(), 1, "no step may take the token that is dropped");
+    rig.end_step();
+    assert_eq!([rig.answers[&1].len(), rig.answers[&2].len()], [2, 3]);
+    rig.feed(SchedulerInput::Schedule);
+    let again = &rig.steps[0].rows[0];
+    assert_eq!((again.attempt, again.start, &again.tokens[..]), (attempt(1), start, &[TOKEN][..]));
+    assert!(!again.awaits_mask() && again.options.as_ref().unwrap().new_tokens == [TOKEN]);
+}
+
+#[test]
+fn a_step_does_not_wait_for_the_mask_of_a_cancelled_sequence() {
+    let mut rig = Rig::ahead();
+    rig.end_step();
+    rig.feed(SchedulerInput::Cancel(attempt(1)));
+    assert_eq!(rig.late_masks, [LateMasks::new()]);
+    rig.end_step();
+    assert!(!rig.batch.knows(attempt(1)) && rig.answers[&2].len() == 3);
 }

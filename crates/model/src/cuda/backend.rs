@@ -217,7 +217,7 @@ impl Cuda {
     }
 
     /// `ids` are the input tokens of a step that has taken them on the device.
-    fn sample(&mut self, plan: &SamplePlan<'_>, logits: Tensor, ids: Option<&Tensor>) -> Result<Launched, ModelError> {
+    fn launch_sampler(&mut self, plan: &SamplePlan<'_>, logits: Tensor, ids: Option<&Tensor>) -> Result<Launched, ModelError> {
         let edits = self.pool.gpu().map(|gpu| self.edits.upload(&plan.edit_words(), gpu, self.device)).transpose()?;
         plan.launch(logits, edits.flatten().as_ref().map(|words| (words, ids)), self.ops.as_ref())
     }
@@ -498,7 +498,7 @@ impl Backend for Cuda {
         let logits = ends.logits(&self.normed(pass, &ends.norm)?, &self.lora)?;
         match &mut pass.padded {
             Some(padded) => padded.logits = Some(logits),
-            None => pass.launched = Some(self.sample(&pass.sampling, logits, None)?),
+            None => pass.launched = Some(self.launch_sampler(&pass.sampling, logits, None)?),
         }
         Ok(())
     }
@@ -508,7 +508,7 @@ impl Backend for Cuda {
         self.lora.begin(&Tail::sampled(rows), &[])?;
         let sampling = self.plan_head(rows)?;
         let normed = Residual::new(hidden.f_contiguous()?).normed(&ends.norm, self.attention.kind, self.ops.as_ref())?;
-        let launched = self.sample(&sampling, ends.logits(&normed, &self.lora)?, None)?;
+        let launched = self.launch_sampler(&sampling, ends.logits(&normed, &self.lora)?, None)?;
         sampling.finish(&launched, self.ops.as_ref())
     }
 

@@ -107,6 +107,11 @@ impl<'a> SamplePlan<'a> {
         Ok(Self { rows, parameters: (len > 0).then(|| words(len as i64)).transpose()? })
     }
 
+    /// The [`Self::words`] on the device, if there are any.
+    pub(super) const fn parameters(&self) -> Option<&Tensor> {
+        self.parameters.as_ref()
+    }
+
     /// What the kernel reads of the rows that need only a token.
     pub(super) fn words(rows: &[Row]) -> Vec<[u32; SampleRow::WORDS]> {
         let words = |(index, row): (u32, Sample)| {

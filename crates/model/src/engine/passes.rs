@@ -1,10 +1,12 @@
 //! Who runs an engine's forward passes: one decoder, or the ranks that this process leads.
 
+use std::ops::ControlFlow;
+
 use millrace_types::device::{DeviceReport, Prefetch};
 use millrace_types::engine::{EngineError, OnLayer};
 use millrace_types::message::Ranks;
 
-use crate::backend::{Launcher, Row};
+use crate::backend::{Launcher, Row, Tokens};
 use crate::forward::{Forward, StateBackup, StepState};
 use crate::ranks::Leader;
 use crate::sampler::Output;
@@ -53,9 +55,29 @@ impl Passes {
         }
     }
 
-    /// Ranks wait for each pass, because rank 0 holds the locks of its pages until all have ended it.
+    /// See [`Forward::can_launch`].
+    pub(super) fn can_launch(&self, rows: &[Row]) -> bool {
+        match self {
+            Self::Alone(decoder) => decoder.can_launch(rows),
+            Self::Ranks(leader) => leader.launches_ahead && leader.own().can_launch(rows),
+        }
+    }
+
+    /// Starts a pass that it [can launch](Self::can_launch).
+    pub(super) fn launch(&mut self, rows: &[Row], state: &mut StepState, tokens: Tokens) -> Result<(), EngineError> {
+        self.launcher().expect("the pass can be launched").launch_next(tokens);
+        match self {
+            Self::Alone(_) => self.forward(rows, state, &mut |_| ControlFlow::Continue(())).map(drop),
+            Self::Ranks(leader) => leader.launch(rows, &state.prefetches),
+        }
+    }
+
     pub(super) fn launcher(&mut self) -> Option<&mut dyn Launcher> {
-        if let Self::Alone(decoder) = self { decoder.launcher() } else { None }
+        match self {
+            Self::Alone(decoder) => decoder.launcher(),
+            Self::Ranks(leader) if leader.launches_ahead => Some(leader.as_mut()),
+            Self::Ranks(_) => None,
+        }
     }
 
     pub(super) fn leader(&mut self) -> Option<&mut Leader> {

@@ -16,6 +16,7 @@ use millrace_kernels::KvSlab;
 use millrace_kernels::slab::SharedSlab;
 use millrace_types::engine::{AdapterLoader, FailureHandler};
 use millrace_types::layout::KvLayout;
+use parking_lot::Mutex;
 use rustix::process::{Signal, getppid, kill_process, set_parent_process_death_signal};
 
 use super::adapters::TreeLoader;
@@ -25,8 +26,11 @@ use super::ledger::{DONE, Ledger};
 use super::link::{Frame, Link, Lost};
 use super::message::{Message, Setup};
 use super::pages::{Share, Span};
+use super::tables::KnownTables;
 use super::worker::{Place, Worker};
 use super::{Topology, child_rank, handshake};
+use crate::ModelError;
+use crate::backend::Tokens;
 use crate::open::{Request, sizing};
 
 /// Messages that may wait for a rank. Rank 0 has at most one pass under way for each stage, and one that scores a prompt.
@@ -108,7 +112,15 @@ impl Follower<'_> {
         let (worker, memory) = crew.load(&place, setup)?;
         let (slab, share) = (memory.view().map_err(|error| named(&error))?, place.share(topology.local_ranks())?);
         let (ledger, (opened, passes)) = (crew.ledger.clone(), sync_channel(QUEUED_MAX));
-        let copy = Relay { layout: place.layout(), slab, share, ledger: ledger.clone(), children: crew.links(), opened };
+        let copy = Relay {
+            layout: place.layout(),
+            slab,
+            share,
+            ledger: ledger.clone(),
+            children: crew.links(),
+            opened,
+            tables: Mutex::default(),
+        };
         let (_, up) = (relay.set(copy), leader.clone());
         fate.spawn("rank-pages", move || passes.iter().try_for_each(|(pass, spans)| relay.wait().send_up(pass, &spans, &up)));
         drop(checkpoint);
@@ -132,13 +144,23 @@ impl Follower<'_> {
         inbox: &Receiver<Message>,
         report: &dyn Fn(u64, u16),
     ) -> Result<Infallible, String> {
+        let failed = |error: ModelError| self.fate.fail_in_collective(format!("rank {index}: {error}"));
+        let mut tables = KnownTables::default();
         loop {
             match self.next(inbox)? {
-                Message::Pass(pass) => {
-                    let result = worker.run(&pass, &pass.rows(), &mut |pages| report(pass.number, pages));
-                    result.map_err(|error| self.fate.fail_in_collective(format!("rank {index}: {error}")))?;
+                Message::Pass(mut pass) => {
+                    tables.complete(pass.tables_mut())?;
+                    if pass.is_launched {
+                        worker.launcher().launch_next(Tokens::Given);
+                    }
+                    worker.run(&pass, &pass.rows(), &mut |pages| report(pass.number, pages)).map_err(failed)?;
                     // This frees what ended prefetches hold.
                     worker.stage.device_report(&pass.prefetches());
+                }
+                Message::StartMirror => worker.launcher().start_mirror().map_err(failed)?,
+                Message::LandMirror(pass) => {
+                    worker.launcher().land_mirror().map_err(failed)?;
+                    report(pass, DONE);
                 }
                 Message::HeadPass(pass) => {
                     let result = worker.head.as_mut().expect("only ranks with a head get its passes").follow(&pass);
@@ -180,6 +202,8 @@ struct Relay {
     children: Vec<Link>,
     /// To the thread that calls [`Self::send_up`].
     opened: SyncSender<(u64, Vec<Span>)>,
+    /// Only the thread of the leader's link uses them.
+    tables: Mutex<KnownTables>,
 }
 
 impl Relay {
@@ -194,6 +218,8 @@ impl Relay {
             return Ok(true);
         }
         if let Message::Pass(pass) = message {
+            let mut pass = pass.clone();
+            self.tables.lock().complete(pass.tables_mut())?;
             pass.remapped.iter().for_each(|mapping| mapping.apply(&self.slab));
             let spans = pass.spans(&self.layout);
             self.ledger.open(pass.number, spans.clone(), Vec::new());

@@ -1,6 +1,7 @@
 //! Rank 0: starts a pass on all ranks, and later finishes it with the LM head. With a pipeline, several passes are under way.
 
 mod data;
+mod launch;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use millrace_types::message::Ranks;
 use tch::{Device, Tensor};
 
 use self::data::Membership;
+use self::launch::Launches;
 use super::crew::Crew;
 use super::deferred::{DeferredStates, Due};
 use super::fate::Fate;
@@ -24,6 +26,7 @@ use super::group::DataGroup;
 use super::ledger::{self, DONE};
 use super::link::Frame;
 use super::message::{Mapping, Message, Pass, Setup};
+use super::tables::KnownTables;
 use super::worker::{Place, Worker};
 use super::{Topology, head};
 use crate::ModelError;
@@ -93,7 +96,7 @@ impl<'a> Gathered<'a> {
             address: String::new(),
             memory: Vec::new(),
         };
-        let (worker, memory) = crew.load(&place, setup).inspect_err(|cause| _ = guard.0.end(cause))?;
+        let (mut worker, memory) = crew.load(&place, setup).inspect_err(|cause| _ = guard.0.end(cause))?;
         let defers = place.request.has_device_pool() && recurrent::may_defer_states(&place.checkpoint.spec());
         let slab = memory.view().map_err(|error| error.to_string())?;
         let memories = place.device_memories(pools.device, &slab)?;
@@ -109,6 +112,9 @@ impl<'a> Gathered<'a> {
         // Each layer's all-reduce makes the other ranks wait for this one. Other hosts get whole blocks before a pass.
         let is_in_step = summary.pipeline == 1 && summary.hosts == 1 && group.is_none();
         Ok(Leader {
+            launches_ahead: is_in_step && !recurrent::is_recurrent(&spec) && worker.stage.launcher().is_some(),
+            launches: Launches::default(),
+            tables: KnownTables::default(),
             reads_by_layer: is_in_step && place.request.has_device_pool() && worker.stage.reads_by_layer(),
             stage_layers: stage_layers.unwrap_or(0),
             membership: group.map(Membership::new),
@@ -142,6 +148,11 @@ pub(crate) struct Leader {
     pub(crate) ranks: Ranks,
     /// See [`millrace_types::engine::Engine::reads_by_layer`].
     pub(crate) reads_by_layer: bool,
+    /// Whether it is a [`Launcher`](crate::backend::Launcher).
+    pub(crate) launches_ahead: bool,
+    launches: Launches,
+    /// As the ranks have them.
+    tables: KnownTables,
     /// The fewest of a stage.
     stage_layers: u16,
     /// Each block's write count when the ranks last used it.
@@ -321,21 +332,33 @@ impl Leader {
 
     /// Adds what the ranks must learn of its blocks to a pass, locks those that it writes, and sends it.
     fn send(&mut self, pass: &mut Pass, rows: &[Row], backup: Option<&mut StateBackup>) -> Result<(), EngineError> {
+        self.settle_all()?;
         let spans = pass.spans(&self.layout);
         let due = self.deferred.as_mut().map(|deferred| deferred.begin(rows));
-        let mut changed = self.write_back(due.unwrap_or_default())?;
+        pass.changed = self.write_back(due.unwrap_or_default())?;
         if let Some(backup) = backup {
             self.worker.stage.back_up(rows, backup);
         }
-        pass.remapped = pass.blocks().filter_map(|slot| self.remapped(slot)).collect();
-        changed.extend(pass.blocks().filter(|slot| self.refresh(*slot)));
-        pass.changed = changed;
-        pass.discarded = std::mem::take(&mut self.discarded);
+        self.add_changes(pass);
         self.deferred.iter_mut().for_each(|deferred| deferred.note(rows, &self.seen_writes));
         let locks = ledger::lock(&self.slab, &spans);
         self.crew.ledger.open(pass.number, spans, locks);
-        self.crew.send(&Message::Pass(pass.clone()));
+        self.send_pass(pass);
         Ok(())
+    }
+
+    /// Adds to a pass what has happened to its blocks since the ranks last used them.
+    fn add_changes(&mut self, pass: &mut Pass) {
+        pass.remapped = pass.blocks().filter_map(|slot| self.remapped(slot)).collect();
+        let changed: Vec<Slot> = pass.blocks().filter(|slot| self.refresh(*slot)).collect();
+        pass.changed.extend(changed);
+        pass.discarded = std::mem::take(&mut self.discarded);
+    }
+
+    fn send_pass(&mut self, pass: &Pass) {
+        let mut sent = pass.clone();
+        self.tables.shorten(sent.tables_mut());
+        self.crew.send(&Message::Pass(sent));
     }
 
     /// Does rank 0's part of a pass that has no hidden states, and waits for the others.
@@ -374,7 +397,7 @@ impl Leader {
         };
         if !spans.is_empty() {
             self.crew.ledger.open(pass.number, spans, locks);
-            self.crew.send(&Message::Pass(pass.clone()));
+            self.send_pass(&pass);
             self.run_to_end(&pass, &[])?;
         }
         Ok(due.iter().map(slot).filter(|slot| !pass.write_backs.contains(slot)).collect())
@@ -393,6 +416,8 @@ impl Leader {
         if std::mem::replace(&mut self.seen_writes[index], writes) == writes {
             return false;
         }
+        // An error means that the node has failed, which the next wait for the ranks returns.
+        let _ = self.land_mirror_if_locked(index);
         // A writer counts before it writes, and the ranks cannot wait for its lock.
         (0..self.slab.layers()).for_each(|page| drop(self.slab.read(index, page)));
         for (link, source) in self.crew.remotes() {

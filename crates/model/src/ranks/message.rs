@@ -5,13 +5,14 @@ use std::borrow::Cow;
 use millrace_kernels::KvSlab;
 use millrace_types::device::Prefetch;
 use millrace_types::engine::RowImages;
-use millrace_types::ids::{AttemptId, Slot, TokenId};
+use millrace_types::ids::{Slot, TokenId};
 use millrace_types::layout::KvLayout;
 use millrace_types::message::{Adapter, AdapterDigest};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::pages::{self, Span};
 use super::signals::Signal;
+use super::tables::Table;
 use crate::backend::exchange::Round;
 use crate::backend::{GraphMode, Row, Sample};
 use crate::device::probe::{ProbeStep, Probed};
@@ -40,8 +41,12 @@ pub(super) enum Message {
     Serving,
     /// Down, to another host: its bytes of the mapped pages of a block that the next pass needs.
     Block { mapping: Mapping, bytes: Vec<u8> },
-    /// Down.
+    /// Down, with only the entries of its tables that are new (`tables`).
     Pass(Pass),
+    /// Down: the pages of the newest launched pass are locked, so its KV may go to the host.
+    StartMirror,
+    /// Down: wait for that copy, and report this pass as done.
+    LandMirror(u64),
     /// Up: the sender's ranks have written their pages below `pages`. Another host adds the bytes that are new since its last report.
     Progress { pass: u64, pages: u16, bytes: Vec<u8> },
     /// Down: load it beside the passes.
@@ -122,7 +127,7 @@ pub(super) struct Pass {
     rows: Vec<PassRow>,
     pub(super) graph: GraphMode,
     pub(super) round: Option<Round>,
-    prefetches: Vec<(AttemptId, Vec<Slot>)>,
+    prefetches: Vec<Table>,
     /// Blocks that something other than the ranks has written since they last used them.
     pub(super) changed: Vec<Slot>,
     /// Blocks that have other pages since then.
@@ -133,16 +138,17 @@ pub(super) struct Pass {
     pub(super) confirms: bool,
     /// The host gets the later layers of its blocks while it runs.
     pub(super) is_beside_load: bool,
+    /// The ranks do not wait for it, and report it only after [`Message::LandMirror`].
+    pub(super) is_launched: bool,
     /// The blocks of the pass before, if that was beside a load and was cancelled.
     pub(super) discarded: Vec<Slot>,
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 struct PassRow {
-    attempt: AttemptId,
     tokens: Vec<TokenId>,
     start: u32,
-    table: Vec<Slot>,
+    table: Table,
     samples: bool,
     images: Option<RowImages>,
     adapter: Option<AdapterDigest>,
@@ -154,10 +160,9 @@ struct PassRow {
 impl Pass {
     pub(super) fn new(number: u64, rows: &[Row], prefetches: &[Prefetch], layout: &KvLayout) -> Self {
         let row = |row: &Row| PassRow {
-            attempt: row.attempt,
             tokens: row.tokens.to_vec(),
             start: row.start,
-            table: row.table[..layout.blocks(row.end() as usize)].to_vec(),
+            table: Table::whole(row.attempt, row.table[..layout.blocks(row.end() as usize)].to_vec()),
             samples: row.sample.is_some(),
             images: row.images.map(|images| images.cut_to(&(row.start..row.end()))),
             adapter: row.adapter,
@@ -165,7 +170,7 @@ impl Pass {
             defers_state: row.defers_state,
             is_draft: row.is_draft,
         };
-        let prefetches = prefetches.iter().map(|prefetch| (prefetch.attempt, prefetch.table.clone())).collect();
+        let prefetches = prefetches.iter().map(|prefetch| Table::whole(prefetch.attempt, prefetch.table.clone())).collect();
         Self {
             number,
             rows: rows.iter().map(row).collect(),
@@ -177,6 +182,7 @@ impl Pass {
             write_backs: Vec::new(),
             confirms: false,
             is_beside_load: false,
+            is_launched: false,
             discarded: Vec::new(),
         }
     }
@@ -193,6 +199,7 @@ impl Pass {
             write_backs: blocks,
             confirms: false,
             is_beside_load: false,
+            is_launched: false,
             discarded: Vec::new(),
         }
     }
@@ -207,10 +214,10 @@ impl Pass {
     /// Only rank 0 samples, so these rows do not say how.
     pub(super) fn rows(&self) -> Vec<Row<'_>> {
         let rows = self.rows.iter().map(|row| Row {
-            attempt: row.attempt,
+            attempt: row.table.attempt,
             tokens: &row.tokens,
             start: row.start,
-            table: Cow::Borrowed(&row.table),
+            table: Cow::Borrowed(&row.table.slots),
             sample: row.samples.then_some(Sample::Logits),
             long_rope: false,
             images: row.images.as_ref(),
@@ -223,12 +230,17 @@ impl Pass {
     }
 
     pub(super) fn prefetches(&self) -> Vec<Prefetch> {
-        self.prefetches.iter().map(|(attempt, table)| Prefetch::new(*attempt, table.clone())).collect()
+        self.prefetches.iter().map(|table| Prefetch::new(table.attempt, table.slots.clone())).collect()
     }
 
     /// Every block that it reads, writes or prefetches.
     pub(super) fn blocks(&self) -> impl Iterator<Item = Slot> {
-        self.rows.iter().map(|row| &row.table).chain(self.prefetches.iter().map(|(_, table)| table)).flatten().copied()
+        self.rows.iter().map(|row| &row.table).chain(&self.prefetches).flat_map(|table| &table.slots).copied()
+    }
+
+    /// The tables of its rows and prefetches. All else needs them whole.
+    pub(super) fn tables_mut(&mut self) -> impl Iterator<Item = &mut Table> {
+        self.rows.iter_mut().map(|row| &mut row.table).chain(&mut self.prefetches)
     }
 
     /// Whether layers are reported one by one. Only a load, or the KV transfer of a prompt, needs that.

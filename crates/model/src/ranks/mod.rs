@@ -23,6 +23,7 @@ mod message;
 mod pages;
 mod rounds;
 mod signals;
+mod tables;
 mod tensor_group;
 #[cfg(test)]
 mod tests;

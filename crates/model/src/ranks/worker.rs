@@ -24,7 +24,7 @@ use super::ledger::DONE;
 use super::message::{Pass, Setup};
 use super::pages::Share;
 use super::tensor_group::{TensorGroup, torch};
-use crate::backend::{Collective, Row};
+use crate::backend::{Collective, Launcher, Row};
 use crate::cuda::{StepStream, device_memory};
 use crate::device::probe::{ProbeStep, Probed, check_all_reduce, check_exchange, slow_link};
 use crate::fast_paths::FastPaths;
@@ -246,6 +246,9 @@ impl Worker {
             self.stage.read_next_by_layer();
         }
         let mut hidden = self.stage.run(rows, hidden, &pass.prefetches(), on_page)?;
+        if pass.is_launched {
+            return Ok(None);
+        }
         report(DONE);
         if let Some((next, hidden)) = self.next.and_then(|next| Some((next, hidden.take()?))) {
             next.send(hidden.f_contiguous()?, 1).map_err(torch)?;
@@ -253,6 +256,11 @@ impl Worker {
             next.finish_sends(self.rank.parallel.pipeline + 1).map_err(torch)?;
         }
         Ok(hidden)
+    }
+
+    /// Rank 0 launches a pass only if its own stage can, and all ranks have the same backend.
+    pub(super) fn launcher(&mut self) -> &mut dyn Launcher {
+        self.stage.launcher().expect("the stage launches passes")
     }
 
     /// The next hidden states from the stage before.

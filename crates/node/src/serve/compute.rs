@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use millrace_core::engine::{Engine, EngineError, FailureHandler, OnLayer, StepInput, StepOutput};
+use millrace_core::engine::{Engine, EngineError, FailureHandler, LateMasks, OnLayer, StepInput, StepOutput};
 use millrace_core::message::GpuDetails;
 use millrace_core::node::NodeInput;
 use parking_lot::{Condvar, Mutex};
@@ -26,12 +26,15 @@ pub(super) struct Compute {
     /// Submitted steps whose [`Order::Collect`] is still to be sent, and whether one is unanswered.
     uncollected: usize,
     is_collecting: bool,
+    /// The newest step cannot end before it has its masks, so the engine must not wait for it yet.
+    awaits_masks: bool,
 }
 
 /// A call of the engine.
 enum Order {
     Execute(StepInput),
     Submit(StepInput),
+    Masks(LateMasks),
     Collect,
     JoinRound,
 }
@@ -75,26 +78,33 @@ impl Compute {
     /// Starts the thread. It ends when this handle is dropped.
     pub(super) fn start(mut engine: Box<dyn Engine>, events: mpsc::Sender<Event>, by_layer: bool) -> std::io::Result<Self> {
         let depth = if is_async(engine.as_ref()) { 2 } else { engine.pipeline_depth() };
-        let ((orders, inbox), limit) = (sync_channel(depth + 2), Arc::new(LayerLimit::new()));
+        let ((orders, inbox), limit) = (sync_channel(depth + 3), Arc::new(LayerLimit::new()));
         engine.set_failure_handler(failure_handler(events.clone()));
         let reporter = Reporter { events, limit: limit.clone(), by_layer };
         std::thread::Builder::new().name("engine".into()).spawn(move || {
             priority::lower(priority::ENGINE);
             run(engine, &inbox, &reporter);
         })?;
-        Ok(Self { orders, limit, is_pipelined: depth > 1, uncollected: 0, is_collecting: false })
+        Ok(Self { orders, limit, is_pipelined: depth > 1, uncollected: 0, is_collecting: false, awaits_masks: false })
     }
 
     /// Begins a step. False when the engine's thread is gone.
     pub(super) fn begin(&mut self, step: StepInput) -> bool {
         self.uncollected += usize::from(self.is_pipelined);
+        self.awaits_masks = step.awaits_masks();
         self.orders.try_send(if self.is_pipelined { Order::Submit(step) } else { Order::Execute(step) }).is_ok()
+    }
+
+    /// See [`Engine::give_masks`]. A thread that is gone has said why in an event.
+    pub(super) fn give_masks(&mut self, masks: LateMasks) {
+        self.awaits_masks = false;
+        _ = self.orders.try_send(Order::Masks(masks));
     }
 
     /// Has a pipeline wait for its oldest step. Call it after each turn of the node: an engine that waited earlier could not take the
     /// step that follows from its last result, and its first stage would idle. A thread that is gone has said why in an event.
     pub(super) fn collect(&mut self) {
-        if self.uncollected > 0 && !self.is_collecting {
+        if self.uncollected > usize::from(self.awaits_masks) && !self.is_collecting {
             (self.uncollected, self.is_collecting) = (self.uncollected - 1, true);
             _ = self.orders.try_send(Order::Collect);
         }
@@ -168,6 +178,7 @@ impl Worker<'_> {
                 self.submitted.push_back((begun, taken));
                 Ok(())
             }
+            Order::Masks(_) => unreachable!("only a step ahead awaits masks"),
             Order::JoinRound => self.join_round(),
             Order::Collect => {
                 let (begun, taken) = self.submitted.pop_front().expect("each collect follows its submit");

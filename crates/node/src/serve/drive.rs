@@ -337,6 +337,7 @@ impl Drive {
             NodeOutput::Step(step) => self.begin_step(step)?,
             NodeOutput::Encode(job) => self.images.as_ref().context("the engine has no image encoder")?.submit(job)?,
             NodeOutput::Mask(job) => self.masks.as_ref().context("the engine has no masker")?.submit(job),
+            NodeOutput::StepMasks(masks) => self.compute.give_masks(masks),
             NodeOutput::Adapter(job) => self.adapters.as_mut().context("the engine has no adapters")?.submit(job)?,
             NodeOutput::LimitLayers(layers) => self.compute.limit_layers(Some(layers)),
             NodeOutput::StopStep => self.compute.limit_layers(None),

@@ -117,6 +117,7 @@ impl Config {
         setup.shutdown_timeout_us = self.shutdown_timeout_us;
         setup.speculation = engine.speculation();
         (setup.async_scheduling, setup.takes_options_ahead) = (engine.schedules_async(), engine.takes_options_ahead());
+        setup.takes_late_masks = engine.takes_late_masks();
         setup.device = engine.device_report();
         (setup.reads_by_layer, setup.layer_pages_max) = (engine.reads_by_layer(), engine.layer_pages_max());
         (setup.pipeline_depth, setup.step_timeout_us) = (engine.pipeline_depth(), self.step_timeout_us);

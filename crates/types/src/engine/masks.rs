@@ -24,6 +24,9 @@ pub enum TokenMask {
     Only(Arc<[u32]>),
 }
 
+/// The masks of a step that was planned without them. A row that has none here samples any token.
+pub type LateMasks = Vec<(AttemptId, TokenMask)>;
+
 /// One sequence's grammar work before one step. The scheduler hands it out, and gets it back with its results.
 #[derive(Debug)]
 #[non_exhaustive]

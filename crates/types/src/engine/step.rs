@@ -39,6 +39,12 @@ impl StepInput {
         self.rows.iter().any(|row| row.follows.is_some())
     }
 
+    /// Whether a row cannot sample before [`Engine::give_masks`](super::Engine::give_masks).
+    #[must_use]
+    pub fn awaits_masks(&self) -> bool {
+        self.rows.iter().any(StepRow::awaits_mask)
+    }
+
     /// Makes a step ahead an ordinary one, with the [tokens](StepOutput::token_ids) of the step before.
     pub fn fill_in(&mut self, before: &[TokenId]) {
         for row in &mut self.rows {
@@ -79,6 +85,20 @@ impl StepRow {
     #[must_use]
     pub const fn new(attempt: AttemptId, tokens: Vec<TokenId>, start: u32, table: Vec<Slot>) -> Self {
         Self { attempt, tokens, start, table, sample: None, options: None, defers_state: false, images: None, follows: None }
+    }
+
+    /// See [`RowOptions::awaits_mask`].
+    #[must_use]
+    pub fn awaits_mask(&self) -> bool {
+        self.options.as_ref().is_some_and(|options| options.awaits_mask)
+    }
+
+    /// Takes its mask from `masks`, if it awaits one.
+    pub fn take_mask(&mut self, masks: &super::LateMasks) {
+        let Some(options) = self.options.as_mut().filter(|options| options.awaits_mask) else { return };
+        let own = masks.iter().find(|(attempt, _)| *attempt == self.attempt);
+        options.masks = alloc::vec![own.map_or(super::TokenMask::Any, |(_, mask)| mask.clone())];
+        options.awaits_mask = false;
     }
 
     /// The position after the last token, which a sampled token takes.

@@ -111,7 +111,7 @@ impl Cuda {
             return self.pool.wait();
         }
         if let (Some(padded), true) = (&pass.padded, self.has_head) {
-            pass.launched = Some(self.sample(&pass.sampling, padded.output()?, None)?);
+            pass.launched = Some(self.launch_sampler(&pass.sampling, padded.output()?, None)?);
         }
         self.prepare_next(pass)?;
         self.pool.spill_step(&pass.plan.spans)?;

@@ -2,11 +2,14 @@
 //!
 //! The stream has, for each: the plan's upload, the graph, the sampler, the tokens' download, and the copy of the new KV to the host.
 //! Two passes write the same pages of the host, so the second's copy is launched when the first's has landed. The device is then busy
-//! with the second's graph.
+//! with the second's graph. The sampler is launched in a call of its own, so that token masks can be computed during the graph.
+//!
+//! Of several ranks only the first embeds tokens and samples, so the others need no tokens.
 
 use std::collections::VecDeque;
 
 use millrace_kernels::cuda::{Landing, Staging};
+use tch::Tensor;
 
 use super::{Cuda, Pass};
 use crate::ModelError;
@@ -14,7 +17,7 @@ use crate::backend::{Launcher, Row, Sample, Tokens};
 use crate::cuda::graphs::is_replayable;
 use crate::cuda::padded::ROWS_MAX;
 use crate::cuda::plan::Spans;
-use crate::cuda::sample::Results;
+use crate::cuda::sample::{Results, SamplePlan};
 use crate::sampler::{Output, RowSample};
 use crate::tensors::on_device;
 
@@ -22,12 +25,23 @@ use crate::tensors::on_device;
 pub(super) struct Launches {
     /// Set for the next pass.
     next: Option<Tokens>,
-    /// Oldest first.
+    /// The newest pass, until its sampler is launched.
+    unsampled: Option<Unsampled>,
+    /// Those before it, oldest first.
     passes: VecDeque<InFlight>,
     /// What the newest has written, until its copy to the host is launched.
     unmirrored: Option<Spans>,
     /// Buffers that no pass downloads to.
     spare: Vec<Staging>,
+}
+
+/// Views of memory that the next pass overwrites.
+struct Unsampled {
+    logits: Tensor,
+    /// The pass's input tokens.
+    ids: Tensor,
+    /// The [`SamplePlan::words`] of its rows.
+    parameters: Tensor,
 }
 
 struct InFlight {
@@ -41,7 +55,9 @@ impl Cuda {
     pub(super) fn is_launchable(&self, rows: &[Row]) -> bool {
         let is_plain = |row: &Row| is_replayable(row) && matches!(row.sample, Some(Sample::Token { .. }));
         let fits = self.graphs.is_some() && self.padded_size(rows).is_some();
-        self.is_alone && self.ops.is_some() && !rows.is_empty() && rows.iter().all(is_plain) && fits
+        // Only sparse models choose experts by token id, which every rank would have to know.
+        let has_tokens = self.is_alone || self.sparse_positions.is_none();
+        has_tokens && self.ops.is_some() && !rows.is_empty() && rows.iter().all(is_plain) && fits
     }
 
     /// Call first in every pass. `None` for one that the host waits for.
@@ -49,6 +65,7 @@ impl Cuda {
         let tokens = self.launches.next.take();
         // The spans are in the buffer that this pass's plan overwrites.
         if self.launches.unmirrored.is_some() || tokens.is_none() {
+            assert!(self.is_alone || self.launches.unmirrored.is_none(), "rank 0 has a pass mirrored before the next");
             self.settle()?;
         }
         Ok(tokens)
@@ -66,20 +83,19 @@ impl Cuda {
     }
 
     pub(super) fn finish_launch(&mut self, mut pass: Pass<'_>) -> Result<(), ModelError> {
-        let logits = pass.padded.as_ref().expect("a launched pass is padded").output()?;
-        let results =
-            self.sample(&pass.sampling, logits, Some(&pass.plan.ids))?.results.expect("a launched pass samples on the device");
-        let gpu = self.pool.gpu().expect("only a GPU's pool has graphs");
-        let mut host = self.launches.spare.pop().map_or_else(|| gpu.staging(Results::ROW_WORDS_MAX * ROWS_MAX), Ok)?;
-        let downloaded = gpu.download_staged(on_device(&results.words), results.words.numel(), &mut host)?;
-        self.prepare_next(&mut pass)?;
-        let spans =
-            Spans { written: std::mem::take(&mut pass.plan.spans.written), numbers: pass.plan.spans.numbers.shallow_clone() };
-        match self.pool.is_mirroring() {
-            true => self.launches.unmirrored = Some(spans),
-            false => self.pool.start_mirror(&spans)?,
+        if self.has_head {
+            self.launches.unsampled = Some(Unsampled {
+                logits: pass.padded.as_ref().expect("a launched pass is padded").output()?,
+                ids: pass.plan.ids.shallow_clone(),
+                parameters: pass.sampling.parameters().expect("a launched pass samples on the device").shallow_clone(),
+            });
         }
-        self.launches.passes.push_back(InFlight { downloaded, host, results });
+        self.prepare_next(&mut pass)?;
+        let written = std::mem::take(&mut pass.plan.spans.written);
+        self.launches.unmirrored = Some(Spans { written, numbers: pass.plan.spans.numbers.shallow_clone() });
+        if self.is_alone && !self.pool.is_mirroring() {
+            self.start_mirror()?;
+        }
         Ok(())
     }
 }
@@ -89,10 +105,24 @@ impl Launcher for Cuda {
         self.launches.next = Some(tokens);
     }
 
+    fn sample(&mut self, rows: &[Row]) -> Result<(), ModelError> {
+        let Unsampled { logits, ids, parameters } = self.launches.unsampled.take().expect("a pass has been launched");
+        let _no_grad = tch::no_grad_guard();
+        let _stream = self.stream.enter()?;
+        let launched = self.launch_sampler(&SamplePlan::uploaded(rows, &parameters)?, logits, Some(&ids))?;
+        let results = launched.results.expect("a launched pass samples on the device");
+        let gpu = self.pool.gpu().expect("only a GPU's pool has graphs");
+        let mut host = self.launches.spare.pop().map_or_else(|| gpu.staging(Results::ROW_WORDS_MAX * ROWS_MAX), Ok)?;
+        let downloaded = gpu.download_staged(on_device(&results.words), results.words.numel(), &mut host)?;
+        self.launches.passes.push_back(InFlight { downloaded, host, results });
+        Ok(())
+    }
+
     fn output(&mut self) -> Result<Output, ModelError> {
-        let InFlight { downloaded, mut host, results } = self.launches.passes.pop_front().expect("a pass has been launched");
+        let InFlight { downloaded, mut host, results } = self.launches.passes.pop_front().expect("a pass has sampled");
         // Nobody may hear of its tokens before its pages are locked.
-        if self.launches.passes.is_empty() && self.launches.unmirrored.is_some() {
+        let is_newest = self.launches.passes.is_empty() && self.launches.unsampled.is_none();
+        if self.is_alone && is_newest && self.launches.unmirrored.is_some() {
             self.settle()?;
         }
         downloaded.wait()?;
@@ -101,8 +131,11 @@ impl Launcher for Cuda {
         Ok(Output { rows: draws.into_iter().map(RowSample::Sampled).collect(), logits: Vec::new(), edited })
     }
 
-    fn settle(&mut self) -> Result<(), ModelError> {
-        self.pool.land_mirror()?;
+    fn land_mirror(&mut self) -> Result<(), ModelError> {
+        self.pool.land_mirror()
+    }
+
+    fn start_mirror(&mut self) -> Result<(), ModelError> {
         let Some(spans) = self.launches.unmirrored.take() else { return Ok(()) };
         let _stream = self.stream.enter()?;
         self.pool.start_mirror(&spans)

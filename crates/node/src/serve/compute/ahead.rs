@@ -1,13 +1,13 @@
 //! The engine's thread with async scheduling. It has at most two steps, of which the second needs the tokens of the first.
 //!
 //! If the engine can launch both, the second is on the device before those tokens reach the host. Otherwise it begins as soon as
-//! they have, without waiting for the scheduler.
+//! they have, without waiting for the scheduler. A step that awaits masks samples only when it has got them.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
-use millrace_core::engine::{Engine, EngineError, StepInput, StepOutput};
+use millrace_core::engine::{Engine, EngineError, LateMasks, StepInput, StepOutput};
 use millrace_core::ids::TokenId;
 
 use super::{Order, Worker, guarded};
@@ -40,6 +40,7 @@ impl Queue {
                 self.steps.push_back((begun, step));
                 Ok(())
             }
+            Order::Masks(masks) => self.give_masks(worker.engine.as_mut(), &masks),
             Order::JoinRound => worker.join_round(),
             Order::Collect => self.collect(worker).and_then(|()| self.advance(worker.engine.as_mut())),
         }
@@ -49,6 +50,20 @@ impl Queue {
     fn begin(&self, engine: &mut dyn Engine, mut step: StepInput) -> Step {
         step.fill_in(&self.tokens);
         launch(engine, step)
+    }
+
+    fn give_masks(&mut self, engine: &mut dyn Engine, masks: &LateMasks) -> Result<(), EngineError> {
+        let (_, step) = self.steps.back_mut().expect("masks follow their step");
+        match step {
+            Step::Waiting(input) => input.rows.iter_mut().for_each(|row| row.take_mask(masks)),
+            Step::Launched => match guarded(|| engine.give_masks(masks)) {
+                Ok(()) => {}
+                Err(error) if engine.is_lost() => return Err(error),
+                Err(error) => *step = Step::Ended(Err(error)),
+            },
+            Step::Ended(_) => {}
+        }
+        Ok(())
     }
 
     fn collect(&mut self, worker: &mut Worker) -> Result<(), EngineError> {
@@ -76,7 +91,9 @@ impl Queue {
         };
         let step = match step {
             // No KV transfer or load waits for the layers of a step ahead.
-            Step::Waiting(step) => Step::Ended(guarded(|| engine.execute(step, &mut |_| ControlFlow::Continue(())))),
+            Step::Waiting(step) if !step.awaits_masks() => {
+                Step::Ended(guarded(|| engine.execute(step, &mut |_| ControlFlow::Continue(()))))
+            }
             step => step,
         };
         self.steps.push_front((begun, step));
@@ -95,7 +112,7 @@ fn launch(engine: &mut dyn Engine, step: StepInput) -> Step {
 mod tests {
     use std::sync::Arc;
 
-    use millrace_core::engine::{OnLayer, Sampled, SampledToken, StepRow};
+    use millrace_core::engine::{OnLayer, RowOptions, Sampled, SampledToken, StepRow};
     use millrace_core::ids::AttemptId;
     use millrace_core::node::NodeInput;
     use parking_lot::Mutex;
@@ -133,12 +150,18 @@ mod tests {
         }
 
         fn execute(&mut self, step: StepInput, _: &mut OnLayer) -> Result<StepOutput, EngineError> {
+            assert!(!step.awaits_masks());
             Ok(self.log("execute", &step))
         }
 
         fn submit(&mut self, step: StepInput) -> Result<(), EngineError> {
             self.log("launch", &step);
             self.launched.push_back(step);
+            Ok(())
+        }
+
+        fn give_masks(&mut self, _: &LateMasks) -> Result<(), EngineError> {
+            self.calls.lock().push("masks".into());
             Ok(())
         }
 
@@ -149,14 +172,22 @@ mod tests {
     }
 
     /// The engine's calls for three steps, each planned as early as the scheduler can.
-    fn calls(launches: &'static [u32]) -> String {
+    fn calls(launches: &'static [u32], has_grammar: bool) -> String {
         let ((events_tx, mut events), calls) = (tokio::sync::mpsc::channel(8), Arc::default());
         let engine = Logged { launches, calls: Arc::clone(&calls), launched: VecDeque::new() };
         let mut compute = Compute::start(Box::new(engine), events_tx, true).unwrap();
         for (planned, token) in [(0..2, 1), (2..3, 2), (3..3, 3)] {
+            if has_grammar && token > 1 {
+                // The node has a turn before the masks are there.
+                compute.collect();
+                compute.give_masks(LateMasks::new());
+            }
             for start in planned {
                 let mut row = StepRow::new(AttemptId::default(), vec![0], start, Vec::new());
                 row.follows = (start > 0).then_some(0);
+                let mut options = RowOptions::new(row.attempt, Arc::default(), 0);
+                options.awaits_mask = has_grammar && start > 0;
+                row.options = Some(options);
                 assert!(compute.begin(StepInput::new(vec![row])));
             }
             compute.collect();
@@ -169,8 +200,15 @@ mod tests {
 
     #[test]
     fn a_step_ahead_gets_its_token_on_the_device_or_else_from_this_thread() {
-        assert_eq!(calls(&[0, 1, 2]), "launch 0, launch ?, collect 0, launch ?, collect ?, collect ?");
-        assert_eq!(calls(&[]), "execute 0, execute 1, execute 2");
-        assert_eq!(calls(&[0, 2]), "launch 0, collect 0, execute 1, launch 2, collect 2");
+        assert_eq!(calls(&[0, 1, 2], false), "launch 0, launch ?, collect 0, launch ?, collect ?, collect ?");
+        assert_eq!(calls(&[], false), "execute 0, execute 1, execute 2");
+        assert_eq!(calls(&[0, 2], false), "launch 0, collect 0, execute 1, launch 2, collect 2");
+    }
+
+    #[test]
+    fn a_step_ahead_is_launched_before_its_masks_and_collected_after_them() {
+        assert_eq!(calls(&[0, 1, 2], true), "launch 0, launch ?, collect 0, masks, launch ?, collect ?, masks, collect ?");
+        assert_eq!(calls(&[], true), "execute 0, execute 1, execute 2");
+        assert_eq!(calls(&[0, 2], true), "launch 0, collect 0, execute 1, launch 2, masks, collect 2");
     }
 }
