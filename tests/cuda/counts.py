@@ -21,7 +21,7 @@ from pathlib import Path
 from null_device import environment
 
 # Trace lines that are not calls of their own, or that report a call's failure.
-NOT_CALLS = {"used", "captured", "replayed", "refused", "out-of-memory", "default-stream"}
+NOT_CALLS = {"used", "captured", "replayed", "refused", "out-of-memory", "default-stream", "queue-full", "link"}
 # Steps before the counted one, which upload blocks and capture graphs.
 STEPS_BEFORE = 3
 
@@ -39,7 +39,7 @@ class Counts:
 
     @property
     def launches(self) -> int:
-        """Kernels that run, those in a graph too. `load_runs` is a block's upload, and does not count."""
+        """Kernels that run, those in a graph too. `load_runs` is one block's upload, and does not count."""
         own = self.of("launch") - self.calls.count(["launch", "load_runs"])
         return own + sum(int(call[1]) for call in self.calls if call[0] == "replayed")
 
@@ -68,6 +68,8 @@ class Engine:
 
     def __init__(self, process: subprocess.Popen[str], traces: Path) -> None:
         self.process, self.trace = process, traces / str(process.pid)
+        # The lines that have been read of each other rank's trace.
+        self.read_lines: dict[Path, int] = {}
         self.read_bytes = self.used_bytes = self.peak_bytes = 0
 
     def open(self, model: Path) -> int:
@@ -92,6 +94,15 @@ class Engine:
         answer = self.process.stdout.readline()
         assert answer, f"the engine ended at: {line}"
         return answer
+
+    def other_ranks(self) -> list[Counts]:
+        """What each has done since the last call. A step has ended on all ranks when it is answered."""
+        ranks = []
+        for trace in sorted(set(self.trace.parent.glob("[0-9]*")) - {self.trace}):
+            lines = trace.read_text().splitlines()
+            ranks.append(Counts([line.split() for line in lines[self.read_lines.get(trace, 0) :]], 0))
+            self.read_lines[trace] = len(lines)
+        return ranks
 
     def counts(self) -> Counts:
         with self.trace.open("rb") as file:

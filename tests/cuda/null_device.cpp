@@ -10,13 +10,21 @@
 // The ranks of a communicator must all launch, capture or replay a collective alike. NCCL would hang; here the later one is refused.
 //
 // A call on the default stream is traced after a line `default-stream`.
+//
+// A stream queues 1,000 launches and copies. Work leaves the queue only when the host waits or asks for it, or for work that follows
+// it. One more would block the caller on a GPU, and is traced after a line `queue-full`.
+//
+// With NULL_DEVICE_TRACES_LINKS, a rank also traces the bytes of each message that it gets from the first.
 
 #include <cuda_runtime_api.h>
 #include <fcntl.h>
 #include <sys/file.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cstdarg>
 #include <cstdio>
@@ -42,6 +50,7 @@ struct Card {
 constexpr Card H100{"Null device (H100)", 81'090ull << 20, 9, 0, 132, 232'448, 2048, 32};
 constexpr Card L4{"Null device (L4)", 22'563ull << 20, 8, 9, 58, 101'376, 1536, 24};
 constexpr int DEVICES = 16;
+constexpr size_t QUEUED_MAX = 1000;
 constexpr size_t CONTEXT_BYTES = 600 << 20;
 // Larger copies are left out, so that weights take no memory.
 constexpr size_t COPY_BYTES_MAX = 1 << 20;
@@ -131,6 +140,53 @@ cudaError_t refuse_in_capture(const char *name) {
     return last_error = cudaErrorStreamCaptureUnsupported;
 }
 
+// For each stream, how much of its work comes before some point.
+using Progress = std::map<void *, size_t>;
+
+class Queues {
+    std::mutex lock;
+    // Of the end of each stream, and of each event.
+    std::map<void *, Progress> points;
+    Progress ended;
+
+    static void raise(Progress &to, const Progress &from) {
+        for (auto [stream, count] : from) to[stream] = std::max(to[stream], count);
+    }
+
+  public:
+    static Queues &all() {
+        static auto *one = new Queues;
+        return *one;
+    }
+    void push(void *stream) {
+        std::lock_guard guard(lock);
+        if (++points[stream][stream] <= ended[stream] + QUEUED_MAX) return;
+        ended[stream]++;
+        trace("queue-full\n");
+    }
+    void record(void *event, void *stream) {
+        std::lock_guard guard(lock);
+        points[event] = points[stream];
+    }
+    void order(void *stream, void *event) {
+        std::lock_guard guard(lock);
+        raise(points[stream], points[event]);
+    }
+    // The host knows that a stream or an event has ended.
+    void end(void *point) {
+        std::lock_guard guard(lock);
+        raise(ended, points[point]);
+    }
+    void end_all() {
+        std::lock_guard guard(lock);
+        for (auto &[point, progress] : points) raise(ended, progress);
+    }
+    void forget(void *event) {
+        std::lock_guard guard(lock);
+        points.erase(event);
+    }
+};
+
 void note_stream(void *stream, const char *name) {
     if (!stream || stream == cudaStreamLegacy) trace("default-stream %.120s\n", name);
 }
@@ -139,6 +195,8 @@ void note_stream(void *stream, const char *name) {
 cudaError_t uncaptured(const char *kind, const char *name) { return capturing ? refuse_in_capture(name) : trace("%s %s\n", kind, name); }
 
 cudaError_t uncaptured_on(void *stream, const char *kind, const char *name) { return note_stream(stream, name), uncaptured(kind, name); }
+
+cudaError_t queued_on(void *stream, const char *kind, const char *name) { return Queues::all().push(stream), uncaptured_on(stream, kind, name); }
 
 bool is_broken(const Graph &graph) {
     const char *fault = getenv("NULL_DEVICE_BREAKS_CAPTURES");
@@ -149,7 +207,7 @@ bool is_broken(const Graph &graph) {
 
 // Work on a stream. A copy within the device counts as a kernel of its graph.
 cudaError_t enqueue(const char *kind, const char *name, void *stream) {
-    if (!capturing) return note_stream(stream, name), trace("%s %.120s\n", kind, name);
+    if (!capturing) return Queues::all().push(stream), note_stream(stream, name), trace("%s %.120s\n", kind, name);
     if (stream != capturing->stream) return refuse_in_capture(name);
     capturing->is_invalid |= ++capturing->kernels > 8 && is_broken(*capturing);
     if (capturing->is_invalid) return last_error = cudaErrorStreamCaptureInvalidated;
@@ -179,9 +237,14 @@ const char *kernel_name(const void *kernel) {
 int collective(const char *kind, const char *name, size_t count, Communicator *communicator, void *stream) {
     constexpr int INVALID_USAGE = 5;
     if (!communicator->agrees(capturing ? 'c' : 'l', count)) return trace("refused an %s unlike another rank's\n", name), INVALID_USAGE;
-    if (!capturing) return note_stream(stream, name), trace("%s %zu\n", kind, count);
+    if (!capturing) return Queues::all().push(stream), note_stream(stream, name), trace("%s %zu\n", kind, count);
     capturing->collectives.emplace_back(kind, count, communicator);
     return enqueue("launch", name, stream);
+}
+
+bool is_standard_input(int file) {
+    struct stat own, input;
+    return fstat(file, &own) == 0 && fstat(STDIN_FILENO, &input) == 0 && own.st_dev == input.st_dev && own.st_ino == input.st_ino;
 }
 
 int succeed() { return 0; }
@@ -191,10 +254,13 @@ int succeed() { return 0; }
 // These are named by their symbol, because the headers declare some with other arguments.
 #define DEFINE(name, arguments, result) int null_##name arguments __asm__(#name); int null_##name arguments { return result; }
 #define IGNORED(name) DEFINE(name, (), 0)
-#define TRACED(kind, name) DEFINE(name, (), trace(kind " " #name "\n"))
 #define UNCAPTURED(kind, name) DEFINE(name, (), uncaptured(kind, #name))
+#define WAITS_FOR_EVENT(name) DEFINE(name, (void *event), (Queues::all().end(event), uncaptured("wait", #name)))
+#define WAITS_FOR_STREAM(name) DEFINE(name, (void *stream), (Queues::all().end(stream), uncaptured_on(stream, "wait", #name)))
+#define RECORDS(name) DEFINE(name, (void *event, void *stream), (Queues::all().record(event, stream), trace("event " #name "\n")))
+#define DESTROYS_EVENT(name) DEFINE(name, (long *event), (Queues::all().forget(event), delete event, 0))
 #define CUBLAS(name) DEFINE(name, (), enqueue("launch", #name, cublas_stream))
-#define CREATES_STREAM(name) DEFINE(name, (void **stream), give(stream, new long))
+#define CREATES_DISTINCT(name) DEFINE(name, (void **handle), give(handle, new long))
 #define CREATES(name) DEFINE(name, (void **handle), give(handle, &state()))
 
 extern "C" {
@@ -314,15 +380,16 @@ cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t bytes, cudaMemcpy
     if (capturing) return kind == cudaMemcpyDeviceToDevice ? enqueue("copy", "cudaMemcpyAsync", stream) : refuse_in_capture("cudaMemcpyAsync");
     if (bytes <= COPY_BYTES_MAX) memmove(to, from, bytes);
     if (kind == cudaMemcpyDeviceToHost) clear_download(to, bytes);
-    note_stream(stream, "cudaMemcpyAsync");
+    Queues::all().push(stream), note_stream(stream, "cudaMemcpyAsync");
     return trace("%s %zu\n", kind == cudaMemcpyHostToDevice ? "upload" : kind == cudaMemcpyDeviceToHost ? "download" : "copy", bytes);
 }
 cudaError_t cudaMemsetAsync(void *, int, size_t, cudaStream_t stream) { return enqueue("launch", "cudaMemsetAsync", stream); }
-DEFINE(cudaStreamSynchronize, (void *stream), uncaptured_on(stream, "wait", "cudaStreamSynchronize"))
-UNCAPTURED("wait", cudaDeviceSynchronize) UNCAPTURED("wait", cudaEventSynchronize)
-CREATES_STREAM(cudaStreamCreateWithPriority) CREATES(cudaEventCreateWithFlags) CREATES(cudaEventCreate)
-TRACED("event", cudaEventRecord) TRACED("event", cudaEventRecordWithFlags) TRACED("event", cudaStreamWaitEvent)
-DEFINE(cudaEventQuery, (), capturing ? refuse_in_capture("cudaEventQuery") : 0) IGNORED(cudaEventDestroy)
+WAITS_FOR_STREAM(cudaStreamSynchronize) WAITS_FOR_EVENT(cudaEventSynchronize)
+DEFINE(cudaDeviceSynchronize, (), (Queues::all().end_all(), uncaptured("wait", "cudaDeviceSynchronize")))
+CREATES_DISTINCT(cudaStreamCreateWithPriority) CREATES_DISTINCT(cudaEventCreateWithFlags) CREATES_DISTINCT(cudaEventCreate)
+RECORDS(cudaEventRecord) RECORDS(cudaEventRecordWithFlags) DESTROYS_EVENT(cudaEventDestroy)
+DEFINE(cudaStreamWaitEvent, (void *stream, void *event), (Queues::all().order(stream, event), trace("event cudaStreamWaitEvent\n")))
+DEFINE(cudaEventQuery, (void *event), capturing ? refuse_in_capture("cudaEventQuery") : (Queues::all().end(event), 0))
 
 // The runtime: graphs
 
@@ -349,7 +416,7 @@ DEFINE(cudaGraphInstantiateWithFlags, (Graph **ready, Graph *graph), give(ready,
 DEFINE(cudaGraphDestroy, (Graph *graph), (delete graph, 0)) DEFINE(cudaGraphExecDestroy, (Graph *graph), (delete graph, 0))
 cudaError_t cudaGraphLaunch(cudaGraphExec_t ready, cudaStream_t stream) {
     const Graph &graph = *reinterpret_cast<Graph *>(ready);
-    if (cudaError_t error = uncaptured_on(stream, "graph", "cudaGraphLaunch")) return error;
+    if (cudaError_t error = queued_on(stream, "graph", "cudaGraphLaunch")) return error;
     for (auto [kind, count, communicator] : graph.collectives) {
         if (!communicator->agrees('r', count)) return trace("refused a replay unlike another rank's\n"), last_error = cudaErrorLaunchFailure;
         trace("replayed 0 %s %zu\n", kind, count);
@@ -395,17 +462,30 @@ int ncclReduceScatter(void *, void *, size_t count, int, int, Communicator *comm
 int ncclSend(void *, size_t count) { return trace("send %zu\n", count); }
 int ncclRecv(void *, size_t count) { return trace("receive %zu\n", count); }
 
+// A rank's link to the first is its standard input. Up to four bytes are a length or a heartbeat.
+
+long null_recv(int socket, void *to, size_t room, int flags) __asm__("recv");
+long null_recv(int socket, void *to, size_t room, int flags) {
+    static const bool is_traced = getenv("NULL_DEVICE_TRACES_LINKS");
+    long bytes = syscall(SYS_recvfrom, socket, to, room, flags, nullptr, nullptr);
+    if (is_traced && bytes > 0 && room > 4 && is_standard_input(socket)) trace("link %ld\n", bytes);
+    return bytes;
+}
+
 // The driver
 
-IGNORED(cuInit) IGNORED(cuDevicePrimaryCtxRelease_v2) DEFINE(cuCtxSynchronize, (), capturing ? refuse_in_capture("cuCtxSynchronize") : 0)
+IGNORED(cuInit) IGNORED(cuDevicePrimaryCtxRelease_v2)
+DEFINE(cuCtxSynchronize, (), capturing ? refuse_in_capture("cuCtxSynchronize") : (Queues::all().end_all(), 0))
 DEFINE(cuMemHostRegister_v2, (void *memory, size_t bytes), Registered::all().add(memory, bytes) ? cudaSuccess : cudaErrorInvalidValue)
 DEFINE(cuMemHostUnregister, (void *memory), Registered::all().remove(memory) ? cudaSuccess : cudaErrorInvalidValue)
-IGNORED(cuModuleUnload) IGNORED(cuStreamDestroy_v2) UNCAPTURED("event", cuStreamWaitEvent) IGNORED(cuEventDestroy_v2) IGNORED(cuEventQuery)
-UNCAPTURED("wait", cuEventSynchronize) UNCAPTURED("event", cuEventRecord) UNCAPTURED("upload", cuMemcpy2DAsync_v2)
-DEFINE(cuStreamSynchronize, (void *stream), uncaptured_on(stream, "wait", "cuStreamSynchronize"))
+IGNORED(cuModuleUnload) IGNORED(cuStreamDestroy_v2) UNCAPTURED("upload", cuMemcpy2DAsync_v2)
+WAITS_FOR_STREAM(cuStreamSynchronize) WAITS_FOR_EVENT(cuEventSynchronize) DESTROYS_EVENT(cuEventDestroy_v2)
+DEFINE(cuEventQuery, (void *event), (Queues::all().end(event), 0))
+DEFINE(cuEventRecord, (void *event, void *stream), (Queues::all().record(event, stream), uncaptured("event", "cuEventRecord")))
+DEFINE(cuStreamWaitEvent, (void *stream, void *event), (Queues::all().order(stream, event), uncaptured("event", "cuStreamWaitEvent")))
 DEFINE(cuMemcpyHtoDAsync_v2, (void *, void *from, size_t bytes, void *stream),
-       Registered::all().may_copy(from, bytes) ? uncaptured_on(stream, "upload", "cuMemcpyHtoDAsync_v2") : cudaErrorInvalidValue)
-CREATES(cuDevicePrimaryCtxRetain) CREATES_STREAM(cuStreamCreate) CREATES(cuEventCreate) CREATES(cuModuleLoadData)
+       Registered::all().may_copy(from, bytes) ? queued_on(stream, "upload", "cuMemcpyHtoDAsync_v2") : cudaErrorInvalidValue)
+CREATES(cuDevicePrimaryCtxRetain) CREATES_DISTINCT(cuStreamCreate) CREATES_DISTINCT(cuEventCreate) CREATES(cuModuleLoadData)
 int cuDriverGetVersion(int *version) { return cudaDriverGetVersion(version); }
 int cuDeviceGetAttribute(int *value, cudaDeviceAttr which, int device) { return cudaDeviceGetAttribute(value, which, device); }
 int cuMemGetInfo_v2(size_t *free, size_t *total) { return cudaMemGetInfo(free, total); }

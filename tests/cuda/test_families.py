@@ -105,6 +105,8 @@ class Llama8b(unittest.TestCase):
         self.assertEqual({timed.count(path) for path in timed}, {4})
         self.assertEqual(len({"flash", "paged-flash"} & set(timed)), 1)
         self.assertIn("packed-matmul", written["fast_paths"]["not_timed"])
+        self.assertEqual((written["agents"]["layers"], written["agents"]["context"]), (2, 100_000))
+        self.assertEqual(sum(key.endswith("_ms") and ms > 0 for key, ms in written["agents"].items()), 6)
 
     def test_step_limits_follow_the_card(self) -> None:
         flags = "--prefill=0 --decode=1 --device=cuda:0 --kv-host-size=1GiB"

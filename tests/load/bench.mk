@@ -20,6 +20,8 @@ about.cached = GPT-2 with and without a KV cache, with a plot in cached.svg (fet
 run.cached = $(fetch) --models gpt2 && $(call example,cached,--model '$(or $(own_model),$(cache)/models/gpt2)' --svg cached.svg $(CACHED_ARGS))
 about.cluster = a local cluster under load; the default (PEERS=1 measures other systems beside it)
 run.cluster = cargo build --release && $(if $(PEERS),MILLRACE_PEERS_PYTHON='$(peers_python)') "$(release)/millbench" $(BENCH_ARGS) $(ARGS)
+about.cuda-agents = the host's CPU time for a decode step of twelve agents on eight null H100s (fetches 2.8 GB once)
+run.cuda-agents = cargo build --release --workspace --example steps && MILLRACE_BIN="$(release)" python3 -B tests/cuda/test_agents.py benchmark
 about.cuda-capacity = the KV tokens of DeepSeek-V3 on 16 null H100s, data parallel against tensor parallel (fetches 2.8 GB once)
 run.cuda-capacity = MILLRACE_BIN="$(bin)" python3 -B tests/cuda/capacity.py $(ARGS)
 about.cuda-counts = launches and copies in a decode step on the null device (ARGS=models; fetches 2.8 GB once)
@@ -132,7 +134,7 @@ $(addprefix bench-,cache-curve cuda-capacity data-parallel disk dozen engines go
 $(addprefix bench-,mock-sessions responses roles scale shared-host speculation tiers tracing turns wan weights): programs
 $(addprefix bench-,disk draft-head goodput lora matmul sparse sweep turns): setup
 $(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4
-bench-cuda-capacity bench-cuda-counts: setup-cuda
+bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))
 
 $(peers_python):

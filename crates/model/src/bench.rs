@@ -4,6 +4,7 @@
 //! Every round measures everything, so that figures of one round saw the same neighbours; ratios are taken within a round. Machines of many
 //! guests change their speed within a second, so a prompt and its limit take turns, and each figure is the best of its turns.
 
+mod agents;
 mod shared_prefix;
 
 use std::hint::black_box;
@@ -20,6 +21,8 @@ use millrace_types::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_types::message::Options;
 use tch::{Device, Kind, Tensor};
 
+#[doc(hidden)]
+pub use self::agents::Agents;
 use self::shared_prefix::SharedPrefix;
 #[allow(deprecated)]
 pub use crate::compat::row;

@@ -1,8 +1,9 @@
 //! `millctl gpu-check`, which a node's program runs because it has the engine: checks a GPU, times it, and writes one report.
 //!
 //! Each model gets the fast-path check that a node starts with. `golden` then compares it with transformers' answers, and `speed` times
-//! steps. `fallbacks` times each fast path against what replaces it. The report is written whatever goes wrong, because that is when it is needed.
+//! steps, as `agents` does with long contexts. `fallbacks` times each fast path against what replaces it. The report is written whatever goes wrong, because that is when it is needed.
 
+mod agents;
 mod fallbacks;
 mod golden;
 mod sampling;
@@ -117,7 +118,8 @@ fn run(args: &Args, report: &mut Report) -> Outcome {
             let whole = speed::measure((ordinal, timed), own.as_ref(), args.layers, report);
             // A few layers fit where the whole model does not.
             let paths = fallbacks::measure(timed, own.as_ref(), report);
-            whole.and(paths)
+            let agents = agents::measure((ordinal, asked), args.layers, report);
+            whole.and(paths).and(agents)
         }
         _ => Ok(()),
     }

@@ -43,7 +43,7 @@ const POSITIONS: usize = 16_384;
 const LAYERS: usize = 32;
 const BLOCK_TOKENS: usize = 16;
 /// Device memory for the activations of these steps, and for CUDA itself.
-const RESERVE_BYTES: u64 = 4 << 30;
+pub(super) const RESERVE_BYTES: u64 = 4 << 30;
 /// Tokens of the pool, which is also page-locked on the host: enough for 32 contexts of 4,096 tokens.
 const POOL_TOKENS_MAX: usize = 33 * 4096;
 /// Timed runs, after [`WARM_UPS`] that are not timed. The median counts.
