@@ -213,11 +213,14 @@ pub fn run_large(seed: u64, nodes: usize, seconds: u64) -> Outcome {
     let plan = Plan::large(&mut random, nodes);
     let mut world = World::of_plan(plan, random, false);
     world.run_for(seconds * 500_000);
+    // The tenth is chosen around a node that is decoding, so that an attempt breaks.
+    let until = world.now.after(1_000_000);
+    while world.decoding_host().is_none() && world.now < until {
+        world.step();
+    }
+    let first = world.decoding_host().map_or(REPLICAS, |host| REPLICAS + (host - REPLICAS) % 10);
     let leads = |host: &HostState| host.replica().is_some_and(|replica| replica.status().role == millrace_log::Role::Leader);
     let leader = world.hosts.iter().position(leads);
-    // The tenth is chosen around a node that is decoding, so that an attempt breaks.
-    let decoding = world.gateway.live.iter().find_map(|id| world.gateway.requests[id].decode_node());
-    let first = decoding.map_or(REPLICAS, |name| REPLICAS + (world.host_named(name) - REPLICAS) % 10);
     leader.into_iter().chain((first..world.hosts.len()).step_by(10)).for_each(|host| world.crash(host));
     world.run_for(seconds * 500_000);
     world.become_calm();
@@ -225,6 +228,14 @@ pub fn run_large(seed: u64, nodes: usize, seconds: u64) -> Outcome {
 }
 
 impl World {
+    /// The node of a request that has only begun to decode, at a gateway that does not lead.
+    fn decoding_host(&self) -> Option<Host> {
+        let follows = |host: Host| self.hosts[host].replica().is_some_and(|one| one.status().role != millrace_log::Role::Leader);
+        let live = self.gateway.live.iter().map(|id| &self.gateway.requests[id]);
+        let mut begun = live.filter(|request| follows(request.home) && request.delivered() <= 1);
+        begun.find_map(|request| request.decode_node()).map(|name| self.host_named(name))
+    }
+
     pub(crate) fn new(options: Options) -> Self {
         let mut random = Random::new(options.seed);
         let mut world = Self::of_plan(Plan::draw(&mut random), random, options.trace);
