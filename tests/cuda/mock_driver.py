@@ -16,6 +16,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 
@@ -43,7 +44,7 @@ def families() -> list[Path]:
 
 
 def deep_model(name: str, layers: int, folder: str) -> Path:
-    """Writes a tiny model whose three layers are repeated."""
+    """Writes a tiny model whose three layers are repeated. One with tied embeddings tends to repeat a token."""
     model = Path(shutil.copytree(DATA / name, Path(folder, "deep")))
     stored = (model / "model.safetensors").read_bytes()
     start = 8 + int.from_bytes(stored[:8], "little")
@@ -89,6 +90,19 @@ def flash() -> Path:
     flags = [*FLAGS.split(), f'-DCALLS="{os.devnull}"', f"-isystem{CUDA / '../include'}", "-Wl,-z,lazy"]
     subprocess.run([*shlex.split(os.environ.get("CXX") or "c++"), *flags, source, "-o", library], check=True)
     return library
+
+
+def vllm_kernels() -> contextlib.AbstractContextManager[Any]:
+    """Nodes that start within this have the stand-in for vLLM's kernels. It is kept beside the programs."""
+    folder = program("deps/mock-vllm")
+    subprocess.run([ROOT / "kernels/tests/cuda/build-vllm", CUDA / "../include", folder], check=True)
+    return mock.patch.dict(os.environ, MILLRACE_VLLM_KERNELS=folder)
+
+
+def check_fixture(answer: list[int], after_another_history: list[int]) -> None:
+    """Equal ids prove something only of a model that says several tokens, and others after another history."""
+    assert len(set(answer)) > len(answer) // 3, f"the model repeats itself: {answer}"
+    assert answer != after_another_history, f"the model's answer does not depend on its history: {answer}"
 
 
 def environment(fault: str | None = None) -> dict[str, str]:

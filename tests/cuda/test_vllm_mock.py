@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import os
+import random
 import subprocess
+import sys
 import tempfile
 import unittest
 from pathlib import Path
 from unittest import mock
 
-from mock_driver import DATA, ROOT, cluster, goldens
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+
+import client
+from mock_driver import DATA, ROOT, cluster, goldens, vllm_kernels
 from null_device import CUDA
 
 GPT_OSS = DATA / "quantized/mxfp4-gpt-oss"
@@ -50,6 +55,19 @@ class VllmMock(unittest.TestCase):
         for model, flags, operators in cases:
             with self.subTest(model=model.name, flags=flags):
                 self.assertLessEqual(operators, self.serve(model, flags)[0])
+
+    def test_the_remains_of_a_state_in_an_uploaded_block_do_not_reach_attention(self) -> None:
+        node = "--kv-blocks 6 --max-num-seqs 2 --skip-fast-path-check --speculative-tokens 0"
+        # The pipeline's first stage has no KV.
+        for flags, split in [("", ""), ("--kv-cache-dtype fp8", "--pipeline-parallel-size 2")]:
+            with self.subTest(flags), vllm_kernels(), cluster(DATA / "tiny-qwen3-5", "split", "bf16", flags) as running:
+                running.start("prefill", node)
+                running.start("decode", f"{node} {split}")
+                running.wait_until_ready()
+                # Logits that are not finite would fail a request.
+                for tokens in (5, 70, 35, 5, 90, 66, 7, 40):
+                    prompt = random.Random(tokens).choices(range(3, 300), k=tokens)
+                    self.assertEqual(client.complete(running.url, prompt, 3)["usage"]["completion_tokens"], 3)
 
     def test_another_schema_leaves_flash_attention_2(self) -> None:
         used, log = self.serve(DATA / "tiny-gpt-oss", MOCK_VLLM_SCHEMA="fwd")

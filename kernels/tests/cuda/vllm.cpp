@@ -81,6 +81,7 @@ struct Tensor {
     // By the offset from its first number.
     float get(int64_t at) const {
         if (is_f32()) return ((float *)data)[at];
+        if (is_fp8() && (((uint8_t *)data)[at] & 0x7f) == 0x7f) return NAN;
         return is_fp8() ? minifloat(((uint8_t *)data)[at], 4, 3, 7) : bits<float>(uint32_t{((uint16_t *)data)[at]} << 16);
     }
     void set(int64_t at, float x) const {
@@ -318,30 +319,45 @@ Results attend(const Call &call) {
     REQUIRE(std::all_of(tables.ints(), tables.ints() + tables.len(), [&](int32_t slot) { return slot >= 0 && slot < k.sizes[0]; }));
     Tensor out = Tensor::empty({q.sizes[0], heads, width}, dtype), logs = Tensor::empty({heads, q.sizes[0]}, aoti_torch_dtype_float32());
     bool drops_half = call.is_faulty || (is_named("MOCK_DRIVER_FAULT", "one-split") && call.integer("num_splits") == 1);
+    static int large_calls;
+    if (is_named("MOCK_DRIVER_FAULT", "first-large-step") && q.sizes[0] > 256 && large_calls++ == 0) drops_half = true;
+    if (is_named("MOCK_DRIVER_FAULT", "long-turn") && rows == 1 && q.sizes[0] > 512 && contexts[0] > 2 * q.sizes[0]) drops_half = true;
     double scale = call.real("softmax_scale"), cap = call.real("softcap");
     for (int64_t row = 0; row < rows; row++) {
         int64_t tokens = starts[row + 1] - starts[row];
         REQUIRE(tokens <= call.integer("max_seqlen_q") && contexts[row] <= std::min(call.integer("max_seqlen_k"), tables.sizes[1] * block));
         const int32_t *table = tables.ints() + (is_named("MOCK_DRIVER_FAULT", "tables-from-row-9") ? row % 8 : row) * tables.sizes[1];
+        // `[kv_heads, positions, dim]`, with the rest of the last block.
+        int64_t positions = (contexts[row] + block - 1) / block * block, dim = q.sizes[2];
+        auto gather = [&](const Tensor &of) {
+            Floats all;
+            for (int64_t at = 0; at < of.sizes[2] * positions; at++) {
+                int64_t seen = at % positions, place = table[seen / block] * of.strides[0] + seen % block * of.strides[1] + at / positions * of.strides[2];
+                for (int64_t i = 0; i < of.sizes[3]; i++) all.push_back(of.get(place + i));
+            }
+            return all;
+        };
+        const Floats all_keys = gather(k), all_values = gather(v);
         for (int64_t at = 0; at < tokens * heads; at++) {
             // The last query is aligned with the last key.
             int64_t token = starts[row] + at / heads, head = at % heads, last = contexts[row] - tokens + at / heads;
+            int64_t first = head / (heads / k.sizes[2]) * positions;
+            Floats query(dim), latent_query(latent ? width : 0);
+            for (int64_t i = 0; i < dim; i++) query[i] = q.get(token * q.strides[0] + head * q.strides[1] + i);
+            for (int64_t i = 0; latent && i < width; i++) latent_query[i] = latent.get(token * latent.strides[0] + head * latent.strides[1] + i);
             std::vector<double> values(width);
             double total = sinks ? std::exp(sinks.get(head)) : 0;
             for (int64_t seen = left < 0 ? 0 : std::max<int64_t>(last - left, 0); seen <= (drops_half ? last / 2 : last); seen++) {
-                auto place = [&](const Tensor &of) { return table[seen / block] * of.strides[0] + seen % block * of.strides[1] + head / (heads / k.sizes[2]) * of.strides[2]; };
-                int64_t key = place(k), value = place(v);
-                double score = 0;
-                for (int64_t i = 0; i < q.sizes[2]; i++) score += q.get(token * q.strides[0] + head * q.strides[1] + i) * k.get(key + i);
-                for (int64_t i = 0; latent && i < width; i++) score += latent.get(token * latent.strides[0] + head * latent.strides[1] + i) * v.get(value + i);
+                const float *key = &all_keys[(first + seen) * dim], *value = &all_values[(first + seen) * width];
+                double score = std::inner_product(query.begin(), query.end(), key, 0.0);
+                score = std::inner_product(latent_query.begin(), latent_query.end(), value, score);
                 double weight = std::exp(cap > 0 ? cap * std::tanh(score * scale / cap) : score * scale);
                 total += weight;
-                for (int64_t i = 0; i < width; i++) values[i] += weight * v.get(value + i);
+                for (int64_t i = 0; i < width; i++) values[i] += weight * value[i];
             }
             // FlashAttention 3 may load the rest of the last block, and weighs it with zero.
             for (int64_t seen = contexts[row]; is_three && seen % block; seen++) {
-                int64_t value = table[seen / block] * v.strides[0] + seen % block * v.strides[1] + head / (heads / k.sizes[2]) * v.strides[2];
-                for (int64_t i = 0; i < width; i++) values[i] += 0 * v.get(value + i);
+                for (int64_t i = 0; i < width; i++) values[i] += 0 * all_values[(first + seen) * width + i];
             }
             for (int64_t i = 0; i < width; i++) out.set((token * heads + head) * width + i, values[i] / total);
             // FlashAttention 2 rearranges the heads of single tokens, and these sums with them.

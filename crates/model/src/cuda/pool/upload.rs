@@ -121,6 +121,7 @@ impl Pool {
             }
         }
         let landings = uploads.iter().map(|upload| self.load(upload)).collect::<Result<_, _>>()?;
+        self.clear_unused_ends(rows)?;
         self.start_prefetches(prefetches)?;
         Ok(landings)
     }
@@ -172,6 +173,7 @@ impl Pool {
         }
         let uploads: Vec<Placed> =
             placed.iter().filter(|placed| placed.fill != Fill::Nothing && !moved.contains(&placed.slot)).copied().collect();
+        self.note_uploads(&uploads);
         let hits = uploads.iter().filter(|upload| upload.fill == Fill::HostHit && (upload.host + 1).is_multiple_of(self.halves));
         let hit_blocks = hits.map(|upload| upload.host).collect::<BTreeSet<_>>().len();
         self.report.host_hit_tokens += hit_blocks as u64 * u64::from(self.layout.block_tokens);

@@ -10,6 +10,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashSet;
 use std::ops::Range;
 
 use millrace_checkpoint::ModelSpec;
@@ -30,6 +31,8 @@ use crate::cuda::slot_map::{Full, Need, Placed, SlotMap};
 pub(in crate::cuda) const SPARE_WINDOW: usize = 0;
 /// Every slot begins at a multiple of this.
 const SLOT_ALIGN: usize = 64;
+/// The bits of a NaN in FP8, without its sign.
+const FP8_NAN: i64 = 0x7f;
 
 /// The slots of one kind.
 pub(super) struct Slots {
@@ -50,6 +53,8 @@ pub(super) struct WindowSlots {
     memory: DeviceMemory,
     /// The full slots from this one on hold no remains of states.
     first_clean: usize,
+    /// In a model with states, the full slots that have had an upload since a step last wrote them.
+    uploaded: HashSet<usize>,
 }
 
 /// What a device with this `shard` of `spec` has, if it holds `blocks` whole blocks and the same extra pages as `slab`.
@@ -86,7 +91,7 @@ impl WindowSlots {
         let slots =
             Slots { cells: view(0, whole + 1, window_bytes)?, map: SlotMap::with_active(1..whole + 1, whole + 1, host_slots) };
         let first_clean = capacity - full.map.slots();
-        Ok((full, Self { slots, windows, passed: Vec::new(), positions, memory, first_clean }))
+        Ok((full, Self { slots, windows, passed: Vec::new(), positions, memory, first_clean, uploaded: HashSet::new() }))
     }
 
     /// The entries of a table whose windows the tokens at `positions` use.
@@ -235,6 +240,33 @@ impl Pool {
             let _ = self.cells.f_slice(0, first as i64, own.first_clean as i64, 1)?.f_zero_()?;
         }
         own.first_clean = first;
+        Ok(())
+    }
+
+    /// Call with all uploads. See [`Self::clear_unused_ends`].
+    pub(super) fn note_uploads(&mut self, uploads: &[Placed]) {
+        // A pipeline stage may have only recurrent layers.
+        if let Some(own) = self.windows.as_mut().filter(|own| own.memory.has_states && own.memory.block_bytes > 0) {
+            own.uploaded.extend(uploads.iter().map(|upload| upload.slot).filter(|slot| *slot < self.map.capacity()));
+        }
+    }
+
+    /// The unused end of an uploaded block may be the remains of a state, because the host's pages hold both. Read as KV, that has NaNs,
+    /// and FlashAttention 3 weighs the end of a row's last block with zero. So this clears what is not finite in the slots that `rows`
+    /// write. They have the device's slots, and their uploads have been launched.
+    pub(super) fn clear_unused_ends(&mut self, rows: &[Row]) -> Result<(), ModelError> {
+        let block_tokens = self.block_tokens();
+        let Some(own) = self.windows.as_mut().filter(|own| !own.uploaded.is_empty()) else { return Ok(()) };
+        let written =
+            rows.iter().flat_map(|row| row.by_block(block_tokens).map(move |positions| row.table[positions.start / block_tokens]));
+        let slots = Vec::from_iter(written.map(|slot| slot.0 as usize).filter(|slot| own.uploaded.remove(slot)));
+        for slot in slots {
+            let mut bytes = self.slot(slot)?;
+            let _ = match self.is_fp8() {
+                true => bytes.f_masked_fill_(&bytes.f_bitwise_and(FP8_NAN)?.f_eq(FP8_NAN)?, 0)?,
+                false => bytes.f_view_dtype(self.kind)?.f_nan_to_num_(0.0, 0.0, 0.0)?,
+            };
+        }
         Ok(())
     }
 
