@@ -3,8 +3,15 @@
 // After `mock_defer`, work stays in its stream until somebody waits for it. With DECOY, NVRTC refuses everything.
 // MOCK_DRIVER_FAULT plants a fault: launches of kernels whose names begin with its value succeed and do nothing.
 // With `graphs`, that is attention in the padded steps of CUDA graphs. faults.h has subtler ones. With `illegal-KERNEL`, that kernel
-// touches an illegal address, and every later call fails. A test in the same process writes its fault to FAULT_FILE instead.
+// touches an illegal address, and every later call fails. With `illegal-history`, that is a gather of over 3,000 tokens.
+// A test in the same process writes its fault to FAULT_FILE instead.
 // `late-uploads` is no fault: uploads by layer run only when somebody waits for them.
+//
+// MOCK_DRIVER_STREAMS times all side streams. With `late`, their work runs when somebody waits for it or has polled it often. With a
+// seed, some of it runs earlier, at random. The default stream still runs at once, as LibTorch's CPU operators do, so a side stream
+// that has not waited for it is refused instead. The faults `no-wait-for-N` and `no-wait-by-N` drop the waits for and by side stream N
+// of a `Gpu`: 0 spills, 1 prefetches, and 2 uploads by layer.
+// MOCK_DRIVER_BACKWARDS reverses the order of each block's threads. MOCK_DRIVER_SANITIZE compiles kernels with sanitizers, and needs libasan preloaded.
 
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -18,6 +25,7 @@
 #include <fstream>
 #include <functional>
 #include <iterator>
+#include <random>
 #include <string>
 
 #include "cublas.h"
@@ -26,7 +34,7 @@
 
 typedef int Result;
 typedef unsigned long long Address;
-static const Result OK = 0, INVALID_VALUE = 1, INVALID_CONTEXT = 201, NOT_FOUND = 500, NOT_READY = 600, ILLEGAL_ADDRESS = 700, COMPILATION = 6;
+static const Result OK = 0, INVALID_VALUE = 1, INVALID_CONTEXT = 201, ILLEGAL_STATE = 401, NOT_FOUND = 500, NOT_READY = 600, ILLEGAL_ADDRESS = 700, COMPILATION = 6;
 
 struct Launch {
     unsigned x, y, z, threads, backwards;
@@ -50,11 +58,16 @@ struct Stream {
     std::deque<std::function<void()>> work;
     size_t done = 0;
     bool is_deferred = false;
+    // Its number among the side streams of its `Gpu`.
+    int role = -1;
+    // The point of the default stream that it has waited for.
+    size_t joined = 0;
 };
 // The point of a stream after `count` pieces of work.
 struct Event {
     Stream *stream;
     size_t count;
+    unsigned polls = 0;
     void wait() const {
         while (stream->done < count) {
             stream->work.front()();
@@ -69,18 +82,42 @@ static std::deque<Stream> streams(1);
 static bool deferred;
 static size_t pending_copies;
 static Stream *launching;
+static const char *const timing = getenv("MOCK_DRIVER_STREAMS");
+// Late work runs after so many polls of its event, because a caller may do nothing but poll.
+static const unsigned POLLS_MAX = 16;
+// A `Gpu` loads its kernels, and then makes its streams.
+static int next_role;
+// The points of the default stream after its last kernel or copy, and after the last that the host has waited for.
+static size_t computed, synchronized;
 
 static Event end_of(Stream *stream) {
     stream = stream ? stream : &streams[0];
     return {stream, stream->done + stream->work.size()};
 }
+// With a seed, sometimes runs the next piece of work of each side stream.
+static void advance() {
+    if (!timing || strcmp(timing, "late") == 0) return;
+    static std::mt19937 random(atoi(timing));
+    for (Stream &stream : streams)
+        if (!stream.work.empty() && random() % 8 == 0) Event{&stream, stream.done + 1}.wait();
+}
+// Call before a kernel or a copy. False if it could run beside earlier work of the default stream.
+static bool is_ordered(Stream *stream) {
+    if (!stream) computed = end_of(stream).count + 1;
+    return !timing || !stream || std::max(stream->joined, synchronized) >= computed;
+}
+static void synchronize(Event at) {
+    at.wait();
+    if (at.stream == &streams[0]) synchronized = std::max(synchronized, at.count);
+}
 static void submit(Stream *stream, std::function<void()> work) {
+    advance();
     end_of(stream).stream->work.push_back(work);
     if (!deferred && !end_of(stream).stream->is_deferred) end_of(stream).wait();
 }
 // The default stream comes last, so that a side stream that should have waited for it is found out.
 static void run_all() {
-    for (size_t index = streams.size(); index-- > 0;) end_of(&streams[index]).wait();
+    for (size_t index = streams.size(); index-- > 0;) synchronize(end_of(&streams[index]));
 }
 
 static std::string contents(const char *path) {
@@ -114,16 +151,29 @@ Result cuMemGetInfo_v2(size_t *free, size_t *total) { return *free = 23ull << 30
 // 1 is CU_STREAM_NON_BLOCKING: any other stream would wait for the default one, and the default one for it.
 Result cuStreamCreate(Stream **stream, unsigned flags) {
     *stream = &streams.emplace_back();
+    (*stream)->is_deferred = timing != nullptr;
+    (*stream)->role = next_role++;
     return flags == 1 ? chosen() : INVALID_VALUE;
 }
-Result cuStreamDestroy_v2(Stream *) { return OK; }
-Result cuStreamSynchronize(Stream *stream) { return end_of(stream).wait(), chosen(); }
-Result cuStreamWaitEvent(Stream *stream, Event *event, unsigned) { return submit(stream, [at = *event] { at.wait(); }), chosen(); }
+Result cuStreamDestroy_v2(Stream *stream) { return timing ? end_of(stream).wait(), OK : OK; }
+Result cuStreamSynchronize(Stream *stream) { return synchronize(end_of(stream)), chosen(); }
+Result cuStreamWaitEvent(Stream *stream, Event *event, unsigned) {
+    std::string fault = planted();
+    if (fault == "no-wait-for-" + std::to_string(event->stream->role)) return chosen();
+    if (stream && fault == "no-wait-by-" + std::to_string(stream->role)) return chosen();
+    if (stream && event->stream == &streams[0]) stream->joined = std::max(stream->joined, event->count);
+    return submit(stream, [at = *event] { at.wait(); }), chosen();
+}
 Result cuEventCreate(Event **event, unsigned) { return *event = new Event{&streams[0], 0}, chosen(); }
 Result cuEventDestroy_v2(Event *event) { return delete event, OK; }
 Result cuEventRecord(Event *event, Stream *stream) { return *event = end_of(stream), chosen(); }
-Result cuEventQuery(Event *event) { return event->stream->done >= event->count ? OK : NOT_READY; }
-Result cuEventSynchronize(Event *event) { return event->wait(), chosen(); }
+Result cuEventQuery(Event *event) {
+    advance();
+    if (timing && ++event->polls > POLLS_MAX) event->wait();
+    if (event->stream->done < event->count) return NOT_READY;
+    return synchronize(*event), OK;
+}
+Result cuEventSynchronize(Event *event) { return synchronize(*event), chosen(); }
 
 // For the tests.
 size_t mock_defer() { return deferred = true; }
@@ -135,6 +185,7 @@ Result cuMemHostUnregister(void *memory) { return Registered::all().remove(memor
 Result cuMemHostGetDevicePointer_v2(Address *to, void *memory, unsigned) { return *to = (Address)memory, chosen(); }
 Result cuMemcpyHtoDAsync_v2(Address to, const void *from, size_t bytes, Stream *stream) {
     if (!Registered::all().may_copy(from, bytes)) return INVALID_VALUE;
+    if (!is_ordered(stream)) return ILLEGAL_STATE;
     pending_copies++;
     submit(stream, [=] { memcpy((void *)to, from, bytes), pending_copies--; });
     return chosen();
@@ -143,6 +194,7 @@ Result cuMemcpyHtoDAsync_v2(Address to, const void *from, size_t bytes, Stream *
 Result cuModuleLoadData(Module **module, const char *path) {
     void *library = dlopen(path, RTLD_NOW);
     if (!library) return INVALID_VALUE;
+    next_role = 0;
     *(void (**)(std::function<void()>))dlsym(library, "enqueue") = [](std::function<void()> work) { submit(launching, work); };
     *module = new Module{library, (bool (*)(const char *, Launch, void **))dlsym(library, "run")};
     return chosen();
@@ -161,11 +213,13 @@ Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, un
     bool is_padded = function->name.rfind("attend", 0) == 0 && *(unsigned *)args[4] == 0;
     std::string fault = planted();
     if (fault == "illegal-" + function->name || (is_padded && fault == "illegal-graphs")) return is_lost = true, OK;
+    if (fault == "illegal-history" && function->name == "gather" && *(unsigned *)args[3] > 3000) return is_lost = true, OK;
     if (is_lost || (!fault.empty() && function->name.rfind(fault, 0) == 0) || (is_padded && fault == "graphs")) return chosen();
     if (fault == "late-uploads" && function->name.rfind("load_layer", 0) == 0) stream->is_deferred = true;
+    if (!is_ordered(stream)) return ILLEGAL_STATE;
     Tampered tampered(fault, function->name, y, z, args);
     launching = stream;
-    bool known = function->module->run(function->name.c_str(), {x, y, z, threads, 0}, args);
+    bool known = function->module->run(function->name.c_str(), {x, y, z, threads, getenv("MOCK_DRIVER_BACKWARDS") != nullptr}, args);
     return known ? chosen() : NOT_FOUND;
 }
 
@@ -183,6 +237,8 @@ Result nvrtcCompileProgram(std::string *program, int, const char **) {
 #endif
     // A library is named for all that goes into it, so that processes and runs share it.
     std::string compiler = std::string(getenv("CXX") ? getenv("CXX") : "c++") + " " FLAGS;
+    // The fibers' stacks are not the sanitizer's to track.
+    if (getenv("MOCK_DRIVER_SANITIZE")) compiler += " -fsanitize=address,alignment,bounds -fno-sanitize-recover=all --param asan-stack=0";
     std::string text = contents(BESIDE "/processor.h") + *program + "\n" + contents(BESIDE "/launches.h");
     std::string path = FOLDER "/kernels-" + std::to_string(std::hash<std::string>()(compiler + text)) + ".so", source = path + ".cpp";
     int lock = open(source.c_str(), O_WRONLY | O_CREAT | O_CLOEXEC, 0600);

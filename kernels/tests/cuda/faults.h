@@ -71,6 +71,8 @@ public:
         auto is = [&](const char *name, const char *of) { return fault == name && kernel == of; };
         if (kernel.rfind("attend", 0) == 0) attend(fault, z);
         if (kernel == "merge") contexts(fault, 2, y);
+        if (is("misaligned", "add_norm")) arg<char *>(0) += 1;
+        if (is("beyond-the-end", "gather")) arg<char *>(4) += 64;
         if (is("no-sinks", "merge")) arg<void *>(3) = nullptr;
         if (is("no-qk-norm", "split")) arg<void *>(1) = nullptr;
         if (is("no-rope", "split")) arg<void *>(3) = nullptr;

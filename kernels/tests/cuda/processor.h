@@ -13,6 +13,13 @@
 #include <ucontext.h>
 #include <vector>
 
+// The address sanitizer replaces `_longjmp` with one that asks the system each time.
+#ifdef __SANITIZE_ADDRESS__
+#include <dlfcn.h>
+static const auto plain_longjmp = (void (*)(jmp_buf, int))dlsym(dlopen("libc.so.6", RTLD_NOW), "_longjmp");
+#define _longjmp plain_longjmp
+#endif
+
 #define __device__
 #define __global__
 #define __forceinline__ inline

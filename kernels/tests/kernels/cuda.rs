@@ -326,6 +326,14 @@ mod slow {
             let code = machine_code(&mamba.text().unwrap(), capability).unwrap();
             assert!(["delta_conv", "mamba_scan", "mamba_norm"].iter().all(|name| has_kernel(&code, name)), "{element:?}");
         }
+        // The other cards: consumer Ampere, and both kinds of Blackwell.
+        for capability in [(8, 6), (10, 0), (12, 0)] {
+            let delta = DeltaShape::new([16, 32], [128, 128], 4, Element::Bf16).text();
+            for text in [text(&shape(32, 8, 128, 16, Element::Bf16)), ops_text(Element::Bf16), delta] {
+                let code = machine_code(&text.unwrap(), capability).unwrap_or_else(|error| panic!("{capability:?}: {error}"));
+                assert!(code.starts_with(b"\x7fELF"), "{capability:?}");
+            }
+        }
         let refused = machine_code("__global__ void broken() { no_such_function(); }", (8, 0)).unwrap_err();
         assert!(refused.to_string().contains("no_such_function"), "{refused}");
     }
