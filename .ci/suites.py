@@ -103,7 +103,14 @@ SUITES = (
         "tests/cuda tests/harness kernels/*cuda* crates/c10d crates/model/src/cuda crates/model/src/device* "
         "crates/model/src/forward crates/options/src/defaults.rs",
         whole=("make test-cuda LARGE=1",),
-        cases=make("test-cuda", "TESTS", "test_async.MockDriver illegal_address", "test_async.NullDevice"),
+        cases=make(
+            "test-cuda",
+            "TESTS",
+            "test_async.MockDriver illegal_address",
+            "test_async.NullDevice",
+            "check_measure_and_warm_up offloading_in_bf16 every_kernel_has_a_case",
+            "SideStreams lost_in_the_warm_up every_kernel_has_a_case",
+        ),
         install="make setup-cuda",
     ),
     Suite(

@@ -1,21 +1,23 @@
 """Contexts larger than the device: their tokens on the mock driver, and their calls on the null device."""
 
 import contextlib
+import os
 import random
 import sys
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 
 import client
 import counts
 import null_device
-from mock_driver import DATA, cluster, deep_model, environment
+from mock_driver import DATA, check_fixture, cluster, deep_model, environment, vllm_kernels
 
 LAYERS, BLOCK_TOKENS, DEVICE_BLOCKS = 16, 16, 8
-BLOCK_BYTES = LAYERS * BLOCK_TOKENS * 2 * 2 * 16 * 4
+BLOCK_BYTES = LAYERS * BLOCK_TOKENS * 2 * 4 * 16 * 4
 # With its answer it has four times the device's blocks.
 PROMPT, TOKENS = random.Random(0).choices(range(3, 300), k=488), 24
 FAST = "--skip-fast-path-check --speculative-tokens 0"
@@ -33,12 +35,13 @@ def ask(running, prompt=PROMPT, tokens=TOKENS):
 class MockDriver(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.model = deep_model("tiny-llama-gqa-tied", LAYERS, cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cls.model = deep_model("tiny-llama-mha", LAYERS, cls.enterClassContext(tempfile.TemporaryDirectory()))
         with cluster(cls.model) as running:
             running.start("decode", f"--kv-blocks 64 {FAST}")
             running.wait_until_ready()
             cls.ids, cls.logprobs, _ = ask(running)
             cls.short = ask(running, PROMPT[100:110], 6)[0]
+            check_fixture(cls.ids, ask(running, [5] * BLOCK_TOKENS + PROMPT[BLOCK_TOKENS:])[0])
 
     def check(self, running):
         """Returns the cached tokens."""
@@ -57,6 +60,13 @@ class MockDriver(unittest.TestCase):
                 next(events)
                 self.assertEqual(ask(running, PROMPT[100:110], 6)[0], self.short)
             self.assertEqual([self.check(running), self.check(running)], [320, 480])
+
+    def test_through_flash_attention_with_side_streams_at_random_times(self):
+        timing = mock.patch.dict(os.environ, MOCK_DRIVER_STREAMS="1")
+        with vllm_kernels(), timing, cluster(self.model) as running:
+            running.start("decode", f"{SMALL} --kv-offload")
+            running.wait_until_ready()
+            self.assertEqual([self.check(running), self.check(running)], [0, 480])
 
     def test_a_step_uploads_its_overflow_and_what_the_staging_area_displaces(self):
         with cluster(self.model) as running:
@@ -107,6 +117,7 @@ class MockDriver(unittest.TestCase):
             self.assertEqual(
                 moved, client.complete(running.url, PROMPT[:300], 200, cache_salt="again")["choices"][0]["token_ids"]
             )
+            self.assertGreater(len(set(moved)), 8)
             self.check(running)
 
     def test_without_the_flag_a_node_says_that_it_cuts_the_context(self):

@@ -1,6 +1,6 @@
 """The CUDA engine with its own kernels and real numbers, on the mock driver.
 
-Streams run at once here, so their order is not tested.
+Streams run at once here. test_streams.py tests their order.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ class MockDriver(unittest.TestCase):
     def test_gpu_check_reports_a_fault_and_passes_without_one(self) -> None:
         done, report = gpu_check(f"--device cpu --models {SMALL}", environment())
         self.assertEqual(
-            (done.returncode, report["ok"], len(report["checks"])), (0, True, 9), done.stdout + done.stderr
+            (done.returncode, report["ok"], len(report["checks"])), (0, True, 12), done.stdout + done.stderr
         )
         self.assertEqual((report["device"]["name"], report["device"]["gpu"]), ("mock driver (not a GPU)", False))
         done, report = gpu_check(f"--device cpu --models {SMALL}", environment("split"))

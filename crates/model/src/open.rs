@@ -20,14 +20,14 @@ use tch::Device;
 pub(crate) use self::head::Chosen;
 use self::sizing::Beside;
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
-use crate::device::probe::{Probe, ProbeStep, Probed};
+use crate::device::probe::{Probe, ProbeStep, Probed, is_lost};
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, Pools, StepLimits};
 use crate::ranks::{Gathered, Topology, child_rank};
 use crate::sampling::draft::DraftModel;
 use crate::vision::VisionEncoder;
-use crate::warm_up::warm_up;
+use crate::warm_up::WarmUp;
 use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings};
 
 /// Which engine computes.
@@ -112,6 +112,11 @@ fn checkpoint_meeting(model: &Path, requirements: &Requirements) -> Result<Check
     let hub = Hub::from_env().requiring(requirements.clone());
     let path = hub.resolve(model, Files::All, &|line| tracing::info!("{line}")).map_err(CheckpointError::from)?;
     Ok(Checkpoint::open_with(&path, WeightFiles::Required, &requirements.overrides)?)
+}
+
+/// A pool of a stated size needs no measurement.
+fn is_measured(size: PoolSize) -> bool {
+    matches!(size, PoolSize::Auto | PoolSize::Unstated)
 }
 
 impl Request<'_> {
@@ -252,8 +257,6 @@ impl Request<'_> {
     ) -> Result<(ModelEngine, Option<DraftModel>), PoolError> {
         let gathered = self.topology.as_ref().map(|topology| Gathered::new(self, topology, checkpoint, device));
         let (gathered, spec) = (gathered.transpose().map_err(PoolError::Ranks)?, checkpoint.spec());
-        // A pool of a stated size needs no measurement.
-        let is_measured = |size| matches!(size, PoolSize::Auto | PoolSize::Unstated);
         let step = self.placement.sizing.map(|(size, _, steps)| ProbeStep { flags: steps.flags(), is_measured: is_measured(size) });
         let probed = match &gathered {
             Some(ranks) => ranks.probe(step).map_err(PoolError::Ranks)?,
@@ -283,7 +286,7 @@ impl Request<'_> {
             self.start(checkpoint, gathered, (device, pools, paths), head).map(|engine| (engine, pools))
         };
         let (mut engine, pools) = match start(gathered, head.as_ref()) {
-            Err(error) if may_retry => {
+            Err(error) if may_retry && !is_lost(device, paths) => {
                 tracing::warn!(%error, "the model did not start with its MTP head; trying without it");
                 head = None;
                 release_cached(device).map_err(ModelError::from)?;
@@ -294,6 +297,7 @@ impl Request<'_> {
         let beside = Beside::of(other_bytes, head.as_ref()).without(vision.activation_bytes);
         engine.take_images(vision.within(sizing::beside_pool(self, checkpoint, beside, pools.host)?));
         engine.gpu = Probed::details(&probed, &engine.used());
+        engine.warnings.extend(Probed::warning(&probed));
         engine.warnings.extend(crate::cuda::missing_kernels(self.placement.paths, device));
         engine.warnings.iter().for_each(|(what, cure)| tracing::warn!("{what}; {cure}"));
         engine.await_group().map_err(|error| PoolError::Ranks(error.0))?;
@@ -318,8 +322,13 @@ impl Request<'_> {
             engine.add_head((head, &parts[0].spec, *layout), settings, backend)?;
         }
         release_cached(device).map_err(ModelError::from)?;
-        if let Some((_, _, steps)) = self.placement.sizing.filter(|_| self.has_device_pool()) {
-            warm_up(&mut engine, steps, pools.device, spec.max_positions).map_err(PoolError::WarmUp)?;
+        if let Some((size, _, limits)) = self.placement.sizing.filter(|_| self.has_device_pool()) {
+            // Emulated kernels are slow, so the mock driver takes a GPU's whole start only with a pool of the default size.
+            let captures = device.is_cuda() || paths.driver_of(device).is_some() && is_measured(size);
+            let warm_up = WarmUp { device, paths, limits, blocks: pools.device, positions: spec.max_positions, captures };
+            if let Some(error) = warm_up.run(&mut engine)? {
+                tracing::warn!(%error, "prompts near the longest context will fail; lower --step-tokens or the KV pool's size");
+            }
         }
         Ok(engine)
     }

@@ -6,11 +6,28 @@ use std::sync::Arc;
 
 use millrace_types::engine::{DraftRequest, Engine, EngineError, RowOptions, StepInput, StepRow};
 use millrace_types::layout::KvLayout;
+use tch::Device;
 
 use crate::ModelEngine;
 use crate::bench::greedy_row as row;
 use crate::cuda::padded_rows;
-use crate::pool_size::StepLimits;
+use crate::device::probe::{is_lost, step_failure};
+use crate::fast_paths::FastPaths;
+use crate::pool_size::{PoolError, StepLimits};
+
+/// What an engine is warmed up for.
+#[derive(Clone, Copy)]
+pub(crate) struct WarmUp {
+    pub(crate) device: Device,
+    pub(crate) paths: FastPaths,
+    pub(crate) limits: StepLimits,
+    /// Of the device's pool.
+    pub(crate) blocks: usize,
+    /// The model's context.
+    pub(crate) positions: usize,
+    /// Whether decode steps of every padded size run, so that a GPU captures them.
+    pub(crate) captures: bool,
+}
 
 /// The largest steps on a device pool of `blocks` blocks.
 pub(crate) struct WorstSteps {
@@ -63,38 +80,47 @@ fn drafting(mut rows: Vec<StepRow>) -> Vec<StepRow> {
     rows
 }
 
-/// `blocks` is the size of the device's pool, and `positions` the model's context. It writes to slots that nothing has cached yet.
-pub(crate) fn warm_up(engine: &mut ModelEngine, limits: StepLimits, blocks: usize, positions: usize) -> Result<(), EngineError> {
-    let (mut worst, began) = (WorstSteps { limits, layout: engine.layout(), blocks }, std::time::Instant::now());
-    let longest = engine.device_report().and_then(|report| report.offload).map_or(blocks, |offload| offload.longest_blocks());
-    let block_tokens = usize::from(worst.layout.block_tokens);
-    let tokens = |blocks: usize| positions.min(blocks * block_tokens);
-    let context = tokens(blocks);
-    let slab = engine.slab().clone();
-    let cells = (0..blocks).flat_map(|slot| (0..slab.layers()).map(move |page| (slot, page)));
-    let borrowed: Vec<_> = cells.filter(|&(slot, page)| !slab.is_mapped(slot, page)).collect();
-    borrowed.iter().for_each(|&(slot, page)| slab.set_mapped(slot, page, true));
-    let speculation = engine.speculation();
-    let mut run = |rows: Vec<StepRow>| engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(())).map(drop);
-    worst.short(context).into_iter().try_for_each(&mut run)?;
-    if tch::Cuda::is_available() {
-        worst.captures().try_for_each(&mut run)?;
-        worst
-            .captures()
-            .filter(|rows| speculation.head && rows.len() < speculation.rows_max)
-            .map(drafting)
-            .try_for_each(&mut run)?;
+impl WarmUp {
+    /// Writes to slots that nothing has cached yet. Returns the error of a step at the longest context, if the engine can go on after it.
+    pub(crate) fn run(self, engine: &mut ModelEngine) -> Result<Option<EngineError>, PoolError> {
+        self.steps(engine).map_err(|error| step_failure(self.device, self.paths, error))
     }
-    let context = tokens(longest.min(slab.slots()));
 
-    if context > tokens(blocks) {
-        // The history takes a block too.
-        worst.limits.tokens = worst.limits.tokens.min(tokens(blocks - 1).max(1));
+    fn steps(self, engine: &mut ModelEngine) -> Result<Option<EngineError>, EngineError> {
+        let Self { limits, blocks, positions, .. } = self;
+        let (mut worst, began) = (WorstSteps { limits, layout: engine.layout(), blocks }, std::time::Instant::now());
+        let longest = engine.device_report().and_then(|report| report.offload).map_or(blocks, |offload| offload.longest_blocks());
+        let block_tokens = usize::from(worst.layout.block_tokens);
+        let tokens = |blocks: usize| positions.min(blocks * block_tokens);
+        let context = tokens(blocks);
+        let slab = engine.slab().clone();
+        let cells = (0..blocks).flat_map(|slot| (0..slab.layers()).map(move |page| (slot, page)));
+        let borrowed: Vec<_> = cells.filter(|&(slot, page)| !slab.is_mapped(slot, page)).collect();
+        borrowed.iter().for_each(|&(slot, page)| slab.set_mapped(slot, page, true));
+        let speculation = engine.speculation();
+        let mut run = |rows: Vec<StepRow>| engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(())).map(drop);
+        worst.short(context).into_iter().try_for_each(&mut run)?;
+        if self.captures {
+            worst.captures().try_for_each(&mut run)?;
+            worst
+                .captures()
+                .filter(|rows| speculation.head && rows.len() < speculation.rows_max)
+                .map(drafting)
+                .try_for_each(&mut run)?;
+        }
+        let context = tokens(longest.min(slab.slots()));
+
+        if context > tokens(blocks) {
+            // The history takes a block too.
+            worst.limits.tokens = worst.limits.tokens.min(tokens(blocks - 1).max(1));
+        }
+        let long = worst.long(context).into_iter().try_for_each(&mut run);
+        let failure = match long {
+            Err(error) if engine.is_lost() || is_lost(self.device, self.paths) => return Err(error),
+            long => long.err(),
+        };
+        borrowed.iter().rev().for_each(|&(slot, page)| slab.set_mapped(slot, page, false));
+        tracing::info!(context, seconds = began.elapsed().as_secs_f64(), "warmed up");
+        Ok(failure)
     }
-    if let Err(error) = worst.long(context).into_iter().try_for_each(&mut run) {
-        tracing::warn!(context, %error, "prompts near the longest context will fail; lower --step-tokens or the KV pool's size");
-    }
-    borrowed.iter().rev().for_each(|&(slot, page)| slab.set_mapped(slot, page, false));
-    tracing::info!(seconds = began.elapsed().as_secs_f64(), "warmed up");
-    Ok(())
 }

@@ -42,7 +42,7 @@ pub(crate) use backend::{Cuda, CudaSetup, LargeSteps, Reference};
 #[cfg(test)]
 pub(crate) use experts::{route, scores};
 pub(crate) use padded::padded_rows;
-pub(crate) use pool::device_memory;
+pub(crate) use pool::{check_copies, device_memory};
 pub(crate) use stream::StepStream;
 pub(crate) use vllm::{available, missing_kernels};
 pub(crate) use weights::{Loader, marlin_padding_bytes};

@@ -9,6 +9,7 @@
 mod ahead;
 mod caches;
 mod check;
+mod copies;
 #[cfg(test)]
 mod entries_tests;
 #[cfg(test)]
@@ -35,6 +36,7 @@ use tch::{Kind, Tensor};
 
 use self::ahead::Prepared;
 use self::caches::LayerCaches;
+pub(crate) use self::copies::check_copies;
 pub(super) use self::layered::Uploads;
 use self::layered::{LayerTargets, Layered};
 use self::states::Deferred;

@@ -1,13 +1,15 @@
 //! `millctl gpu-check`, which a node's program runs because it has the engine: checks a GPU, times it, and writes one report.
 //!
-//! Each model gets the fast-path check that a node starts with. `golden` then compares it with transformers' answers, and `speed` times
-//! steps, as `agents` does with long contexts. `fallbacks` times each fast path against what replaces it. The report is written whatever goes wrong, because that is when it is needed.
+//! Each model gets the fast-path check that a node starts with. `golden` then compares it with transformers' answers, and `start` runs a
+//! node's measurement and warm-up. `speed` times steps, as `agents` does with long contexts. `fallbacks` times each fast path against
+//! what replaces it. The report is written whatever goes wrong, because that is when it is needed.
 
 mod agents;
 mod fallbacks;
 mod golden;
 mod sampling;
 mod speed;
+mod start;
 
 use std::error::Error;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -159,7 +161,8 @@ impl Target {
             report.check(&checkpoint.default_name(), &format!("fast paths in {}", dtype.as_str()), || {
                 let probe = Probe { checkpoint, spec: &checkpoint.spec(), settings: self.settings(dtype, 0) };
                 let probed = probe.run(self.paths, true, None)?.expect("there is a driver");
-                let faults: Vec<String> = probed.failed.iter().map(|(path, fault)| format!("{path}: {fault}")).collect();
+                let mut faults: Vec<String> = probed.failed.iter().map(|(path, fault)| format!("{path}: {fault}")).collect();
+                faults.extend(probed.unrepeated.map(|fault| format!("only once: {fault}")));
                 paths = probed.paths;
                 if faults.is_empty() { Ok(()) } else { Err(faults.join("; ").into()) }
             });

@@ -6,6 +6,7 @@
 mod all_reduce;
 mod compare;
 mod measure;
+mod sampling;
 mod steps;
 
 use std::ops::ControlFlow;
@@ -16,7 +17,7 @@ use millrace_checkpoint::spec::KvShard;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_kernels::{KvSlab, cuda};
 use millrace_options::defaults;
-use millrace_types::engine::StepRow;
+use millrace_types::engine::{EngineError, StepRow};
 use millrace_types::layout::KvLayout;
 use millrace_types::message::GpuDetails;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -48,6 +49,8 @@ pub(crate) struct Probed {
     pub(crate) used: Vec<String>,
     /// The name of each fast path that is wrong, and how.
     pub(crate) failed: Vec<(String, String)>,
+    /// How a large step was wrong, if it then was right on every path.
+    pub(crate) unrepeated: Option<String>,
 }
 
 /// A rank's GPU, before anything is loaded.
@@ -94,22 +97,29 @@ impl Probe<'_> {
         let default = if device.is_cuda() { defaults::gpu_step(&name, gpu.total_bytes) } else { defaults::CPU_STEP };
         let (tokens, rows) = step.map_or((default.tokens, default.sequences), |step| step.flags);
         let steps = StepLimits::new(tokens, rows);
-        let Verdict { paths, used, failed } =
+        let Verdict { paths, used, failed, unrepeated } =
             if check { self.compare(asked, steps).map_err(PoolError::FastPathCheck)? } else { Verdict::unchecked(asked) };
         for (path, reason) in &failed {
             tracing::error!(%path, %reason, "a fast path failed its check and is off; please report this with `millctl gpu-check`");
         }
-        if device.is_cuda() && step.is_some_and(|step| step.is_measured) {
-            self.measure(ordinal, paths, steps, &mut gpu).map_err(|error| PoolError::WarmUp(error.into()))?;
+        if step.is_some_and(|step| step.is_measured) {
+            self.measure(paths, steps, &mut gpu).map_err(|error| step_failure(device, paths, error.into()))?;
         }
         release_cached(device).map_err(ModelError::from)?;
-        Ok(Some(Probed { name, gpu: device.is_cuda().then_some(gpu), paths, used, failed }))
+        Ok(Some(Probed { name, gpu: device.is_cuda().then_some(gpu), paths, used, failed, unrepeated }))
+    }
+
+    /// Only the measurement of [`Self::run`], for steps of these `limits`.
+    pub(crate) fn measured(self, paths: FastPaths, limits: StepLimits) -> Result<Gpu, ModelError> {
+        let (_, mut gpu) = describe(paths.driver_of(self.settings.device).expect("only a device with a driver is measured"))?;
+        self.measure(paths, limits, &mut gpu)?;
+        release_cached(self.settings.device)?;
+        Ok(gpu)
     }
 
     /// Of a pool for `spec` as a whole model, with the blocks and, if they are plain, the pages that this rank has.
     pub(super) fn layout(&self, spec: &ModelSpec) -> KvLayout {
-        let Settings { compute, dtype, block_tokens, .. } = self.settings;
-        let shard = KvShard::new(self.spec, self.checkpoint.kv_layout(compute.cached_as(dtype), block_tokens));
+        let shard = KvShard::new(self.spec, self.whole_layout());
         let (own, versions) = (shard.layout(), 1 + usize::from(spec.long_rope().is_some()));
         let layout = match shard.map().is_plain() {
             true => {
@@ -118,6 +128,12 @@ impl Probe<'_> {
             false => spec.kv_layout(own.cache_dtype(), own.block_tokens),
         };
         KvLayout { layers: layout.layers.max(1), ..layout }
+    }
+
+    /// Of the node's host pool.
+    fn whole_layout(&self) -> KvLayout {
+        let Settings { compute, dtype, block_tokens, .. } = self.settings;
+        self.checkpoint.kv_layout(compute.cached_as(dtype), block_tokens)
     }
 
     fn load(&self, excerpt: &ModelSpec, slots: usize, paths: FastPaths) -> Result<Loaded, ModelError> {
@@ -141,8 +157,12 @@ impl Loaded {
 
     pub(super) fn step(&mut self, rows: &[StepRow], needs_logits: bool) -> Result<Output, ModelError> {
         let rows: Vec<Row> = rows.iter().map(|row| Row::new(row, needs_logits)).collect();
+        self.forward(&rows)
+    }
+
+    fn forward(&mut self, rows: &[Row]) -> Result<Output, ModelError> {
         let mut state = StepState { prefetches: Vec::new(), backup: None };
-        Ok(self.decoder.forward(&rows, &mut state, &mut |_| ControlFlow::Continue(()))?.expect("nothing cancels the step"))
+        Ok(self.decoder.forward(rows, &mut state, &mut |_| ControlFlow::Continue(()))?.expect("nothing cancels the step"))
     }
 }
 
@@ -151,6 +171,14 @@ impl Probed {
     pub(crate) fn common_paths(ranks: &[Self], asked: FastPaths) -> FastPaths {
         let is_off = |path: &FastPath| ranks.iter().any(|rank| !rank.paths.has(*path));
         FastPaths::each().filter(is_off).fold(asked, FastPaths::without)
+    }
+
+    /// A warning with its cure, if a rank has had a failure that did not repeat.
+    pub(crate) fn warning(ranks: &[Self]) -> Option<(String, String)> {
+        let error = ranks.iter().find_map(|rank| rank.unrepeated.as_ref())?;
+        let what = format!("a large step failed the startup check once, and passed when it was repeated: {error}");
+        let cure = "a race or a faulty GPU may give wrong tokens; attach the report of `millctl gpu-check` to an issue";
+        Some((what, cure.to_owned()))
     }
 
     /// What operators see of a node with these ranks, of which rank 0 has loaded `own`. Later stages may take other paths.
@@ -170,8 +198,20 @@ impl Probed {
 }
 
 /// Whether the device refuses everything. The driver is asked too, because on the mock driver tensors are the CPU's.
-pub(super) fn is_lost(device: Device, paths: FastPaths) -> bool {
+pub(crate) fn is_lost(device: Device, paths: FastPaths) -> bool {
     super::is_lost(device) || paths.driver_of(device).is_some_and(|ordinal| cuda::device_memory(ordinal).is_err())
+}
+
+/// Why a start ends when a step of the measurement or of the warm-up has failed.
+pub(crate) fn step_failure(device: Device, paths: FastPaths, error: EngineError) -> PoolError {
+    if !is_lost(device, paths) {
+        return PoolError::WarmUp(error);
+    }
+    let reason = ModelError::other(error.0).summary();
+    PoolError::Model(ModelError::other(format!(
+        "a warm-up step made the GPU unusable for this process ({reason}); run `millctl gpu-check`, and start again with \
+         --enforce-eager or --disable-fast-paths"
+    )))
 }
 
 fn describe(ordinal: usize) -> Result<(String, Gpu), ModelError> {

@@ -73,7 +73,9 @@ impl Cuda {
         let results = rows.iter().filter(|row| row.sample.is_some()).count();
         // LongRoPE has rows that do not sample. They go last, unless states or other ranks depend on the order.
         let may_reorder = self.is_alone && !self.is_recurrent && results > 0 && rows.iter().any(|row| row.long_rope);
-        let fits = self.graphs.as_ref().is_none_or(|graphs| graphs.buffer.takes(rows));
+        // A padded step's tables end at `context_max`. A row that repeats a block, as the warm-up's does, may be longer.
+        let is_within_tables = rows.iter().all(|row| row.end() as usize <= self.context_max);
+        let fits = is_within_tables && self.graphs.as_ref().is_none_or(|graphs| graphs.buffer.takes(rows));
         let is_decode =
             fits && rows.iter().all(is_replayable) && (results == rows.len() || may_reorder) && self.pool.overflow(rows) == 0;
         let size = padded_rows(rows.len()).filter(|_| is_decode)?;

@@ -108,7 +108,7 @@ impl Loader<'_> {
         let Some(target) = self.packed_target()? else { return Ok(vec![Matrix::Plain(self.joined(&linear.weights)?)]) };
         // Experts are stacked, and an embedding's rows are looked up.
         let is_plain_matmul = !matches!(linear.weights[0].shard, Shard::Expert(_)) && linear.rows() != checkpoint.config.vocab_size;
-        let has_operators = is_plain_matmul && target.kind == Kind::BFloat16 && target.device.is_cuda();
+        let has_operators = is_plain_matmul && target.kind == Kind::BFloat16;
         let parts = self.packed_matrices((checkpoint, &linear.weights), &target, has_operators.then(|| target.ops.capability()))?;
         let Some(gemm) = self.marlin().filter(|_| is_plain_matmul) else { return Ok(parts) };
         Ok(parts.into_iter().map(|part| part.for_marlin(gemm)).collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())

@@ -11,7 +11,7 @@ use millrace_types::layout::KvLayout;
 use serde_json::{Value, from_value};
 use tch::Device;
 
-use super::{Outcome, Report, Target, sampling};
+use super::{Outcome, Report, Target, sampling, start};
 use crate::backend::Row;
 use crate::bench::greedy_row;
 use crate::device::probe::relative_error;
@@ -23,6 +23,10 @@ pub(super) const FILE: &str = "golden.jsonl";
 const TOLERANCE: f32 = 0.003;
 /// The largest relative error of logits in bf16.
 const TOLERANCE_BF16: f32 = 0.15;
+/// The same between two runs of one device in bf16, whose KV has come in different ways. It also bounds their log probabilities.
+const TOLERANCE_SAME_DEVICE: f32 = 0.06;
+/// Tokens of a step on a device that streams.
+const STREAMED_CHUNK: usize = 16;
 
 /// A prompt and its answer.
 struct Golden {
@@ -61,24 +65,41 @@ pub(super) fn check(folder: &Path, asked: Target, report: &mut Report) -> Outcom
     });
     let spec = checkpoint.spec();
     let can_offload = spec.kv_offload_obstacle().is_none();
-    if can_offload || spec.kv_windows_or_states(layout).is_some() && spec.long_rope().is_none() {
-        report.check(name, "a step beside a load", || beside_a_load(&mut load(slots)?, &mut cpu(Dtype::F32)?, goldens));
+    let reads_by_layer = can_offload || spec.kv_windows_or_states(layout).is_some() && spec.long_rope().is_none();
+    if reads_by_layer {
+        report.check(name, "a step beside a load", || {
+            beside_a_load(&mut load(slots)?, &mut cpu(Dtype::F32)?, goldens, |_, sequence, got| sequence.golden.check(0, got))
+        });
     }
-    if can_offload {
+    let offloading = |target: Target, dtype| {
         let holds = |blocks: &usize| KvOffload::new(*blocks as u32, layout.layers, 0).longest_blocks() >= longest;
-        let offloading = Target { paths: target.paths.offloading_kv(true), ..target };
         let blocks = [slots, (1..longest).find(holds).unwrap_or(longest)];
-        report.check(name, "KV offload", || streaming(&mut offloading.load(checkpoint, Dtype::F32, blocks)?, goldens));
+        Target { paths: target.paths.offloading_kv(true), ..target }.load(checkpoint, dtype, blocks)
+    };
+    if can_offload {
+        report.check(name, "KV offload", || streaming(&mut offloading(target, Dtype::F32)?, goldens));
     }
     let target = asked.checked(checkpoint, Dtype::Bf16, report);
     report.check(name, "golden logits in bf16", || {
         let engine = &mut target.load(checkpoint, Dtype::Bf16, [slots; 2])?;
         for golden in far_in_bf16(engine, goldens, checkpoint.config.experts.is_some())? {
-            let answer = |engine: &mut ModelEngine| answer_logits(engine, golden);
+            let answer = |engine: &mut ModelEngine| answer_logits(engine, golden, usize::MAX);
             answer_is_near(&answer(engine)?, &answer(&mut cpu(Dtype::Bf16)?)?, &answer(&mut cpu(Dtype::F32)?)?)?;
         }
         Ok(())
     });
+    // On a GPU, FlashAttention takes only bf16.
+    if target.paths.driver_of(target.device).is_none() {
+        return Ok(());
+    }
+    let load = || target.load(checkpoint, Dtype::Bf16, [slots; 2]);
+    if reads_by_layer {
+        report.check(name, "a step beside a load in bf16", || beside_a_load(&mut load()?, &mut load()?, goldens, is_as_on_source));
+    }
+    if can_offload {
+        report.check(name, "KV offload in bf16", || streams_alike(&mut offloading(target, Dtype::Bf16)?, &mut load()?, goldens));
+    }
+    start::check(checkpoint, target, report);
     Ok(())
 }
 
@@ -135,16 +156,50 @@ fn streaming(engine: &mut ModelEngine, goldens: &[Golden]) -> Outcome {
     let mut longest = 0;
     for sequence in &mut sequences(goldens, engine.layout()) {
         while !sequence.is_finished() {
-            step(engine, std::slice::from_mut(sequence), 16, Vec::new())?;
+            step(engine, std::slice::from_mut(sequence), STREAMED_CHUNK, Vec::new())?;
         }
         longest = longest.max(engine.layout().blocks(sequence.done));
     }
-    let report = engine.device_report().unwrap_or_default();
-    if report.streamed_bytes > 0 || longest <= report.blocks as usize { Ok(()) } else { Err("no block was streamed".into()) }
+    has_streamed(engine, longest)
 }
 
-/// Each layer of a prompt's history reaches the host as late as a node allows. Until then its pages hold NaNs.
-fn beside_a_load(engine: &mut ModelEngine, source: &mut ModelEngine, goldens: &[Golden]) -> Outcome {
+/// The longest answer, against that of a `resident` engine, whose device holds all of it.
+fn streams_alike(engine: &mut ModelEngine, resident: &mut ModelEngine, goldens: &[Golden]) -> Outcome {
+    let golden = goldens.iter().max_by_key(|golden| golden.prompt.len()).expect("the file has a line");
+    let error = median_error(&answer_logits(engine, golden, STREAMED_CHUNK)?, &answer_logits(resident, golden, STREAMED_CHUNK)?);
+    if error > TOLERANCE_SAME_DEVICE {
+        return Err(format!("the logits of an answer have a median relative error of {error} against resident KV").into());
+    }
+    let blocks = engine.layout().blocks(golden.prompt.len() + golden.output.len() - 1);
+    has_streamed(engine, blocks)
+}
+
+/// Fails if a sequence of so many blocks should have been streamed, and nothing was.
+fn has_streamed(engine: &mut ModelEngine, blocks: usize) -> Outcome {
+    let report = engine.device_report().unwrap_or_default();
+    if report.streamed_bytes > 0 || blocks <= report.blocks as usize { Ok(()) } else { Err("no block was streamed".into()) }
+}
+
+/// Compares the rest of a prompt with the same step on `source`. Of two tokens that nearly tie, either may be sampled.
+fn is_as_on_source(source: &mut ModelEngine, sequence: &Sequence, got: &RowOutput) -> Outcome {
+    let want = source.execute(StepInput::new(vec![sequence.row(usize::MAX)]), &mut |_| ControlFlow::Continue(()))?;
+    let [got, want] = [got, &want.rows[0]].map(|output| output.token.as_ref().map(|token| token.logprob));
+    match got.zip(want).is_some_and(|(got, want)| (got - want).abs() <= TOLERANCE_SAME_DEVICE * (1.0 + want.abs())) {
+        true => Ok(()),
+        false => {
+            Err(format!("after {} cached tokens: a log probability of {got:?}, and {want:?} without a load", sequence.done).into())
+        }
+    }
+}
+
+/// Each layer of a prompt's history reaches the host as late as a node allows. Until then its pages hold NaNs. `source` computes the
+/// history, and `judge` gets it with the output of the rest.
+fn beside_a_load(
+    engine: &mut ModelEngine,
+    source: &mut ModelEngine,
+    goldens: &[Golden],
+    judge: impl Fn(&mut ModelEngine, &Sequence, &RowOutput) -> Outcome,
+) -> Outcome {
     let (layout, slab, stored) = (engine.layout(), engine.slab().clone(), source.slab().clone());
     for mut sequence in sequences(goldens, layout) {
         let blocks = (sequence.golden.prompt.len() - 1) / usize::from(layout.block_tokens);
@@ -166,7 +221,7 @@ fn beside_a_load(engine: &mut ModelEngine, source: &mut ModelEngine, goldens: &[
             arrive(layer + ahead);
             ControlFlow::Continue(())
         })?;
-        sequence.golden.check(0, &output.rows[0])?;
+        judge(source, &sequence, &output.rows[0])?;
     }
     Ok(())
 }
@@ -186,12 +241,13 @@ fn far_in_bf16<'a>(engine: &mut ModelEngine, goldens: &'a [Golden], has_experts:
     }
 }
 
-/// The logits at each position of the golden answer.
-fn answer_logits(engine: &mut ModelEngine, golden: &Golden) -> Outcome<Vec<Vec<f32>>> {
+/// The logits at each position of the golden answer. A step has at most `chunk` tokens.
+fn answer_logits(engine: &mut ModelEngine, golden: &Golden, chunk: usize) -> Outcome<Vec<Vec<f32>>> {
     let (mut sequence, mut logits) = (sequences(std::slice::from_ref(golden), engine.layout()).remove(0), Vec::new());
     while !sequence.is_finished() {
-        let row = sequence.row(usize::MAX);
-        logits.push(engine.logits_of(&[Row::new(&row, true)], &mut |_| ())?);
+        let row = sequence.row(chunk);
+        let own = engine.logits_of(&[Row::new(&row, true)], &mut |_| ())?;
+        logits.extend(row.sample.is_some().then_some(own));
         sequence.done = row.end() as usize;
     }
     Ok(logits)
@@ -200,16 +256,18 @@ fn answer_logits(engine: &mut ModelEngine, golden: &Golden) -> Outcome<Vec<Vec<f
 /// Another expert changes the logits of a few positions, and a fault those of most. With sparse attention, rounding also changes which
 /// entries are read at every position, so the CPU backend's error in bf16 widens the tolerance.
 fn answer_is_near(device: &[Vec<f32>], cpu: &[Vec<f32>], exact: &[Vec<f32>]) -> Outcome {
-    let median_error = |answer: &[Vec<f32>]| {
-        let mut errors: Vec<f32> = answer.iter().zip(exact).map(|(got, want)| relative_error(got, want)).collect();
-        errors.sort_by(f32::total_cmp);
-        if errors.iter().all(|error| error.is_finite()) { errors[errors.len() / 2] } else { f32::INFINITY }
-    };
-    let (error, cpu_error) = (median_error(device), median_error(cpu));
+    let (error, cpu_error) = (median_error(device, exact), median_error(cpu, exact));
     match error.is_finite() && error <= TOLERANCE_BF16.max(2.0 * cpu_error) {
         true => Ok(()),
         false => Err(format!("the logits of an answer have a median relative error of {error}, and {cpu_error} on the CPU").into()),
     }
+}
+
+/// Over the positions of an answer. Infinite if any error is not finite.
+fn median_error(answer: &[Vec<f32>], exact: &[Vec<f32>]) -> f32 {
+    let mut errors: Vec<f32> = answer.iter().zip(exact).map(|(got, want)| relative_error(got, want)).collect();
+    errors.sort_by(f32::total_cmp);
+    if errors.iter().all(|error| error.is_finite()) { errors[errors.len() / 2] } else { f32::INFINITY }
 }
 
 /// Their blocks are not in the order of positions.

@@ -18,7 +18,7 @@ use millrace_types::sampling::mix;
 use serde_json::json;
 use tch::{Cuda, Device, Kind, Tensor};
 
-use super::{Outcome, Report, Target};
+use super::{Outcome, Report, Target, start};
 use crate::bench::{add_agent_options, greedy_row};
 use crate::engine::{BackendChoice, Source};
 use crate::{Dtype, ModelEngine, pool_size};
@@ -70,6 +70,9 @@ pub(super) fn measure(
     let (flops, bytes) = (matmul_flops(target.device), copied_bytes(target.device));
     println!("bf16 matmul {:.0} TFLOP/s, copy {:.2} TB/s", flops / 1e12, bytes / 1e12);
     millrace_c10d::memory::release_cached(target.device)?;
+    if let Some(checkpoint) = own {
+        start::time_measurement(checkpoint, (ordinal, target), report)?;
+    }
     let free_bytes = millrace_kernels::cuda::device_memory(ordinal)?.0;
     let (name, spec, mut engine) = load(target, own, layers.map(usize::from), free_bytes)?;
     let (layout, weight_bytes) = (engine.layout(), engine.weight_bytes());
@@ -109,7 +112,9 @@ pub(super) fn measure(
     drop(engine);
     millrace_c10d::memory::release_cached(target.device)?;
     let offloading = Target { paths: target.paths.offloading_kv(true), ..target };
-    streamed(&mut load(offloading, own, layers.map(usize::from), free_bytes)?.2, spec.max_positions, report)
+    let (_, spec, mut engine) = load(offloading, own, layers.map(usize::from), free_bytes)?;
+    start::time_warm_up(&mut engine, &spec, (ordinal, offloading), report)?;
+    streamed(&mut engine, spec.max_positions, report)
 }
 
 fn with_options(engine: &mut ModelEngine, positions: usize, report: &mut Report) -> Outcome {

@@ -4,7 +4,7 @@
 //! An illegal address ends all use of the device. Trying one path at a time tells which one caused it.
 //!
 //! Steps of the node's largest size take longer and need the memory of its real paths. So they run once, on the paths that have passed.
-//! Only if they fail is each path tried on them.
+//! Only if they fail is each path tried on them. A failure that no path then repeats is kept, because that is how a race looks.
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::Layer;
@@ -12,7 +12,7 @@ use millrace_kernels::cuda::GpuError;
 
 use super::steps::Trial;
 use super::{Loaded, Probe, VOCAB};
-use crate::cuda::{LargeSteps, Reference};
+use crate::cuda::{LargeSteps, Reference, check_copies};
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::forward::Forward;
 use crate::pool_size::StepLimits;
@@ -26,11 +26,13 @@ pub(super) struct Verdict {
     pub(super) used: Vec<String>,
     /// The name of each other, and its fault.
     pub(super) failed: Vec<(String, String)>,
+    /// See [`super::Probed::unrepeated`].
+    pub(super) unrepeated: Option<String>,
 }
 
 impl Verdict {
     pub(super) fn unchecked(paths: FastPaths) -> Self {
-        Self { paths, used: Vec::new(), failed: Vec::new() }
+        Self { paths, used: Vec::new(), failed: Vec::new(), unrepeated: None }
     }
 }
 
@@ -45,7 +47,11 @@ impl Probe<'_> {
             |paths| self.load_to_check(&excerpt, paths),
             |loaded, paths| {
                 reference.check(loaded.decoder.parts())?;
-                trial.check(loaded, paths)
+                trial.check(loaded, paths)?;
+                if paths == plain.with(FastPath::Kernels) {
+                    check_copies(self.spec, self.whole_layout(), self.settings, paths)?;
+                }
+                Ok(())
             },
         )?;
         if verdict.used.is_empty() {
@@ -81,7 +87,10 @@ impl Probe<'_> {
                 error.summary()
             )));
         }
-        self.each_path(paths, |paths| load(self, excerpt, paths), check).map(Some)
+        tracing::warn!(error = error.summary(), "a large step failed its check; trying each fast path on it");
+        let mut verdict = self.each_path(paths, |paths| load(self, excerpt, paths), check)?;
+        verdict.unrepeated = verdict.failed.is_empty().then(|| error.summary());
+        Ok(Some(verdict))
     }
 
     /// Checks each path of `asked` that the excerpt takes, beside those that have passed before it.

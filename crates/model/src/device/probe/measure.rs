@@ -1,6 +1,8 @@
-//! Measures what the largest steps take of a GPU besides weights and KV pool, as LibTorch's allocator counts it.
+//! Measures what the largest steps take of a GPU besides weights and KV pool, as LibTorch's allocator counts it. The mock driver runs
+//! the same steps, and has nothing to count.
 
 use millrace_c10d::memory::{release_cached, reserved_peak};
+use tch::Device;
 
 use super::{Gpu, Probe};
 use crate::ModelError;
@@ -13,13 +15,7 @@ const LOGIT_ROWS_MIN: usize = 64;
 
 impl Probe<'_> {
     /// Sets the bytes of a step in `gpu`.
-    pub(super) fn measure(
-        &self,
-        ordinal: usize,
-        paths: FastPaths,
-        mut limits: StepLimits,
-        gpu: &mut Gpu,
-    ) -> Result<(), ModelError> {
+    pub(super) fn measure(&self, paths: FastPaths, mut limits: StepLimits, gpu: &mut Gpu) -> Result<(), ModelError> {
         // Only the leader has the LM head.
         let excerpt = self.spec.excerpt(if self.spec.placement.rank.is_leader() { usize::MAX } else { super::VOCAB });
         let (layout, blocks_max) = (self.layout(&excerpt), gpu.total_bytes as usize / self.layout(self.spec).block_bytes());
@@ -33,7 +29,10 @@ impl Probe<'_> {
         release_cached(self.settings.device)?;
         let mut run = |steps: Vec<Vec<_>>| -> Result<u64, ModelError> {
             steps.iter().try_for_each(|rows| loaded.step(rows, false).map(drop))?;
-            Ok(reserved_peak(ordinal)?)
+            match self.settings.device {
+                Device::Cuda(ordinal) => Ok(reserved_peak(ordinal)?),
+                _ => Ok(0),
+            }
         };
         let short = run(worst.short(context))?;
         // A context that does not fit beside the excerpt is longer than the pool will be. Half of it shows the cost of a token too.

@@ -11,7 +11,7 @@ use millrace_types::ids::TokenId;
 use millrace_types::layout::KvLayout;
 use millrace_types::sampling::{Sampling, mix};
 
-use super::{Loaded, Probe};
+use super::{Loaded, Probe, sampling};
 use crate::backend::GraphMode;
 use crate::bench::greedy_row;
 use crate::fast_paths::{FastPath, FastPaths};
@@ -105,10 +105,10 @@ impl<'a> Trial<'a> {
         if let Some(fault) = loaded.decoder.graph_fault() {
             return Err(ModelError::other(fault.to_owned()));
         }
-        match self.samples_alike(loaded)? {
-            true => Ok(()),
-            false => Err(ModelError::other("sampled tokens differ from the CPU sampler's".into())),
+        if !self.samples_alike(loaded)? {
+            return Err(ModelError::other("sampled tokens differ from the CPU sampler's".into()));
         }
+        sampling::check_options(loaded, &self.steps[0].1[1..], self.excerpt.vocab_size)
     }
 
     /// Each output comes after the index of its step in `logits`.

@@ -31,6 +31,8 @@ const DECODE_POSITIONS: usize = 48;
 const DECODE_BYTES_MAX: usize = 1 << 30;
 /// Cached tokens before a prompt's chunk.
 const PREFIX_TOKENS: usize = 37;
+/// New tokens on a long history, as in an agent's turn. Kernels split contexts differently above 512.
+const TURN_TOKENS: usize = 700;
 /// A mixed step has so many short prompts.
 const SHORT_PROMPTS: usize = 12;
 
@@ -73,7 +75,10 @@ impl LargeSteps {
         let decode = |count| Step::packed(format!("decode of {count} sequences"), decodes(count));
         let batches = BTreeSet::from([MIDDLE_SEQUENCES, ROWS_MAX, sequences].map(|count| count.min(sequences)));
         let mixed = Step::packed("a large mixed step".into(), mixed);
-        self.token_counts().into_iter().map(prompt).chain([mixed]).chain(batches.into_iter().map(decode)).flatten().collect()
+        let end = positions.min(LONG_POSITIONS);
+        let history = end.saturating_sub(TURN_TOKENS.min(tokens));
+        let turn = Step::packed(format!("a prompt on {history} cached tokens"), (history > 0).then_some(history..end));
+        self.token_counts().into_iter().map(prompt).chain([mixed, turn]).chain(batches.into_iter().map(decode)).flatten().collect()
     }
 
     fn token_counts(self) -> BTreeSet<usize> {
