@@ -285,7 +285,7 @@ impl Case<'_> {
             if end <= self.planned {
                 continue;
             }
-            if holding.is_lost && !planted_tier(TierBug::LostNodePassedOver) {
+            if holding.is_lost {
                 claims.push(Claim::new(Evidence::LostHolder, self.planned..end, Reason::on(Cause::NodeLost, holding.node)));
                 continue;
             }
