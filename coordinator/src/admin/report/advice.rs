@@ -5,7 +5,7 @@ use millrace_control::history::{Action, ChangeCount, Fault, Part, Place, Remedy,
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::journal::cache::miss::{Name, part_name};
+use crate::journal::cache::miss::{Name, part_name, place_of_change};
 
 const MONTH_MS: f64 = 30.0 * 24.0 * 3_600_000.0;
 const HOUR_US: f64 = 3.6e9;
@@ -162,9 +162,9 @@ fn change_sentence(change: &ChangeCount) -> String {
             format!("Have the chat template keep earlier turns as they were, with their reasoning. It rewrote {requests} prompts.")
         }
         part => format!(
-            "Move what changes in {}, such as a time or an id, to the end of the prompt. It comes after the first {same_tokens} tokens, \
-             in {requests} requests.",
-            part_name(part)
+            "Move what changes in {}, such as a time or an id, to the end of the prompt. It comes {}, in {requests} requests.",
+            part_name(part),
+            place_of_change(*same_tokens)
         ),
     }
 }

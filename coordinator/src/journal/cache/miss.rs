@@ -117,8 +117,13 @@ fn change_sentence(miss: &Explanation, change: Change, count: &str) -> String {
     } else {
         format!("{} changed", part_name(change.part))
     };
-    let (same, would_hit) = (change.same_tokens, would_hit_tokens(miss));
-    format!("{count} missed because {what}, after the first {same} tokens. Without that, {would_hit} tokens would hit.")
+    let (place, would_hit) = (place_of_change(change.same_tokens), would_hit_tokens(miss));
+    format!("{count} missed because {what}, {place}. Without that, {would_hit} tokens would hit.")
+}
+
+/// Where a prompt leaves an earlier one, with which it shares `same_tokens`.
+pub(crate) fn place_of_change(same_tokens: u32) -> String {
+    if same_tokens == 0 { "at the start of the prompt".into() } else { format!("after the first {same_tokens} tokens") }
 }
 
 pub(crate) fn part_name(part: Part) -> String {

@@ -155,8 +155,10 @@ impl History {
         let is_recent = start.at_ms.saturating_sub(summary.at_ms) < INDEX_LAG_MS;
         let keeper = missed.survey.holdings.iter().find(|holding| holding.node == node && !holding.is_lost);
         match keeper {
-            None if planted_tier(TierBug::LostNodePassedOver) => Fate::Inferred(Reason::on(Cause::PassedOver, node)),
             None => Fate::Inferred(Reason::on(Cause::NodeLost, node)),
+            Some(keeper) if keeper.epoch != epoch && planted_tier(TierBug::LostNodePassedOver) => {
+                Fate::Inferred(Reason::on(Cause::PassedOver, node))
+            }
             Some(keeper) if keeper.epoch != epoch => self.fate_after_restart(missed, keeper, epoch),
             Some(keeper) if keeper.disk == TierState::Down => {
                 Fate::Inferred(Reason { place: Some(Place::Disk), ..Reason::on(Cause::StorageDown, node) })
