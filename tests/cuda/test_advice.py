@@ -1,4 +1,4 @@
-"""What `millctl serve` and `doctor` tell the user of a GPU: a cut context, slow streaming and a model that needs more GPUs."""
+"""What `serve` and `doctor` tell a GPU's user: a cut context, slow streaming and a model that needs more GPUs."""
 
 from __future__ import annotations
 
