@@ -12,6 +12,9 @@ use super::{History, Summary, Survey};
 const OPENING_TOKENS_MAX: u32 = 32;
 /// In a prompt of another conversation, shared text after a further difference counts only if it is this many times as long.
 const LATER_TEXT_FACTOR: u32 = 4;
+/// After a prefill during the pause, a hit goes beyond the change. Less shared text than this is then a question that repeats earlier
+/// words, and more is the rest of a history whose prefill gave way.
+const AFTER_HIT_TOKENS_MIN: u32 = 256;
 
 /// The first thing in which two requests differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +113,8 @@ impl History {
             }
             if prompt.is_edit_of(turn, change.part) {
                 let shared = self.shared_text(prompt, seen.max(cached)).ranges;
-                if tokens_after(&shared, prefix_end) >= OPENING_TOKENS_MAX {
+                let needed_tokens = if cached > change.same_tokens { AFTER_HIT_TOKENS_MIN } else { OPENING_TOKENS_MAX };
+                if tokens_after(&shared, prefix_end) >= needed_tokens {
                     comparison.shared = shared;
                     comparison.change = Some(change);
                 } else if self.marks.peek(&turn.end).is_some_and(|mark| mark.clock <= self.copied_through) {
