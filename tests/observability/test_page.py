@@ -191,8 +191,10 @@ class Page(unittest.TestCase):
             page.screenshot(path=f"{SCREENSHOTS}/{name}.png", full_page=True)
         too_wide = "(all) => all.filter((one) => one.scrollWidth > one.clientWidth).map((one) => one.className)"
         self.assertEqual(page.locator("html, .card, .scroll, .node").evaluate_all(too_wide), [])
-        self.assertLess(page.locator(".node.down .state").bounding_box()["height"], 20)
-        self.assertGreater(page.locator(".axis").first.bounding_box()["width"], 250)
+        # Each poll replaces these elements, so one call finds and measures them.
+        box = "(selector) => document.querySelector(selector).getBoundingClientRect().toJSON()"
+        self.assertLess(page.evaluate(box, ".node.down .state")["height"], 20)
+        self.assertGreater(page.evaluate(box, ".axis")["width"], 250)
 
     def test_fifty_pods_fit_and_problems_come_first(self):
         page = self.open(1440, 900)
