@@ -262,6 +262,13 @@ impl Node {
         let unknown = self.asking.keys().find(|attempt| !self.batch.knows(**attempt));
         assert!(unknown.is_none(), "nobody will answer whoever asks for slots for {unknown:?}");
         assert!(self.splitting.keys().all(|attempt| self.gateways.contains_key(attempt)), "a ticket without a gateway");
+        assert!(self.negotiation.waiting.keys().all(|attempt| self.knows(*attempt)), "an unknown prompt waits for a dial");
+    }
+
+    /// Whether an attempt is on this node. One that waits for a link to its decode node is not in the scheduler yet.
+    #[must_use]
+    pub fn knows(&self, attempt: AttemptId) -> bool {
+        self.gateways.contains_key(&attempt) || self.batch.knows(attempt)
     }
 
     /// The sequences and the pool.

@@ -93,7 +93,7 @@ impl Drive {
             self.compute.collect();
             if self.now() >= status_due {
                 status_due = self.now().after(STATUS_INTERVAL_US);
-                self.observer.sweep(self.node.batch());
+                self.observer.sweep(&self.node);
                 self.report_adapters();
                 self.report_group();
                 self.report_stall();

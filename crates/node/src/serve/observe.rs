@@ -7,11 +7,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::batch::Batch;
 use millrace_core::engine::StepInput;
 use millrace_core::ids::AttemptId;
 use millrace_core::message::{FailKind, Finish, Frame, HandoverStats, Message, ModelIdentity, ShortLoad, Ticket, TokenOut};
-use millrace_core::node::{NodeInput, NodeOutput, Note};
+use millrace_core::node::{Node, NodeInput, NodeOutput, Note};
 use millrace_core::speculate::SpeculationStats;
 
 use super::metrics::Metrics;
@@ -24,7 +23,7 @@ pub(super) struct Observer {
     pub(super) metrics: Arc<Metrics>,
     page_bytes: u64,
     block_tokens: u64,
-    /// The attempts that the scheduler knows, and those that it has forgotten since the last [`Self::sweep`].
+    /// The attempts that the node knows, and those that it has forgotten since the last [`Self::sweep`].
     attempts: HashMap<AttemptId, Attempt>,
     /// When each cache load began.
     loads: BTreeMap<AttemptId, Instant>,
@@ -117,13 +116,14 @@ impl Observer {
         loading.into_iter().for_each(|id| _ = self.loads.entry(id).or_insert_with(Instant::now));
     }
 
-    /// Forgets the attempts that have left the scheduler. What was still open was cancelled.
-    pub(super) fn sweep(&mut self, batch: &Batch) {
+    /// Forgets the attempts that have left the node. What was still open was cancelled.
+    pub(super) fn sweep(&mut self, node: &Node) {
+        let batch = node.batch();
         self.log_speculation(batch.speculation_stats());
         let stats = batch.stats();
         self.metrics.set_running(stats.running + stats.receiving);
         self.attempts.retain(|id, attempt| {
-            let known = batch.knows(*id);
+            let known = node.knows(*id);
             if !known {
                 attempt.abort(|span| span.set("millrace.cancelled", true));
             }
