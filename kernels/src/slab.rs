@@ -103,8 +103,8 @@ pub struct KvSlab {
     table: Arc<PageTable>,
     /// Of each slot how often one of its cells was borrowed for writing.
     writes: Arc<[AtomicU64]>,
-    /// Slots that share one of those counts: more than one in a view made by [`KvSlab::halved`].
-    slots_per_count: usize,
+    /// How often this view was [halved](KvSlab::halved). The halves of a slot share its counts.
+    halvings: u32,
     cell_bytes: usize,
     layers: usize,
 }
@@ -141,7 +141,7 @@ impl KvSlab {
             .map_err(|error| SlabError::NoMemory { bytes: cell_bytes * table.pages(), error: error.to_string() })?;
 
         let writes = (0..table.cells() / layers).map(|_| AtomicU64::new(0)).collect();
-        Ok(Arc::new(Self { pages, table: Arc::new(table), writes, slots_per_count: 1, cell_bytes, layers }))
+        Ok(Arc::new(Self { pages, table: Arc::new(table), writes, halvings: 0, cell_bytes, layers }))
     }
 
     /// The same cells and locks as twice the slots of half the layers: slot `s` is slots `2 s` and `2 s + 1` there.
@@ -152,8 +152,8 @@ impl KvSlab {
     pub fn halved(&self) -> Arc<Self> {
         assert!(self.layers.is_multiple_of(2), "{} layers have no halves", self.layers);
         let (pages, table, writes) = (self.pages.clone(), self.table.clone(), self.writes.clone());
-        let (slots_per_count, layers) = (2 * self.slots_per_count, self.layers / 2);
-        Arc::new(Self { pages, table, writes, slots_per_count, cell_bytes: self.cell_bytes, layers })
+        let (halvings, layers) = (self.halvings + 1, self.layers / 2);
+        Arc::new(Self { pages, table, writes, halvings, cell_bytes: self.cell_bytes, layers })
     }
 
     /// Takes all of its memory now, so that nobody who writes a cell later waits for a page.
@@ -244,8 +244,9 @@ impl KvSlab {
     /// # Panics
     /// When `slot` is out of range.
     #[must_use]
+    #[inline]
     pub fn remaps(&self, slot: usize) -> u64 {
-        self.table.remaps(self.index(slot, 0))
+        self.table.remaps(slot >> self.halvings)
     }
 
     /// Which page each cell has, where the cell of `(slot, layer)` is `slot * layers + layer`.
@@ -276,7 +277,7 @@ impl KvSlab {
     /// When a slot or `layer` is out of range.
     pub fn move_cell(&self, from: usize, to: usize, layer: usize) {
         if self.table.transfer(self.index(from, layer), self.index(to, layer)) {
-            self.writes[to / self.slots_per_count].fetch_add(1, Ordering::Release);
+            self.writes[to >> self.halvings].fetch_add(1, Ordering::Release);
         } else {
             self.write(to, layer).copy_from_slice(&self.read(from, layer));
         }
@@ -287,7 +288,7 @@ impl KvSlab {
     /// # Panics
     /// When `slot` is out of range.
     pub fn invalidate(&self, slot: usize) {
-        self.writes[slot / self.slots_per_count].fetch_add(1, Ordering::SeqCst);
+        self.writes[slot >> self.halvings].fetch_add(1, Ordering::SeqCst);
     }
 
     /// Borrows a cell for reading. Waits only for a writer that holds it, never for one that waits, so one thread may hold
@@ -305,7 +306,7 @@ impl KvSlab {
     /// When `slot` or `layer` is out of range.
     pub fn write(&self, slot: usize, layer: usize) -> CellMut<'_> {
         let guard = self.pages.write(self.page_to_write(slot, layer));
-        self.writes[slot / self.slots_per_count].fetch_add(1, Ordering::Release);
+        self.writes[slot >> self.halvings].fetch_add(1, Ordering::Release);
         guard
     }
 
@@ -343,8 +344,9 @@ impl KvSlab {
     /// # Panics
     /// When `slot` is out of range.
     #[must_use]
+    #[inline]
     pub fn writes(&self, slot: usize) -> u64 {
-        self.writes[slot / self.slots_per_count].load(Ordering::Acquire)
+        self.writes[slot >> self.halvings].load(Ordering::Acquire)
     }
 
     /// Where a cell stands, whoever holds it.

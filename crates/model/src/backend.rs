@@ -24,7 +24,7 @@ pub(crate) use self::collective::Collective;
 use self::exchange::{GraphOffer, GraphSize};
 pub(crate) use self::graph_mode::GraphMode;
 pub(crate) use self::launcher::{Launcher, Tokens};
-pub(crate) use self::row::{Row, Sample};
+pub(crate) use self::row::{Row, Sample, begins_with};
 pub(crate) use self::shape::{CacheId, attention_shape, element, host_element};
 pub(crate) use self::tail::Tail;
 pub(crate) use self::tensor_ops::{TensorOps, sinkhorn};

@@ -39,7 +39,8 @@ fn check_row(row: &Row, layout: &KvLayout, limits: Limits) -> Result<(), String>
     if row.table.len() < needed {
         return Err(format!("a table of {} blocks, {needed} needed", row.table.len()));
     }
-    match row.table[..needed].iter().find(|slot| slot.0 as usize >= limits.slots) {
+    // Unlike a search, the maximum is vectorised.
+    match row.table[..needed].iter().map(|slot| slot.0).max().filter(|slot| *slot as usize >= limits.slots) {
         Some(slot) => Err(format!("slot {slot} is not below {}", limits.slots)),
         None => Ok(()),
     }

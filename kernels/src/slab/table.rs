@@ -73,8 +73,9 @@ impl PageTable {
         }
     }
 
-    pub(super) fn remaps(&self, cell: usize) -> u64 {
-        self.remaps[cell / self.layers].load(Ordering::Acquire)
+    #[inline]
+    pub(super) fn remaps(&self, slot: usize) -> u64 {
+        self.remaps[slot].load(Ordering::Acquire)
     }
 
     /// Gives a cell the page that it has in another table.

@@ -102,6 +102,11 @@ impl<'a> Row<'a> {
     }
 }
 
+/// As `starts_with`, for block tables. It has no early exit, so that the comparison is vectorised.
+pub(crate) fn begins_with(table: &[Slot], start: &[Slot]) -> bool {
+    table.len() >= start.len() && table.iter().zip(start).fold(0, |bits, (own, other)| bits | (own.0 ^ other.0)) == 0
+}
+
 #[cfg(test)]
 impl<'a> Row<'a> {
     /// A row that does not sample.

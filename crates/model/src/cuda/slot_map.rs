@@ -66,6 +66,8 @@ pub(super) struct SlotMap {
     /// A ring of those slots. Its last entry is no slot: it follows the newest and precedes the oldest.
     links: Vec<Link>,
     step: u64,
+    /// The steps since then that have held the same blocks.
+    repeats: u64,
     /// Slots that this step holds.
     held: usize,
 }
@@ -78,7 +80,7 @@ impl SlotMap {
     /// With only some of its `capacity` slots in use.
     pub(super) fn with_active(active: Range<usize>, capacity: usize, host_slots: usize) -> Self {
         let links = vec![Link { host: None, older: capacity as u32, newer: capacity as u32 }; capacity + 1];
-        let mut map = Self { blocks: vec![Block::default(); host_slots], active: 0..0, links, step: 1, held: 0 };
+        let mut map = Self { blocks: vec![Block::default(); host_slots], active: 0..0, links, step: 1, repeats: 0, held: 0 };
         map.resize(active);
         map
     }
@@ -119,12 +121,33 @@ impl SlotMap {
         let last_steps =
             std::iter::successors(newer(&self.capacity()), newer).map(|slot| Some(self.blocks[self.host_of(slot)?].step));
         let unclaimed = last_steps.filter(|step| *step != Some(self.step));
-        unclaimed.take(most).take_while(|step| step.is_none_or(|step| step + RECENT_STEPS <= self.step)).count()
+        unclaimed.take(most).take_while(|step| step.is_none_or(|step| step + RECENT_STEPS <= self.step + self.repeats)).count()
     }
 
     /// The blocks of the last step may be evicted again.
     pub(super) fn begin_step(&mut self) {
-        (self.step, self.held) = (self.step + 1, 0);
+        let last = self.step + std::mem::take(&mut self.repeats);
+        // The held blocks are the newest.
+        let mut slot = self.links[self.capacity()].older as usize;
+        while last > self.step
+            && let Some(host) = self.host_of(slot).filter(|host| self.blocks[*host].step == self.step)
+        {
+            self.blocks[host].step = last;
+            slot = self.links[slot].older as usize;
+        }
+        (self.step, self.held) = (last + 1, 0);
+    }
+
+    /// Begins a step that holds the blocks of the last one. O(1).
+    pub(super) fn repeat_step(&mut self) {
+        self.repeats += 1;
+    }
+
+    /// Has a sequence's new block evicted just before its `previous` one. The device has both.
+    pub(super) fn append(&mut self, host: usize, previous: usize) {
+        let Some((slot, newer)) = self.slot_of(host).zip(self.slot_of(previous)).filter(|_| host != previous) else { return };
+        self.unlink(slot);
+        self.link_after(self.links[newer].older as usize, slot);
     }
 
     /// Gives each block a slot until the next step, and says which slots changed. A block's first mention in a step decides whether it is
@@ -284,6 +307,41 @@ mod tests {
         assert_eq!((map.idle(9), step(&mut map, &[1, 7], true)), (2, Ok(vec![(1, Fill::HostHit), (7, Fill::Arrival)])));
         (0..RECENT_STEPS).for_each(|_| drop(step(&mut map, &[7], true)));
         assert_eq!((map.idle(9), map.slot_of(2)), (3, Some(3)));
+    }
+
+    #[test]
+    fn a_repeated_step_leaves_the_order_and_the_ages_of_one_that_holds_its_blocks_again() {
+        let state_after = |steps: usize, repeats: bool| {
+            let mut map = SlotMap::new(40, 99);
+            step(&mut map, &[90, 91], false).unwrap();
+            let mut tables = [vec![0, 1], vec![0, 40]];
+            step(&mut map, &tables.concat(), false).unwrap();
+            for turn in 0..steps {
+                let table = &mut tables[turn % 2];
+                let previous = table[table.len() - 1];
+                table.push(previous + 1);
+                map.place(std::iter::once(Need { host: previous + 1, read: false }), |_| 0).unwrap();
+                if repeats {
+                    map.append(previous + 1, previous);
+                    map.repeat_step();
+                } else {
+                    map.begin_step();
+                    map.hold(tables.concat().into_iter());
+                }
+            }
+            let during = (map.held(), map.idle(usize::MAX));
+            map.begin_step();
+            let after = map.idle(usize::MAX);
+            let evicted = Vec::from_iter((0..40).map(|_| {
+                let oldest = map.host_of(map.links[map.capacity()].newer as usize);
+                map.take_oldest(98);
+                oldest
+            }));
+            (during, after, evicted)
+        };
+        for steps in [1, 14, 15, 16, 30] {
+            assert_eq!(state_after(steps, true), state_after(steps, false), "{steps} steps");
+        }
     }
 
     /// Blocks are numbers. Others write to the host, steps read and write on the device, and a list is the reference for the LRU order.

@@ -183,7 +183,7 @@ impl SplitHead {
         let mut pass = Pass::new(PASS, rows, &[], &self.layout);
         pass.round = round;
         pass.graph = self.own.decoder.decide_graph(rows);
-        pass.changed = pass.blocks().filter(|slot| self.has_changed(*slot)).collect();
+        pass.changed = pass.tables().flatten().copied().filter(|slot| self.has_changed(*slot)).collect();
         let _locks = ledger::lock(&self.slab, &pass.spans(&self.layout));
         self.ledger.open(PASS, Vec::new(), Vec::new());
         // Sources are in the order of ranks. Rank 0 is through before it waits, and those after the head's do nothing.

@@ -349,9 +349,14 @@ impl Leader {
 
     /// Adds to a pass what has happened to its blocks since the ranks last used them.
     fn add_changes(&mut self, pass: &mut Pass) {
-        pass.remapped = pass.blocks().filter_map(|slot| self.remapped(slot)).collect();
-        let changed: Vec<Slot> = pass.blocks().filter(|slot| self.refresh(*slot)).collect();
-        pass.changed.extend(changed);
+        let (slab, writes, remaps) = (&*self.slab, &self.seen_writes[..], &self.seen_remaps[..]);
+        let is_seen = |slot: usize| writes[slot] == slab.writes(slot) && remaps[slot] == slab.remaps(slot);
+        let mut unseen = Vec::new();
+        for table in pass.tables() {
+            unseen.extend(table.iter().copied().filter(|slot| !is_seen(slot.0 as usize)));
+        }
+        pass.remapped = unseen.iter().filter_map(|slot| self.remapped(*slot)).collect();
+        pass.changed.extend(unseen.into_iter().filter(|slot| self.refresh(*slot)));
         pass.discarded = std::mem::take(&mut self.discarded);
     }
 

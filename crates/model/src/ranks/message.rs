@@ -234,8 +234,8 @@ impl Pass {
     }
 
     /// Every block that it reads, writes or prefetches.
-    pub(super) fn blocks(&self) -> impl Iterator<Item = Slot> {
-        self.rows.iter().map(|row| &row.table).chain(&self.prefetches).flat_map(|table| &table.slots).copied()
+    pub(super) fn tables(&self) -> impl Iterator<Item = &[Slot]> {
+        self.rows.iter().map(|row| &row.table).chain(&self.prefetches).map(|table| &table.slots[..])
     }
 
     /// The tables of its rows and prefetches. All else needs them whole.

@@ -7,6 +7,8 @@ use std::collections::HashMap;
 use millrace_types::ids::{AttemptId, Slot};
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::backend::begins_with;
+
 /// A table is dropped after so many passes without its sequence. Batches that take turns in a pipeline come back sooner.
 const IDLE_PASSES_MAX: u64 = 64;
 
@@ -44,7 +46,7 @@ impl KnownTables {
         self.begin_pass();
         for table in tables {
             let last = self.last_of(table.attempt);
-            let known = if table.slots.starts_with(last) {
+            let known = if begins_with(&table.slots, last) {
                 last.len()
             } else {
                 last.iter().zip(&table.slots).take_while(|(old, new)| old == new).count()

@@ -23,7 +23,7 @@ impl Pool {
         uploads: Uploads,
     ) -> Result<(Vec<Row<'a>>, Vec<Landing>), ModelError> {
         self.choose_streamed(rows, uploads)?;
-        let mut known = self.take_prepared(rows);
+        let mut known = self.take_prepared(rows, prefetches);
         let mut claimed = [self.claim_blocks(rows, &known), self.claim_windows(rows)];
         if self.rebalance(&claimed, prefetches)? {
             (self.prepared, known) = (None, vec![Vec::new(); rows.len()]);
