@@ -5,7 +5,8 @@
 // With `graphs`, that is attention in the padded steps of CUDA graphs. faults.h has subtler ones. With `illegal-KERNEL`, that kernel
 // touches an illegal address, and every later call fails. With `illegal-history`, that is a gather of over 3,000 tokens.
 // A test in the same process writes its fault to FAULT_FILE instead.
-// `late-uploads` is no fault: uploads by layer run only when somebody waits for them.
+// `late-uploads` is no fault: uploads by layer run only when somebody waits for them. With `late-prefetches`, prefetches do.
+// `prefetches-land` runs those that still wait just before the next attention kernel. It may be followed by a `no-wait-for-N`.
 //
 // MOCK_DRIVER_STREAMS times all side streams. With `late`, their work runs when somebody waits for it or has polled it often. With a
 // seed, some of it runs earlier, at random. The default stream still runs at once, as LibTorch's CPU operators do, so a side stream
@@ -87,8 +88,21 @@ static const char *const timing = getenv("MOCK_DRIVER_STREAMS");
 static const unsigned POLLS_MAX = 16;
 // A `Gpu` loads its kernels, and then makes its streams.
 static int next_role;
+static const int PREFETCHES = 1;
 // The points of the default stream after its last kernel or copy, and after the last that the host has waited for.
 static size_t computed, synchronized;
+
+static std::string contents(const char *path) {
+    std::ifstream file(path);
+    return {std::istreambuf_iterator<char>(file), {}};
+}
+static std::string planted() {
+#ifdef FAULT_FILE
+    return contents(FAULT_FILE);
+#else
+    return getenv("MOCK_DRIVER_FAULT") ? getenv("MOCK_DRIVER_FAULT") : "";
+#endif
+}
 
 static Event end_of(Stream *stream) {
     stream = stream ? stream : &streams[0];
@@ -112,24 +126,13 @@ static void synchronize(Event at) {
 }
 static void submit(Stream *stream, std::function<void()> work) {
     advance();
+    if (stream && stream->role == PREFETCHES && planted() == "late-prefetches") stream->is_deferred = true;
     end_of(stream).stream->work.push_back(work);
     if (!deferred && !end_of(stream).stream->is_deferred) end_of(stream).wait();
 }
 // The default stream comes last, so that a side stream that should have waited for it is found out.
 static void run_all() {
     for (size_t index = streams.size(); index-- > 0;) synchronize(end_of(&streams[index]));
-}
-
-static std::string contents(const char *path) {
-    std::ifstream file(path);
-    return {std::istreambuf_iterator<char>(file), {}};
-}
-static std::string planted() {
-#ifdef FAULT_FILE
-    return contents(FAULT_FILE);
-#else
-    return getenv("MOCK_DRIVER_FAULT") ? getenv("MOCK_DRIVER_FAULT") : "";
-#endif
 }
 
 extern "C" {
@@ -159,7 +162,7 @@ Result cuStreamDestroy_v2(Stream *stream) { return timing ? end_of(stream).wait(
 Result cuStreamSynchronize(Stream *stream) { return synchronize(end_of(stream)), chosen(); }
 Result cuStreamWaitEvent(Stream *stream, Event *event, unsigned) {
     std::string fault = planted();
-    if (fault == "no-wait-for-" + std::to_string(event->stream->role)) return chosen();
+    if (fault.find("no-wait-for-" + std::to_string(event->stream->role)) != fault.npos) return chosen();
     if (stream && fault == "no-wait-by-" + std::to_string(stream->role)) return chosen();
     if (stream && event->stream == &streams[0]) stream->joined = std::max(stream->joined, event->count);
     return submit(stream, [at = *event] { at.wait(); }), chosen();
@@ -216,6 +219,10 @@ Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, un
     if (fault == "illegal-history" && function->name == "gather" && *(unsigned *)args[3] > 3000) return is_lost = true, OK;
     if (is_lost || (!fault.empty() && function->name.rfind(fault, 0) == 0) || (is_padded && fault == "graphs")) return chosen();
     if (fault == "late-uploads" && function->name.rfind("load_layer", 0) == 0) stream->is_deferred = true;
+    bool attends = function->name == "gather" || function->name.rfind("attend", 0) == 0;
+    if (attends && fault.rfind("prefetches-land", 0) == 0)
+        for (Stream &other : streams)
+            if (other.role == PREFETCHES) end_of(&other).wait();
     if (!is_ordered(stream)) return ILLEGAL_STATE;
     Tampered tampered(fault, function->name, y, z, args);
     launching = stream;

@@ -16,6 +16,8 @@ mod entries_tests;
 mod fp8_tests;
 mod layered;
 mod mirror;
+#[cfg(test)]
+mod prefetch_tests;
 mod states;
 mod upload;
 mod windows;

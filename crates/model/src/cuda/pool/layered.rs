@@ -150,7 +150,7 @@ impl Pool {
         if count == 0 {
             return Ok(());
         }
-        self.land_mirror()?;
+        // A prefetch may still write to the staging area. A mirror that reads it is on the compute stream, which uploads wait for.
         if let Kernels::Gpu(gpu) = &mut self.kernels {
             gpu.order_after_prefetch(0..staging)?;
         }

@@ -108,11 +108,9 @@ impl Pool {
             }
         }
         // Only a move of the boundary takes a slot from a state that the step holds, so no move overwrites the source of another.
+        // The boundary has also waited for all prefetches.
         let (first, mut moved) = (self.map.capacity(), Vec::new());
         for (host, from, state) in moves {
-            if let Kernels::Gpu(gpu) = &mut self.kernels {
-                gpu.order_after_prefetch([first + state.slot])?;
-            }
             self.slot(first + state.slot)?.f_copy_(&self.slot(first + from)?)?;
             self.deferred.get_or_insert_default().insert(host, state);
             moved.push(first + state.slot);
