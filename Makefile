@@ -237,7 +237,7 @@ test-isa: setup-test #- run the kernel tests, and fail unless this CPU has every
 	$(cargo_test) --test kernels -- --include-ignored
 
 test-nvrtc: setup-test #- compile the CUDA kernels with NVRTC; part of `make test-long` on x86_64 (elsewhere: MILLRACE_NVRTC=directory)
-	$(cargo_test) --test kernels nvrtc -- --include-ignored
+	$(cargo_test) --lib --test kernels nvrtc -- --include-ignored
 
 check: check-python check-rust ## formatting and lints; any finding fails
 

@@ -119,3 +119,47 @@ pub fn machine_code(text: &str, (major, minor): (i32, i32)) -> Result<Vec<u8>, G
     compiled().insert(key, code.clone());
     Ok(code)
 }
+
+#[cfg(all(test, target_arch = "x86_64"))]
+mod tests {
+    mod slow {
+        use std::path::PathBuf;
+
+        use super::super::*;
+        use crate::cuda::{DeltaShape, open_library, ops_text, text};
+        use crate::{DecodeShape, Element};
+
+        /// Four registers, which stay in the L1 cache.
+        const SPILLED_BYTES_MAX: usize = 16;
+
+        /// The assembler's warnings about kernels that keep more than that in memory.
+        fn spills(text: &str, architecture: &CStr, more: &[&CStr]) -> Vec<String> {
+            let program = Program::new(&CString::new(text).unwrap()).unwrap();
+            program.compile(&[&[architecture, c"--std=c++17", c"--ptxas-options=--warn-on-spills"], more].concat()).unwrap();
+            let log = program.output("nvrtcGetProgramLog").unwrap();
+            let bytes = |line: &str| line.split_once(" bytes spill stores")?.0.rsplit(' ').next()?.parse::<usize>().ok();
+            String::from_utf8_lossy(&log).lines().filter(|line| bytes(line) > Some(SPILLED_BYTES_MAX)).map(str::to_owned).collect()
+        }
+
+        #[test]
+        fn nvrtc_spills_at_most_a_few_registers() {
+            let fetched = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache/millrace/nvrtc-13.0/lib");
+            let directory = std::env::var_os("MILLRACE_NVRTC").filter(|path| !path.is_empty()).map_or_else(fetched, PathBuf::from);
+            for name in ["libnvrtc-builtins.so.13.0", "libnvrtc.so.13"] {
+                open_library(&directory.join(name)).expect("`make setup-test` fetches NVRTC");
+            }
+            let element = Element::Bf16;
+            let shape = DecodeShape { heads: 32, kv_heads: 8, head_dim: 128, latent: None, block_tokens: 16, element, scale: 0.1 };
+            let attention = text(&shape).unwrap();
+            assert!(!spills(&attention, c"--gpu-architecture=sm_90", &[c"--maxrregcount=24"]).is_empty(), "the log names spills");
+            let delta = DeltaShape::new([16, 32], [128, 128], 4, element).text().unwrap();
+            let mut found = Vec::new();
+            for text in [attention, ops_text(element).unwrap(), delta] {
+                for architecture in [c"--gpu-architecture=sm_80", c"--gpu-architecture=sm_90", c"--gpu-architecture=sm_120"] {
+                    found.extend(spills(&text, architecture, &[]).iter().map(|line| format!("{architecture:?}: {line}")));
+                }
+            }
+            assert!(found.is_empty(), "{found:#?}");
+        }
+    }
+}
