@@ -13,6 +13,7 @@ from mock_driver import DATA, MockCluster, cluster, environment, goldens
 MODEL = DATA / "tiny-llama-gqa-tied"
 MIB = 1 << 20
 POOL_BYTES = 192 * MIB
+ONLY_ELF_HEADERS = 0x10
 FLAGS = f"--threads=1 --kv-blocks=64 --kv-host-size={POOL_BYTES} --skip-fast-path-check"
 
 
@@ -43,6 +44,7 @@ class MockDriver(unittest.TestCase):
                 views = [view for view in mappings(int(pid)) if "millrace-kv" in view[0]]
                 self.assertEqual(max(rss for _, _, rss, _ in views), POOL_BYTES)
                 self.assertTrue(all(is_left_out for *_, is_left_out in views), views)
+                self.assertEqual(int(Path(f"/proc/{pid}/coredump_filter").read_text(), 16), ONLY_ELF_HEADERS)
             running.check(goldens(MODEL))
 
     def test_core_dumps_leave_out_a_private_pool_and_the_buffers_of_its_disk(self) -> None:

@@ -2,6 +2,7 @@
 //! `millrace-model`.
 
 mod command_line;
+mod core_dumps;
 
 use std::process::ExitCode;
 
@@ -31,6 +32,7 @@ pub fn decode() -> ExitCode {
 }
 
 fn run(role: Role, flags: NodeCommandLine) -> ExitCode {
+    core_dumps::leave_out_memory();
     let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags.of_process();
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
     let overrides = engine.hf_overrides.clone().unwrap_or_default();
