@@ -1,10 +1,11 @@
-"""What `serve` and `doctor` tell a GPU's user: a cut context, slow streaming and a model that needs more GPUs."""
+"""What `serve`, `join` and `doctor` tell a GPU's user: a cut context, slow streaming and a model that needs more GPUs."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
+import re
 import sys
 import tempfile
 import unittest
@@ -50,6 +51,21 @@ class Advice(unittest.TestCase):
             self.assertIn(f"warning: {cut}; add --kv-offload", running.log("millctl"))
             [check] = [check for check in running.query("doctor")["checks"] if check["name"] == "context"]
             self.assertEqual((check["verdict"], check["detail"]), ("warn", cut))
+
+    def test_join_tells_of_its_own_cut_context(self) -> None:
+        model = self.folder()
+        null_device.sparse_llama(model, SMALL)
+        flags = "--device=cuda:0 --max-num-seqs=2 --max-num-batched-tokens=64 --enforce-eager"
+        with null_device.NullCluster() as running:
+            env = running.admin | null_device.environment("L4", running.folder)
+            serve = f"millctl serve {model} --listen=127.0.0.1:0 --http=127.0.0.1:0 --dir={running.folder}/first"
+            first = running.spawn("first", f"{serve} {flags} --kv-blocks=128", env)
+            first.ready()
+            invitation = running.wait("the join command", lambda: re.search("  (millctl join .*)", first.log()))[1]
+            second = running.spawn("second", f"{invitation} --dir={running.folder}/second {flags} --kv-blocks=64", env)
+            second.ready()
+            [warning] = re.findall("warning: .*", second.log())
+            self.assertIn("the KV pool limits the context to 1024 of 131072 tokens; --kv-offload", warning)
 
     def test_a_model_that_needs_several_gpus_is_refused_before_its_download(self) -> None:
         hub = self.enterContext(contextlib.closing(mock_hub.Hub("127.0.0.1", "secret")))

@@ -28,7 +28,7 @@ use super::args::{parse_address, parse_host};
 use super::crew::Crew;
 use super::keys::Secret;
 use super::loading::{Loading, TICK};
-use super::logs::log_tail;
+use super::logs::{log_tail, setup_warnings};
 use super::node_args::{NodeArgs, flag};
 use super::process::{STARTS_MAX, Spec, State};
 use super::{announce, binaries, orphans, place, state_dir, watch_for_stop};
@@ -164,6 +164,9 @@ pub(super) async fn keep(spec: Spec, args: &NodeArgs) -> Result<()> {
     crew.start(spec);
     let serving = async {
         wait_until_ready(&crew, Duration::from_secs(args.wait), &log).await?;
+        for warning in setup_warnings(&log) {
+            tell(&format!("warning: {warning}"));
+        }
         tell(&format!("{name} joined{}", crew.board.borrow()[0].metrics_url()));
         announce(name);
         let failed = crew.board.subscribe().wait_for(|states| states[0].failed.is_some()).await?[0].clone();

@@ -1,4 +1,4 @@
-//! The log files of a launcher's processes: their bound, and the excerpt that an error shows.
+//! The log files of a launcher's processes: their bound, and the excerpts that the launcher shows.
 //!
 //! A process writes to its file directly, so that it can log while the launcher is stopped or gone. The file is therefore rotated as by
 //! logrotate's `copytruncate`.
@@ -17,6 +17,9 @@ const START_LINE: &str = "--- started by millctl ---";
 const TAIL_LINES: usize = 15;
 /// Bytes at the end of a log that are searched for them.
 const TAIL_BYTES: u64 = 16 << 10;
+/// A node logs what it finds of its device, its pools and its model in this crate, and under these targets.
+const ENGINE_CRATE: &str = "millrace_model";
+const SETUP_TARGETS: [&str; 2] = ["millrace_node::serve:", "millrace_node::serve::warnings:"];
 
 /// Ends the part of `log` that earlier starts wrote.
 pub fn mark_start(log: &Path) -> io::Result<()> {
@@ -63,6 +66,21 @@ pub fn log_tail(log: &Path) -> String {
     let text = read().unwrap_or_default();
     let lines: Vec<&str> = text.lines().rev().take_while(|line| *line != START_LINE).take(TAIL_LINES).collect();
     lines.iter().rev().flat_map(|line| ["\n    ", line]).collect()
+}
+
+/// A node's warnings about its setup since the launcher started, each once.
+pub fn setup_warnings(log: &Path) -> Vec<String> {
+    let bytes = std::fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let mut warnings = Vec::new();
+    for line in text.rsplit(START_LINE).next().unwrap_or_default().lines() {
+        let Some((target, warning)) = line.split_once(" WARN ").and_then(|(_, rest)| rest.split_once(' ')) else { continue };
+        let is_of_setup = target.starts_with(ENGINE_CRATE) || SETUP_TARGETS.contains(&target);
+        if is_of_setup && !warnings.iter().any(|known| known == warning) {
+            warnings.push(warning.to_owned());
+        }
+    }
+    warnings
 }
 
 #[cfg(test)]
