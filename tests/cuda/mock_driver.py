@@ -26,6 +26,7 @@ from null_device import CUDA
 
 ROOT = Path(__file__).resolve().parents[2]
 SLICES = 8
+LOGPROB_TOLERANCE = 2e-3
 FLAGS = "-std=c++17 -O1 -U_FORTIFY_SOURCE -Wno-unknown-pragmas -shared -fPIC"
 
 
@@ -126,11 +127,19 @@ class MockCluster(Cluster):
         return self.start_node(f"{role}-1", [*self.common, "--threads=1", *flags.split()], env)
 
     def check(self, rows: list[dict[str, Any]], more_tokens: int = 0, salt: str = "golden") -> int:
-        """Asks for these golden rows at once, and checks their tokens. Returns the cached tokens."""
+        """Asks for these golden rows at once, and checks their tokens. Returns the cached tokens.
+
+        If most answers repeat one token, it also checks their log probabilities.
+        """
         tokens = len(rows[0]["output_ids"])
-        answer = client.complete(self.url, [row["prompt_ids"] for row in rows], tokens + more_tokens, cache_salt=salt)
+        repeats = 2 * sum(len(set(row["output_ids"])) == 1 for row in rows) > len(rows) > 1
+        options: dict[str, Any] = {"cache_salt": salt} | ({"logprobs": 0} if repeats else {})
+        answer = client.complete(self.url, [row["prompt_ids"] for row in rows], tokens + more_tokens, **options)
         got = [choice["token_ids"][:tokens] for choice in answer["choices"]]
         assert got == [row["output_ids"] for row in rows], f"{self.common[0]} gave {got}"
+        for choice, row in zip(answer["choices"], rows if repeats else []):
+            errors = [abs(own - best[0][1]) for own, best in zip(choice["logprobs"]["token_logprobs"], row["top5"])]
+            assert max(errors) < LOGPROB_TOLERANCE, f"{self.common[0]} gave log probabilities that differ by {errors}"
         return int(answer["usage"]["prompt_tokens_details"]["cached_tokens"])
 
 

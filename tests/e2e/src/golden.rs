@@ -71,6 +71,12 @@ impl Row {
         }
     }
 
+    /// Whether its answer is one token, again and again. Equal ids then say little about the KV.
+    #[must_use]
+    pub fn repeats_one_token(&self) -> bool {
+        self.output_ids.windows(2).all(|pair| pair[0] == pair[1])
+    }
+
     /// Whether the reference's first two tokens at a position are so close that either may come out.
     #[must_use]
     pub fn near_tie(&self, position: usize) -> bool {

@@ -27,6 +27,26 @@ fn every_model_gives_the_reference_answers() {
     each(tiny::all(), |model| support::golden_batch(model, &mut load(model, fixed(Dtype::F32)), 16));
 }
 
+/// Equal ids prove little of a model that repeats itself. Releases have recorded the fingerprints of the exceptions, so their weights
+/// stay, and their sweeps also compare log probabilities.
+#[test]
+fn no_other_model_mostly_repeats_one_token() {
+    let data = support::repository().join("tests/data");
+    let groups = std::fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().path());
+    let nested = groups.filter_map(|group| std::fs::read_dir(group).ok()).flatten().map(|entry| entry.unwrap().path());
+    let mut repeating = Vec::new();
+    for model in tiny::all().into_iter().chain(nested.filter(|path| path.join("golden.jsonl").exists())) {
+        let text = std::fs::read_to_string(model.join("golden.jsonl")).unwrap();
+        let rows = text.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+        let answers: Vec<_> = rows.filter_map(|row| row["output_ids"].as_array().cloned()).collect();
+        if 2 * answers.iter().filter(|ids| ids.len() > 1 && ids.iter().all(|id| *id == ids[0])).count() > answers.len() {
+            repeating.push(model.file_name().unwrap().to_str().unwrap().to_owned());
+        }
+    }
+    repeating.sort();
+    assert_eq!(repeating, ["gemma3", "idefics3", "tiny-gemma2", "tiny-gemma3-multimodal", "tiny-granite4"]);
+}
+
 #[test]
 fn rows_of_one_sequence_may_share_a_step() {
     each(tiny::sample(), |model| support::token_rows(model, &mut load(model, fixed(Dtype::F32))));

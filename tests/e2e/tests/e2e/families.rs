@@ -22,18 +22,25 @@ use crate::tiny;
 
 /// Models whose nodes run at the same time.
 const MODELS_AT_ONCE: usize = 4;
+const LOGPROB_TOLERANCE: f64 = 2e-3;
 
 pub fn name(model: &Path) -> &str {
     model.file_name().unwrap().to_str().unwrap()
 }
 
-/// Asks with token ids, and checks the answer's.
+/// Asks with token ids, and checks the answer's. If they are all the same, it also checks their log probabilities.
 async fn ask(at: SocketAddr, model: &str, row: &Row) -> Value {
     let body = json!({"model": model, "prompt": row.prompt_ids, "temperature": 0, "max_tokens": row.output_ids.len(), "ignore_eos": true,
-        "return_token_ids": true, "millrace_timings": true});
+        "return_token_ids": true, "millrace_timings": true, "logprobs": row.repeats_one_token().then_some(0)});
     let answer = http::send(at, "POST", "/v1/completions", body.to_string()).await.unwrap().ok();
     let ids: Vec<u32> = serde_json::from_value(answer["choices"][0]["token_ids"].clone()).unwrap();
     assert_eq!(row.check(&ids), Ok(()), "{model}");
+    if row.repeats_one_token() && ids == row.output_ids {
+        for (position, best) in row.top5.iter().enumerate() {
+            let logprob = answer["choices"][0]["logprobs"]["token_logprobs"][position].as_f64().unwrap();
+            assert!((logprob - best[0].1).abs() < LOGPROB_TOLERANCE, "{model}, token {position}: {logprob} for {best:?}");
+        }
+    }
     answer
 }
 
