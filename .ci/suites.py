@@ -50,6 +50,8 @@ def make(target: str, variable: str, *values: str) -> tuple[str, ...]:
 
 
 RELEASES = sorted(path.name for path in (ROOT / "tests/data/released").iterdir())
+# Every short case of the CUDA suite has these tests.
+GPU_START = "check_measure_and_warm_up every_kernel_has_a_case"
 SUITES = (
     Suite(
         "oldest-python",
@@ -106,10 +108,10 @@ SUITES = (
         cases=make(
             "test-cuda",
             "TESTS",
-            "test_async.MockDriver illegal_address",
-            "test_async.NullDevice",
-            "check_measure_and_warm_up offloading_in_bf16 every_kernel_has_a_case",
-            "SideStreams lost_in_the_warm_up every_kernel_has_a_case",
+            f"{GPU_START} test_async.MockDriver illegal_address",
+            f"{GPU_START} test_async.NullDevice",
+            f"{GPU_START} offloading_in_bf16 the_startup_check_runs",
+            f"{GPU_START} SideStreams lost_in_the_warm_up",
         ),
         install="make setup-cuda",
     ),

@@ -9,7 +9,7 @@ from unittest import mock
 
 import sparse_quantized
 from capacity import DEEPSEEK_V3
-from null_device import LLAMA_8B, cluster, sparse_llama
+from null_device import LLAMA_8B, NullCluster, cluster, environment, sparse_llama
 
 FLAGS = "--prefill=0 --decode=1 --device=cuda:0 --max-num-seqs=2 --max-num-batched-tokens=64 --enforce-eager"
 SMALL = LLAMA_8B | {"num_hidden_layers": 1, "vocab_size": 1024, "eos_token_id": 1023}
@@ -37,6 +37,25 @@ class Startup(unittest.TestCase):
         os.utime(model / "model.safetensors")
         time.sleep(2.1)
         self.assertEqual([path.parent.name for path in start().keys() - first.keys()], ["digests"])
+
+    def test_the_startup_check_runs_through_libtorchs_cuda_code(self):
+        """All results are zeros, so they agree, and only the sampler's cannot. The large steps run on the other paths."""
+        model = self.folder()
+        sparse_llama(model, SMALL)
+        checked = {"MILLRACE_SKIP_FAST_PATH_CHECK": "false", "NULL_DEVICE_DOWNLOADS_ZEROS": "1"}
+        flags = "--coordinators=1 --prefill=0 --decode=1 --device=cuda:0 --tensor-parallel-size=2 --max-num-seqs=4"
+        with NullCluster() as running:
+            running.up(model, f"{flags} --kv-blocks=512", environment("H100", running.folder) | checked)
+            [node] = running.query("nodes list")["nodes"]
+            [failed] = node["gpu"]["failed_fast_paths"]
+            self.assertEqual(failed["name"], "kernels")
+            self.assertIn("decode with sampling differs", failed["reason"])
+            self.assertIn("paged-flash", node["gpu"]["fast_paths"])
+            self.assertEqual(node["warnings"], [])
+            self.assertNotIn("could not be checked", (running.folder / "cluster/logs/decode-1.log").read_text())
+            calls = running.calls()
+            self.assertEqual(sorted(calls), [0, 1])
+            self.assertEqual([call for own in calls.values() for call in own if call[0] == "refused"], [])
 
     def test_doctor_warns_without_vllms_kernels(self):
         model = self.folder()
