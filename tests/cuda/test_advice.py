@@ -1,4 +1,4 @@
-"""What `serve`, `join` and `doctor` tell a GPU's user: a cut context, slow streaming and a model that needs more GPUs."""
+"""What `serve`, `join` and `doctor` tell a GPU's user: a cut context, slow streaming and too few GPUs."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ class Startup(unittest.TestCase):
         self.assertEqual([path.parent.name for path in start().keys() - first.keys()], ["digests"])
 
     def test_the_startup_check_runs_through_libtorchs_cuda_code(self):
-        """All results are zeros, so they agree, and only the sampler's cannot. The large steps run on the other paths."""
+        """All results are zeros, which fails only the sampler. The large steps run on the other paths."""
         model = self.folder()
         sparse_llama(model, SMALL)
         checked = {"MILLRACE_SKIP_FAST_PATH_CHECK": "false", "NULL_DEVICE_DOWNLOADS_ZEROS": "1"}
