@@ -120,7 +120,8 @@ pub fn machine_code(text: &str, (major, minor): (i32, i32)) -> Result<Vec<u8>, G
     Ok(code)
 }
 
-#[cfg(all(test, target_arch = "x86_64"))]
+#[cfg(test)]
+#[cfg(target_arch = "x86_64")]
 mod tests {
     mod slow {
         use std::path::PathBuf;
