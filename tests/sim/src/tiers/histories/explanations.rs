@@ -170,7 +170,10 @@ impl Histories {
             Some(Volume::Disk(source)) => position < prompt.held_at_arrival[source],
             _ => request.was_stored(Volume::Shared, position),
         };
+        // Only a read finds damage. Storage that is not read costs the blocks of a damaged file as it costs the others.
+        let is_unread_damage = volume.is_some_and(|volume| self.ledger.was_damaged(volume, block, request.arrived));
         let not_loaded = |end: LoadEnd| {
+            let was_at_source = was_at_source || is_unread_damage && matches!(end, LoadEnd::SlowStorage | LoadEnd::Stalled);
             let is_stated = short_loads.iter().any(|short| short.end() == end && positions(short).contains(&position));
             is_stated && was_at_source || computed.is_some_and(|computed| self.confirms_for(request, computed, end))
         };
