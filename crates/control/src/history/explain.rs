@@ -164,6 +164,10 @@ impl History {
         let next_mark = prompt.next_mark(start);
         for at in start / block_tokens..(next_mark / block_tokens).min(survey.names.len() as u32) {
             if let Some(mark) = self.marks.peek(&short(&survey.names[at as usize])) {
+                // A later prompt does not renew the end of one that it continues, but has had those blocks since.
+                while let Some(older) = samples.pop_if(|sample| sample.is_end && sample.mark.clock < mark.clock) {
+                    start = older.tokens.start;
+                }
                 samples.push(Sample { tokens: start..(at + 1) * block_tokens, mark: *mark, is_end: true });
                 start = (at + 1) * block_tokens;
             }

@@ -145,6 +145,21 @@ fn fetch(own_blocks: u32, holder_blocks: u32) -> Option<Reach> {
 }
 
 #[test]
+fn a_turn_that_another_node_has_continued_is_not_blamed_on_its_first_node() {
+    // At one of these lengths or both, the first two turns end between the same two marks.
+    for system_tokens in [40_000, 40_400] {
+        let chat = |messages: &[u32]| Chat { system: text(0, system_tokens), ..Chat::of(messages) };
+        let continued_and_evicted = |history: &mut History| {
+            chat(&[1, 2]).run(history);
+            lose(history, HERE, LossReason::Evicted, &chat(&[1, 2]).blocks());
+        };
+        let last = Chat { change_there: Some(|there| there.is_lost = true), ..chat(&[1, 2, 3]) };
+        let expected = format!("evicted {} on 1, new 165", system_tokens + 320);
+        assert_eq!(after(&chat(&[1]).on(THERE), continued_and_evicted, &last), expected);
+    }
+}
+
+#[test]
 fn the_list_of_causes_is_in_the_order_of_their_numbers_and_serde_uses_their_names() {
     for (number, cause) in Cause::ALL.iter().enumerate() {
         assert_eq!(*cause as usize, number);
