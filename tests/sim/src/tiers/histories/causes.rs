@@ -207,7 +207,8 @@ impl Histories {
                 // A tier is opened again only after its jobs have ended, which takes long if it writes slowly.
                 let mut pauses = self.incidents.all.iter().filter(|incident| storage_pause(incident.trouble));
                 let has_stalled = pauses.any(|pause| pause.lasted_us(self.world.now) >= STALL_US);
-                self.lasted_us(request, storage_pause) >= STALL_US || has_stalled && self.shape.writes_slowly()
+                let is_paused = self.lasted_us(request, storage_pause) >= STALL_US;
+                is_paused || has_stalled && self.shape.writes_slowly() || shortfall.is_stored() && self.shape.starves_a_tier()
             }
             LoadEnd::Stalled => {
                 let pause_us = self.lasted_us(request, |trouble| storage_pause(trouble) || link_pause(trouble));

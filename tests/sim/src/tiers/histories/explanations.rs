@@ -74,7 +74,9 @@ impl Histories {
         plan.memory_blocks = survey.holdings.iter().find(|holding| Some(holding.node) == node).map_or(0, |own| own.blocks);
         if let Some(holder) = route.holder {
             plan.holder = self.world.number(holder.host);
-            plan.peer_blocks = (holder.blocks as u32).saturating_sub(plan.memory_blocks);
+            // A router plans by the KV index, which may still list a block that the holder has just evicted.
+            let listed = survey.holdings.iter().find(|holding| Some(holding.node) == plan.holder).map_or(0, |own| own.blocks);
+            plan.peer_blocks = listed.max(holder.blocks as u32).saturating_sub(plan.memory_blocks);
         }
         survey.plan = Some(plan);
         let mut summary = Summary::of(&spec, "model", BLOCK_TOKENS as u16, &survey).expect("the tenant has a key");
@@ -204,7 +206,7 @@ impl Histories {
                 let is_pause = |trouble| matches!(trouble, Trouble::StoragePause(paused) if Some(paused) == host);
                 let has_stalled =
                     self.incidents.all.iter().any(|pause| is_pause(pause.trouble) && pause.lasted_us(now) >= STALL_US);
-                happened(&is_pause, STALL_US) || has_stalled && self.shape.writes_slowly()
+                happened(&is_pause, STALL_US) || has_stalled && self.shape.writes_slowly() || self.shape.starves_a_tier()
             }
             Cause::SlowStorage => not_loaded(LoadEnd::SlowStorage),
             Cause::Stalled => not_loaded(LoadEnd::Stalled),

@@ -126,6 +126,11 @@ impl Shape {
         self.write_block_us > 2 * COMPUTE_BLOCK_US
     }
 
+    /// A host writes to both tiers at one rate, so one tier answers nothing while a few slow runs go to the other.
+    pub fn starves_a_tier(&self) -> bool {
+        self.writes_slowly() && self.disk_blocks.is_some() && self.shared_blocks.is_some()
+    }
+
     pub fn hardware(&self) -> Hardware {
         Hardware {
             layer_token_us: COMPUTE_BLOCK_US / BLOCK_TOKENS as u64 / u64::from(LAYERS),
