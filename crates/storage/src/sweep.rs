@@ -134,6 +134,11 @@ impl Running {
                     }
                 }
             }
+            Want::Blocks => {
+                if let Some(blocks) = blocks_of(&*directory.fs, &names::record_path(&self.models[model], key)) {
+                    self.sweep.found_run(key, &blocks);
+                }
+            }
             Want::Removal => deleted.count(Cause::Operator, remove_blocks(&*directory.fs, &self.models[model], key)?.len() as u64),
             _ => {}
         }

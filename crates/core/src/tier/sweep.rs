@@ -3,6 +3,9 @@
 //! A sweep runs in rounds. A round lists the storage and keeps a window of the oldest records. It then lists the names again, because a
 //! listing is no snapshot: it may show a new record without its parent, but it shows every record that is there from its start to its
 //! end (POSIX, `readdir`). So only the second listing can prove that a parent is missing. It also finds the children outside the window.
+//!
+//! A run replaces the single records of its blocks, so the parent of a branch may be inside a run. If a parent is still missing, a third
+//! listing reads the block hashes of that tenant's runs.
 
 mod evictions;
 #[cfg(test)]
@@ -15,6 +18,7 @@ use self::evictions::Evictions;
 use self::window::{Age, Fate, Oldest, Record, Window};
 use super::{Cause, Found, Key, Quotas, Usage};
 use crate::identity::Owner;
+use crate::ids::BlockHash;
 use crate::message::Evict;
 use crate::planted::{TierBug, planted_tier};
 
@@ -52,6 +56,8 @@ pub enum Want {
     Metadata,
     /// Its deletion, for [`Cause::Operator`].
     Removal,
+    /// The hashes of its blocks, through [`Sweep::found_run`], if it is a run.
+    Blocks,
 }
 
 #[derive(Debug)]
@@ -59,6 +65,8 @@ enum Phase {
     Start,
     Collect(Oldest),
     Check(Window),
+    /// Looks inside the runs of these tenants for the parents of their orphans.
+    SearchRuns(Window, BTreeSet<Owner>),
     Act(Window),
     Done,
 }
@@ -122,7 +130,19 @@ impl Sweep {
                     }
                     self.begin_acting(window);
                 }
-                Phase::Check(window) => self.begin_acting(window),
+                Phase::Check(window) => {
+                    let tenants = window.tenants_with_orphans();
+                    if !tenants.is_empty() {
+                        self.phase = Phase::SearchRuns(window, tenants);
+                        return Step::List;
+                    }
+                    self.begin_acting(window);
+                }
+                Phase::SearchRuns(mut window, _) => {
+                    window.order_children_first();
+                    window.evict_descendants();
+                    self.begin_acting(window);
+                }
                 Phase::Act(mut window) => match self.act(&mut window) {
                     Some(step) => {
                         self.phase = Phase::Act(window);
@@ -144,7 +164,15 @@ impl Sweep {
                 window.confirm_parent(&key.name);
                 if window.is_outer_child(key) { Want::Metadata } else { Want::Nothing }
             }
+            Phase::SearchRuns(window, tenants) if tenants.contains(&key.owner) => Want::Blocks,
             _ => Want::Nothing,
+        }
+    }
+
+    /// Answers [`Want::Blocks`].
+    pub fn found_run(&mut self, key: &Key, blocks: &[BlockHash]) {
+        if let Phase::SearchRuns(window, _) = &mut self.phase {
+            window.attach_branches(key, blocks);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Watches the driver's steps and reports, for the invariants that only the files can show.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use millrace_core::message::FaultKind;
@@ -25,8 +25,8 @@ pub(super) struct PendingWrite {
 #[derive(Default)]
 pub(super) struct SweepWatch {
     deleted: Deleted,
-    /// The births of the files that it has listed.
-    listed: BTreeSet<u64>,
+    /// The birth of each file when it was first listed, by its path.
+    listed: BTreeMap<String, u64>,
 }
 
 impl Storage {
@@ -59,9 +59,14 @@ impl Storage {
     pub(super) fn check_sweep(&self, watch: &mut SweepWatch, task: &Task, trace: &Trace) {
         let Some(deleted) = task.swept() else { return };
         let before = std::mem::replace(&mut watch.deleted, deleted);
-        let Some((path, born)) = trace.removed.first() else { return watch.listed.extend(&trace.seen) };
+        let Some((path, born)) = trace.removed.first() else {
+            for (path, born) in &trace.seen {
+                watch.listed.entry(path.clone()).or_insert(*born);
+            }
+            return;
+        };
         // Another sweep may have removed the orphan since it was listed, and a node may have written its chain anew.
-        if orphans(&deleted) > orphans(&before) && watch.listed.contains(born) {
+        if orphans(&deleted) > orphans(&before) && watch.listed.get(path) == Some(born) {
             let (_, key) = parse_path(path).expect("an orphan is a record");
             assert!(!self.was_always_whole(key, *born), "I13: a whole chain counts as orphaned");
         }

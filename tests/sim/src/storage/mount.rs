@@ -81,8 +81,8 @@ pub struct Trace {
     pub appended_bytes: u64,
     /// Whether it has read records of a file with a trailer.
     pub has_read_run: bool,
-    /// The [births](super::volume::Entry::born) of the files whose metadata it has asked for.
-    pub seen: Vec<u64>,
+    /// The paths and [births](super::volume::Entry::born) of the files whose metadata it has asked for.
+    pub seen: Vec<(String, u64)>,
     /// The paths and births of the files that it has deleted.
     pub removed: Vec<(String, u64)>,
 }
@@ -212,7 +212,7 @@ impl FileSystem for Mount {
         }
         let entry = volume.resolve(path)?;
         let Node::File(inode) = &entry.node else { unreachable!("links lead to files") };
-        self.process.lock().trace.seen.push(entry.born);
+        self.process.lock().trace.seen.push((path.to_owned(), entry.born));
         Ok(file_metadata(&inode.lock(), volume.device))
     }
 

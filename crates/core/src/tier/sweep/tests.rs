@@ -44,7 +44,7 @@ impl Storage {
                         match sweep.listed(&key) {
                             Want::Metadata => sweep.found(0, &Found::new(key, 1, stamp_us)),
                             Want::Removal => deleted.count(Cause::Operator, self.0.remove(&key).is_some().into()),
-                            Want::Nothing => {}
+                            Want::Nothing | Want::Blocks => {}
                         }
                     }
                     listings += 1;

@@ -1,7 +1,8 @@
 //! The oldest records of a listing, as the trees that they form. A record counts as used when any of its descendants was.
 
-use alloc::collections::BinaryHeap;
+use alloc::collections::{BTreeSet, BinaryHeap};
 use alloc::vec::Vec;
+use core::ops::Range;
 
 use crate::identity::Owner;
 use crate::ids::BlockHash;
@@ -150,10 +151,28 @@ impl Window {
 
     /// The second listing shows this name, so its children are no orphans.
     pub fn confirm_parent(&mut self, name: &BlockHash) {
-        let parent = |at: &u32| u128::from_le_bytes(self.records[*at as usize].parent.0);
-        let name = u128::from_le_bytes(name.0);
-        let first = self.unparented.partition_point(|at| parent(at) < name);
-        self.unparented[first..].iter().take_while(|at| parent(at) == name).for_each(|at| self.nodes[*at as usize].orphan = false);
+        for at in &self.unparented[self.unparented_children(name)] {
+            self.nodes[*at as usize].orphan = false;
+        }
+    }
+
+    pub fn tenants_with_orphans(&self) -> BTreeSet<Owner> {
+        let orphans = self.unparented.iter().filter(|at| self.nodes[**at as usize].orphan);
+        orphans.map(|at| self.records[*at as usize].owner).collect()
+    }
+
+    /// Makes a run the parent of the orphans that branch from its `blocks`. Call [`Self::order_children_first`] afterwards.
+    pub fn attach_branches(&mut self, run: &Key, blocks: &[BlockHash]) {
+        for block in blocks {
+            for at in &self.unparented[self.unparented_children(block)] {
+                let parent = self.find_file(run).map_or(NONE, |run| run as u32);
+                let node = &mut self.nodes[*at as usize];
+                if node.orphan {
+                    node.orphan = false;
+                    node.parent = parent;
+                }
+            }
+        }
     }
 
     /// Whether the window has this record's parent but not the record.
@@ -206,6 +225,20 @@ impl Window {
         self.records.get(at).filter(|record| record.name == *name).map(|_| at)
     }
 
+    /// The first record with this name and this parent.
+    fn find_file(&self, key: &Key) -> Option<usize> {
+        let mut same_name = (self.find(&key.name)?..self.records.len()).take_while(|at| self.records[*at].name == key.name);
+        same_name.find(|at| self.records[*at].key() == *key)
+    }
+
+    /// The part of `unparented` whose parent has this name.
+    fn unparented_children(&self, name: &BlockHash) -> Range<usize> {
+        let parent = |at: &u32| u128::from_le_bytes(self.records[*at as usize].parent.0);
+        let name = u128::from_le_bytes(name.0);
+        let first = self.unparented.partition_point(|at| parent(at) < name);
+        first..first + self.unparented[first..].iter().take_while(|at| parent(at) == name).count()
+    }
+
     fn downwards(&mut self, inherit: impl Fn(&mut Node, &Node)) {
         for at in self.order.iter().rev().map(|at| *at as usize) {
             if let Some(parent) = self.nodes.get(self.nodes[at].parent as usize).copied() {
@@ -255,9 +288,10 @@ impl Window {
     }
 
     /// Kahn's algorithm. File names can form a cycle, though hashes cannot; its records count as roots.
-    fn order_children_first(&mut self) {
+    pub fn order_children_first(&mut self) {
         let mut children = alloc::vec![0u32; self.nodes.len()];
         self.nodes.iter().filter(|node| node.parent != NONE).for_each(|node| children[node.parent as usize] += 1);
+        self.order.clear();
         self.order.reserve_exact(self.nodes.len());
         self.order.extend((0..).zip(&children).filter(|(_, children)| **children == 0).map(|(at, _)| at));
         let mut done = 0;
