@@ -117,6 +117,8 @@ pub struct TierConfig {
     pub has_states: bool,
     /// The least bytes of a [slice](run::Slice) of a record. With 0 records are read whole.
     pub slice_bytes_min: u64,
+    /// Whether the driver takes [`Job::ProbeAhead`].
+    pub probes_ahead: bool,
 }
 
 impl TierConfig {
@@ -278,13 +280,23 @@ pub enum Job {
     /// Find out whether a lost drive works again: [`Done::DrivesChecked`]. The driver uses it only from the next [`Job::Open`] on.
     /// A driver that has reported no lost drive does not get this job.
     CheckDrives,
+    /// Run this [`Job::Probe`] or [`Job::ProbeHit`] without waiting for the writes that begin in so many leading blocks.
+    ProbeAhead(usize, alloc::boxed::Box<Job>),
 }
 
 impl Job {
     /// Whether it may run beside the jobs that take effect in order.
     #[must_use]
     pub const fn is_read(&self) -> bool {
-        matches!(self, Self::Read { .. } | Self::ReadRun(_) | Self::ReadShared(..) | Self::Probe(..) | Self::ProbeHit(..))
+        matches!(
+            self,
+            Self::Read { .. }
+                | Self::ReadRun(_)
+                | Self::ReadShared(..)
+                | Self::Probe(..)
+                | Self::ProbeHit(..)
+                | Self::ProbeAhead(..)
+        )
     }
 }
 

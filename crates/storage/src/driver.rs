@@ -1,11 +1,12 @@
 //! The driver of one tier: its settings, what its tasks share, and the jobs that take effect one after another.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Once};
 
+use millrace_core::ids::BlockHash;
 use millrace_core::layout::Windows;
 use millrace_core::tier::record::Format;
 use millrace_core::tier::{Done, Job, Key, Medium};
@@ -99,9 +100,11 @@ pub struct Driver {
     pub(crate) buffers: Buffers,
     /// The runs on shared storage that the next write of their group replaces.
     pub(crate) damaged_runs: Mutex<BTreeSet<Key>>,
+    /// The blocks that writes have left out, each with the serial number of the first task that was prepared afterwards.
+    pub(crate) left_out: Mutex<BTreeMap<BlockHash, u64>>,
     pub(crate) size_warning: Once,
     full_warning: Once,
-    next_serial: AtomicU64,
+    pub(crate) next_serial: AtomicU64,
 }
 
 impl Driver {
@@ -122,6 +125,7 @@ impl Driver {
             reporter,
             buffers: Buffers::default(),
             damaged_runs: Mutex::default(),
+            left_out: Mutex::default(),
             size_warning: Once::new(),
             full_warning: Once::new(),
             next_serial: AtomicU64::new(1),

@@ -48,7 +48,7 @@ impl Order {
     /// Takes a new task. Tasks come in the order in which they were prepared.
     pub fn submit(&mut self, task: Task) {
         match &task.work {
-            Work::Read(job) => match self.awaited_write(job) {
+            Work::Read(job) => match self.awaited_write(job, 0) {
                 Some(write) if !planted_tier(TierBug::ReadOvertakesWrite) => self.reads.entry(write).or_default().push(task),
                 _ => self.ready.push_back(task),
             },
@@ -125,7 +125,8 @@ impl Order {
     }
 
     /// The last unfinished write of a file that a read may need. Writes end in order, so the read need wait for no other.
-    fn awaited_write(&self, read: &Job) -> Option<u64> {
+    /// A probe does not need its first `known_blocks`.
+    fn awaited_write(&self, read: &Job, known_blocks: usize) -> Option<u64> {
         if self.last_writes.is_empty() {
             return None;
         }
@@ -135,7 +136,10 @@ impl Order {
             Job::ReadRun(read) if read.window => last_write(&read.location.run.name).max(last_write(&read.key.name)),
             Job::ReadRun(read) => last_write(&read.location.run.name),
             Job::ReadShared(read, group) => last_write(&group.first.name).max(last_write(&read.key.name)),
-            Job::Probe(_, keys) | Job::ProbeHit(_, keys) => keys.iter().filter_map(|key| last_write(&key.name)).max(),
+            Job::Probe(_, keys) | Job::ProbeHit(_, keys) => {
+                keys.iter().skip(known_blocks).filter_map(|key| last_write(&key.name)).max()
+            }
+            Job::ProbeAhead(known_blocks, probe) => self.awaited_write(probe, *known_blocks),
             other => unreachable!("{other:?} is no read"),
         }
     }

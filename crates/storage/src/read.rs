@@ -62,6 +62,7 @@ impl Driver {
             Job::ReadShared(read, group) => run_reader(read).run(|reader| reader.read_shared(read, group)),
             Job::Probe(load, keys) => Done::Probed(*load, self.probe(keys, None)),
             Job::ProbeHit(load, keys) => Done::Probed(*load, self.probe(keys, self.formats.windows.as_ref())),
+            Job::ProbeAhead(_, probe) => self.read(probe, pool),
             other => unreachable!("{other:?} is no read"),
         }
     }

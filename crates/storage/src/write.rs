@@ -3,6 +3,7 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use millrace_core::tier::run::{self, Location, RunPages, RunWrite};
 use millrace_core::tier::{Done, Key, Medium};
@@ -148,10 +149,13 @@ impl RunWriter {
 
     /// Renames the files, and returns the job's result. Returns `None` if their drive is lost, so that they must be written again.
     pub fn commit(&mut self, driver: &Driver) -> Option<Done> {
-        let Attempt { drive, runs, error, .. } = self.attempt.take().expect("files are written before they are renamed");
+        let Attempt { drive, mut runs, error, .. } = self.attempt.take().expect("files are written before they are renamed");
         self.stage = Stage::Writing;
         if driver.drives.is_lost(drive) {
             return None;
+        }
+        if self.run.pages == RunPages::Bare && self.run.replaces.is_none() {
+            self.avoid_gap(driver, &mut runs);
         }
         let is_shared = driver.config.medium == Medium::Shared;
         let result = match error {
@@ -169,6 +173,26 @@ impl RunWriter {
         };
         self.stage = Stage::Committed;
         Some(done)
+    }
+
+    /// Runs are copied concurrently, so this one may be whole although the pool has cut the one before it short. It is then discarded,
+    /// because a later load or listing would take the gap for a lost file.
+    fn avoid_gap(&self, driver: &Driver, runs: &mut [WrittenRun]) {
+        let mut left_out = driver.left_out.lock();
+        left_out.retain(|_, first_later| self.serial < *first_later);
+        let lacks_parent = self.run.key.parent.is_some_and(|parent| left_out.contains_key(&parent));
+        let first_later = driver.next_serial.load(Relaxed);
+        for written in runs {
+            if lacks_parent {
+                written.blocks = 0;
+                written.files.clear();
+            }
+            let (stored, dropped) = self.run.blocks[written.wanted.clone()].split_at(written.blocks);
+            for (hash, _) in stored {
+                left_out.remove(hash);
+            }
+            left_out.extend(dropped.iter().map(|(hash, _)| (*hash, first_later)));
+        }
     }
 
     fn begin(&self, driver: &Driver) -> Attempt {

@@ -291,6 +291,7 @@ fn draw_config(record_bytes: u64, random: &mut Random) -> TierConfig {
     config.shared = limits(2);
     config.record_bytes = record_bytes;
     config.forwards = true;
+    config.probes_ahead = true;
     config.run_blocks = random.pick(&[0, 1, 3, 8, 128]);
     config.shared_run_blocks = random.pick(&[0, 1, 2, 2, 3]);
     config.slice_bytes_min = u64::from(config.run_blocks != 3);

@@ -9,6 +9,7 @@ mod parts;
 mod plan;
 mod sources;
 
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -369,9 +370,7 @@ impl Node {
         let chain = &load.chain;
         let may_probe = load.sources.shared == Shared::Unknown && load.have < chain.names.len();
         if may_probe && self.tiers.readable(Medium::Shared, chain).is_some() {
-            let keys = (0..chain.names.len()).map(|at| Key::of(chain.owner, &chain.names, at)).collect();
-            let needs_windows = load.purpose == Purpose::Sequence && self.tiers.config.bare_record_bytes.is_some();
-            let job = if needs_windows { Job::ProbeHit(id, keys) } else { Job::Probe(id, keys) };
+            let job = self.probe_job(id, load);
             let until = self.now.after(FETCH_US);
             let load = self.tiers.loads.load(id);
             load.sources.shared = Shared::Probing;
@@ -386,6 +385,16 @@ impl Node {
             }
             None => self.finish_load(id, plan),
         }
+    }
+
+    /// A turn's history may still be on its way to shared storage. Its probe waits only for writes of blocks that it lacks.
+    fn probe_job(&self, id: AttemptId, load: &Load) -> Job {
+        let chain = &load.chain;
+        let keys = (0..chain.names.len()).map(|at| Key::of(chain.owner, &chain.names, at)).collect();
+        let needs_windows = load.purpose == Purpose::Sequence && self.tiers.config.bare_record_bytes.is_some();
+        let probe = if needs_windows { Job::ProbeHit(id, keys) } else { Job::Probe(id, keys) };
+        let is_next_unwritten = self.tiers.store(Medium::Shared).is_some_and(|shared| shared.is_unwritten(&chain.names[load.have]));
+        if self.tiers.config.probes_ahead && !is_next_unwritten { Job::ProbeAhead(load.have, Box::new(probe)) } else { probe }
     }
 
     /// How many slices a record is read in, if its first layers are awaited.

@@ -78,6 +78,14 @@ impl Node {
         }
     }
 
+    /// Corrects the report of a block that left the pool unwritten, because its writer had already copied it.
+    pub(super) fn note_late_write(&mut self, hash: &BlockHash) {
+        let is_on_disk = self.tiers.disk().is_some_and(|disk| disk.has(hash));
+        if self.cache_use.is_asked_for() && !is_on_disk && self.batch.resident(hash).is_none() {
+            self.cache_use.losses.push(hash, LossReason::OnSharedStorage, false);
+        }
+    }
+
     pub(super) fn is_all_written(&self) -> bool {
         self.tiers.stores.iter().any(|store| store.is_up() && store.unwritten_blocks() == 0)
     }

@@ -361,6 +361,7 @@ impl Node {
                         self.on_lost(name);
                     }
                     Event::Regained(name) => self.on_regained(name),
+                    Event::WrittenLate(name) => self.note_late_write(&name),
                 }
             }
         }

@@ -146,6 +146,11 @@ impl RunWrite {
         at < self.valid.load(SeqCst)
     }
 
+    /// The leading blocks that the pool still has.
+    pub(crate) fn valid_blocks(&self) -> &[(BlockHash, Slot)] {
+        &self.blocks[..self.valid.load(SeqCst)]
+    }
+
     /// Gives up a block that the pool has evicted, if the write has it. O(log blocks).
     pub(crate) fn revoke(&self, hash: &BlockHash) {
         if let Ok(found) = self.by_hash.binary_search_by_key(hash, |at| self.blocks[*at].0) {

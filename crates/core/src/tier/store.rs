@@ -2,7 +2,7 @@
 //!
 //! [`base`] has the health, the limits and the jobs in flight. [`disk`] and [`shared`] decide what is written, kept and deleted.
 //! Every block that the pool caches waits in [`pending`] for its write. The pool does not evict it meanwhile, unless the tier is too
-//! slow or silent. Storage that fails or stalls is taken down and tried again later.
+//! slow or silent. Storage that fails or stalls is taken down and tried again later. It then gets the blocks that the pool still has.
 
 mod backlog;
 mod base;
@@ -47,6 +47,8 @@ pub(crate) enum Event {
     Lost(BlockHash, LossReason),
     /// A disk holds this block again.
     Regained(BlockHash),
+    /// Shared storage has got this block although the pool evicted it during its write.
+    WrittenLate(BlockHash),
     /// The tier came up, or went down for this reason.
     Health(Result<(), String>),
     /// A file or a drive has lost records.
@@ -234,8 +236,12 @@ impl Store {
 
     /// The blocks that a disk can take without an eviction, after those that wait for their write.
     pub fn spare_blocks(&self) -> u64 {
+        self.free_blocks().saturating_sub(self.base.pending.waiting_blocks() as u64)
+    }
+
+    fn free_blocks(&self) -> u64 {
         let free_bytes = self.index().map_or(0, |index| self.capacity_bytes().saturating_sub(index.bytes()));
-        (free_bytes / self.base.sizes.bare().max(1)).saturating_sub(self.base.pending.waiting_blocks() as u64)
+        free_bytes / self.base.sizes.bare().max(1)
     }
 
     /// Whether the tier can be relied on to write a chain of so many blocks of a tenant.
@@ -266,13 +272,13 @@ impl Store {
 
     /// Whether a block waits for its write, or its write is in flight.
     pub fn is_unwritten(&self, hash: &BlockHash) -> bool {
-        self.base.pending.has(hash)
+        self.base.pending.has(hash) || matches!(&self.kind, Kind::Shared(shared) if shared.defers(hash))
     }
 
     /// Whether the tier has never had to delete or refuse a record for lack of space, and has no such need now.
     pub fn has_always_had_room(&self) -> bool {
         let [(_, displaced), ..] = self.base.load.deleted.by_cause();
-        displaced == 0 && self.base.load.full_writes == 0 && self.spare_blocks() > 0
+        displaced == 0 && self.base.load.full_writes == 0 && self.free_blocks() > 0
     }
 
     /// Whether the pool must keep a block for this tier.
@@ -345,7 +351,9 @@ impl Store {
         if let Kind::Shared(shared) = &self.kind {
             shared.touch(&mut self.base, now, usage.owner, &usage.chain[..stored]);
             for hash in usage.chain[..usage.cached].iter().skip(stored) {
-                self.base.queue(*hash);
+                if !self.base.pending.is_due(hash) {
+                    self.base.queue(*hash);
+                }
             }
         }
     }
@@ -416,9 +424,14 @@ impl Store {
         self.base.begin_read(now, job);
     }
 
-    /// Starts a [`Job::Probe`] or a [`Job::ProbeHit`].
+    /// Starts a job that ends with [`Done::Probed`].
     pub fn probe(&mut self, now: Time, job: Job) {
         self.base.begin_read(now, job);
+    }
+
+    /// Whether this node has had to leave blocks out, so that a missing file may never have been written.
+    pub const fn has_dropped_blocks(&self) -> bool {
+        self.base.load.dropped_blocks > 0
     }
 
     /// A load has found blocks on shared storage after these, which were not there.
@@ -501,6 +514,9 @@ impl Store {
         let is_sweeping = matches!(&self.kind, Kind::Shared(shared) if shared.is_sweeping());
         if !is_sweeping {
             self.base.reopen_if_due(now);
+        }
+        if self.base.is_down() {
+            self.base.load.dropped_blocks += self.base.pending.drop_evicted(conditions.pool) as u64;
         }
         self.base.decide_guard(conditions);
     }

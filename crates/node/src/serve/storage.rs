@@ -58,6 +58,7 @@ impl Setup {
         let mut config =
             options::config(options, whole_format.bytes() as u64 + head_bytes, bare.map(|bytes| bytes + head_bytes), pool_bytes)?;
         config.use_shared_runs(bare.unwrap_or(format.bytes() as u64));
+        config.probes_ahead = true;
         if windows.is_some() {
             config.plain_blocks = config.plain_blocks.min(model.layout.blocks(PLAIN_WINDOWED_TOKENS_MAX) + 1);
         }

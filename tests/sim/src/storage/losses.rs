@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use millrace_core::ids::{AttemptId, Generation, Time};
-use millrace_core::message::FaultKind;
-use millrace_core::tier::run::RunPages;
+use millrace_core::message::{Evict, FaultKind};
+use millrace_core::tier::run::{RunPages, RunWrite};
 use millrace_core::tier::{Done, Job, Medium, Quotas, Read};
 
 use super::bench::{Bench, Chain};
@@ -112,6 +112,35 @@ pub fn damaged_files_on_shared_storage() {
                 assert_eq!(bench.read(CHAIN.read_shared(at, 15, false)), Read::Bare, "{kind:?}, block {at}");
             }
         }
+    }
+}
+
+/// A run replaces the single records from which a branch goes on. Sweeps keep that branch until the run is gone.
+pub fn branch_inside_a_shared_run() {
+    let branch = Chain(2);
+    let blocks = vec![(CHAIN.hash(4), CHAIN.slot(4)), (branch.hash(5), branch.slot(5)), (branch.hash(6), branch.slot(6))];
+    let write_branch = Job::WriteShared(Arc::new(RunWrite::new(CHAIN.key(4), blocks, RunPages::Bare, 0)));
+    let mut bench = Bench::new(Medium::Shared, 1, 0);
+    bench.open();
+    bench.run_all(vec![CHAIN.write_group(0..4), write_branch, CHAIN.write_group(4..8)]);
+    bench.machine.set_time(bench.machine.now().after(3_600_000_000));
+    bench.run(Job::Sweep(u64::MAX, Quotas::default(), Vec::new()));
+    assert_eq!(bench.intact_blocks().len(), 8 + 2);
+    let prompt = Evict::Prompt((0..8).map(|at| CHAIN.hash(at)).collect());
+    bench.run(Job::Sweep(u64::MAX, Quotas::default(), vec![prompt]));
+    assert!(!bench.has_any_page(branch, 5) && !bench.has_any_page(branch, 6));
+}
+
+/// A probe waits for the writes of the blocks that its load lacks, and for no others.
+pub fn probe_beside_writes(seed: u64) {
+    for (known_blocks, waits) in [(36, true), (40, false)] {
+        let mut bench = Bench::new(Medium::Shared, 1, seed);
+        bench.open();
+        let mut jobs = Vec::from_iter((0..10).map(|group| CHAIN.write_group(4 * group..4 * group + 4)));
+        let probe = Job::Probe(AttemptId::default(), (0..42).map(|at| CHAIN.key(at)).collect());
+        jobs.push(Job::ProbeAhead(known_blocks, Box::new(probe)));
+        let results = bench.run_all(jobs);
+        assert_eq!(matches!(results.last(), Some(Done::Probed(_, 40))), waits, "{results:?}");
     }
 }
 

@@ -51,6 +51,18 @@ fn shared_storage_looks_past_a_damaged_file_and_replaces_it() {
 }
 
 #[test]
+fn a_sweep_keeps_a_branch_whose_parent_is_inside_a_run() {
+    storage_losses::branch_inside_a_shared_run();
+}
+
+#[test]
+fn a_turn_does_not_wait_for_the_write_of_its_cached_history() {
+    for seed in 0..10 {
+        storage_losses::probe_beside_writes(seed);
+    }
+}
+
+#[test]
 fn a_lost_drive_leaves_the_other_serving_and_is_used_again() {
     storage_losses::lost_drive();
 }

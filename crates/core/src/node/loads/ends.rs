@@ -15,7 +15,7 @@ use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
 use crate::message::{FaultKind, Hits, LoadEnd, LoadSource, ShortLoad};
 use crate::node::Node;
-use crate::tier::{Medium, Read};
+use crate::tier::{Medium, Read, Store};
 
 /// The longest wait for a source that makes no progress. A node that has not measured its engine expects it to be slow.
 const PATIENCE_US_MAX: u64 = 30_000_000;
@@ -247,6 +247,13 @@ impl Node {
             }
         }
         shortfalls.retain(|(_, shortfall)| shortfall.to > load.have);
+        // A disk that is given up also costs the blocks behind its gaps.
+        for (path, shortfall) in &mut shortfalls {
+            let is_given_up = *path == disk && matches!(shortfall.reason, LoadEnd::SlowStorage | LoadEnd::Stalled);
+            if let Some(index) = self.tiers.disk().filter(|_| is_given_up && self.batch.pool().windows().is_none()) {
+                shortfall.to = index.end_behind_gaps(&load.chain.names, shortfall.to);
+            }
+        }
         // A tier that is down cannot say what it has, so it may have had any of the remaining blocks.
         let lacks_blocks = load.purpose == Purpose::Sequence && load.have < load.chain.names.len();
         for store in self.tiers.stores.iter().filter(|store| lacks_blocks && !store.is_up()) {
@@ -307,8 +314,12 @@ impl Node {
         damaged.map(|short| Shortfall::of(short).to.next_multiple_of(group_blocks)).max().unwrap_or(0)
     }
 
-    /// Sweeps shorten a chain from its end. So a file that was missing has been lost if this load found blocks after it.
+    /// Sweeps shorten a chain from its end. So a file that was missing has been lost if this load found blocks after it, unless
+    /// the storage has been too slow to take every block.
     fn confirm_shared_gap(&mut self, id: AttemptId, load: &Load) {
+        if self.tiers.store(Medium::Shared).is_some_and(Store::has_dropped_blocks) {
+            return;
+        }
         let Some(report) = self.tiers.loaded.get_mut(&id).filter(|_| load.hits.shared > 0) else { return };
         let is_open =
             |short: &&mut ShortLoad| short.is_gap && short.source() == LoadSource::Shared && short.end() == LoadEnd::Evicted;

@@ -72,6 +72,15 @@ impl Index {
         extent
     }
 
+    /// The end of the last readable blocks of a chain from block `from` on, whatever gaps come before them.
+    pub(crate) fn end_behind_gaps(&self, chain: &[BlockHash], from: usize) -> usize {
+        let mut extent = self.extent(chain, from);
+        while extent.resumes {
+            extent = self.extent(chain, extent.gap_end);
+        }
+        extent.end
+    }
+
     /// As [`Self::locate`] for block `at` of a chain, which may also be after a gap.
     pub(crate) fn locate_in(&self, chain: &[BlockHash], at: usize) -> Option<(Location, bool)> {
         self.run_with(chain, at).map(|(run, position)| run.locate(position))

@@ -114,6 +114,10 @@ impl Backlog {
         ids.into_iter().flat_map(|id| self.take(id)).collect()
     }
 
+    pub fn oldest(&self) -> Option<u64> {
+        self.segments.keys().next().copied()
+    }
+
     /// A segment that has waited for long enough.
     pub fn expired(&self, now: Time) -> Option<u64> {
         let (oldest, segment) = self.segments.first_key_value()?;

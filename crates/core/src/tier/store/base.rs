@@ -244,8 +244,8 @@ impl Base {
     }
 
     pub fn go_down(&mut self, now: Time, error: String) {
-        self.load.dropped_blocks += (self.pending.waiting_blocks() + self.space.unwritten_blocks()) as u64;
-        self.pending.clear();
+        self.load.dropped_blocks += self.space.unwritten_blocks() as u64;
+        self.pending.make_all_due();
         self.set_guard(false);
         self.space = Space::default();
         self.state = State::Down { retry: now.after(self.retry_us) };

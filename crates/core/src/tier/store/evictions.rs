@@ -77,6 +77,11 @@ impl Evictions {
         self.waiting.iter().chain(&self.sweeping).filter_map(|what| concerns(what, owner, chain)).max()
     }
 
+    /// Whether an eviction that is under way may mean blocks of this tenant.
+    pub fn may_concern(&self, owner: Owner) -> bool {
+        self.waiting.iter().chain(&self.sweeping).any(|what| !matches!(what, Evict::Owner(other) if *other != owner))
+    }
+
     pub fn was_recent(&self, now: Time, owner: Owner, chain: &[BlockHash]) -> bool {
         self.recent(now).any(|what| concerns(what, owner, chain).is_some())
     }

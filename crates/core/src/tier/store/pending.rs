@@ -2,12 +2,13 @@
 //!
 //! It notes each block that comes or goes, so that the node can tell the pool which blocks to keep.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
 use super::backlog::Backlog;
 use crate::ids::{BlockHash, Time};
 use crate::message::Evict;
+use crate::pool::Pool;
 use crate::tier::Key;
 
 /// The length of a queue. A further block is dropped.
@@ -27,7 +28,12 @@ pub(super) struct Pending {
 
 impl Pending {
     pub fn has(&self, hash: &BlockHash) -> bool {
-        self.backlog.has(hash) || self.counts.contains_key(hash)
+        self.backlog.has(hash) || self.is_due(hash)
+    }
+
+    /// Whether a block is in a queue or in a write.
+    pub fn is_due(&self, hash: &BlockHash) -> bool {
+        self.counts.contains_key(hash)
     }
 
     /// The blocks whose write has not begun.
@@ -74,10 +80,28 @@ impl Pending {
         }
     }
 
-    /// Forgets all blocks whose write has not begun.
-    pub fn clear(&mut self) {
-        self.forget(&Evict::All);
-        while self.pop().is_some() || self.pop_window().is_some() {}
+    /// Moves the whole backlog into the queue, oldest first.
+    pub fn make_all_due(&mut self) {
+        while let Some(segment) = self.backlog.oldest() {
+            self.make_due(segment);
+        }
+    }
+
+    /// Keeps a queue that nothing empties within twice the pool's size. Returns the number of blocks that it drops. Amortized O(1).
+    pub fn drop_evicted(&mut self, pool: &Pool) -> usize {
+        let queued = self.queue.len();
+        if queued <= 2 * pool.stats().total as usize {
+            return 0;
+        }
+        let mut kept = BTreeSet::new();
+        for hash in core::mem::take(&mut self.queue) {
+            if pool.record(&hash).is_some() && kept.insert(hash) {
+                self.queue.push_back(hash);
+            } else {
+                self.release(hash);
+            }
+        }
+        queued - self.queue.len()
     }
 
     /// False if the queue is full.

@@ -80,7 +80,7 @@ impl Shared {
         match done {
             Done::Opened(Ok(opened)) => self.opened(base, opened),
             Done::Opened(Err(error)) => base.fail(error),
-            Done::Written(_, result) => self.plain_written(base, now, result),
+            Done::Written(key, result) => self.plain_written(base, now, &key, result),
             Done::Extended(_) => {
                 let write = base.end_write(now, |write| write.bytes);
                 self.sweeps.end_write(0);
@@ -137,7 +137,7 @@ impl Shared {
     }
 
     /// The write of a plain record has ended. `result` says whether the record is new.
-    fn plain_written(&mut self, base: &mut Base, now: Time, result: Result<bool, String>) {
+    fn plain_written(&mut self, base: &mut Base, now: Time, key: &Key, result: Result<bool, String>) {
         let is_new = result == Ok(true);
         let write = base.end_write(now, |write| if is_new { write.bytes } else { 0 });
         self.sweeps.end_write(0);
@@ -147,7 +147,10 @@ impl Shared {
         }
         match result {
             Ok(_) => base.wrote(),
-            Err(error) => base.update_failed(error),
+            Err(error) => {
+                base.queue(key.name);
+                base.update_failed(error);
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A disk's store with a real pool, and a driver that answers when the test says so.
+//! A store with a real pool, and a driver that answers when the test says so.
 
 use alloc::collections::VecDeque;
 use alloc::vec;
@@ -6,7 +6,8 @@ use alloc::vec;
 use super::*;
 use crate::message::FaultKind;
 use crate::tier::run::FoundRun;
-use crate::tier::{Extent, Found, Opened, Read};
+use crate::tier::shared::Added;
+use crate::tier::{Extent, Found, Opened, Read, Usage};
 
 const RECORD_BYTES: u64 = 1 << 20;
 const RUN_BLOCKS: usize = 8;
@@ -258,4 +259,49 @@ fn a_read_that_waits_for_a_slow_write_keeps_the_tier_up() {
     assert!(rig.store.is_up());
     rig.wait(2 * SECOND);
     assert!(!rig.store.is_up());
+}
+
+#[test]
+fn a_tier_that_comes_back_gets_what_the_pool_cached_before_and_during_its_outage() {
+    let history = chain(1, 2 * RUN_BLOCKS);
+    let mut rig = Rig::new(Vec::new());
+    rig.compute(&history[..4]);
+    rig.store.base.fail("unmounted".into());
+    rig.turn();
+    rig.compute(&history);
+    assert!(!rig.store.is_up() && !rig.store.guards(&history[0]));
+    rig.wait(6 * SECOND);
+    rig.open(Vec::new(), Vec::new());
+    rig.write_all(100);
+    assert_eq!(rig.extent(&history, 0).end, history.len());
+}
+
+#[test]
+fn the_queue_of_a_tier_that_is_down_is_bounded_by_the_pool() {
+    let mut rig = Rig::new(Vec::new());
+    rig.store.base.fail("unmounted".into());
+    rig.turn();
+    for label in 0..30 {
+        rig.compute(&chain(label, 1000));
+        assert!(rig.store.unwritten_blocks() <= 2 * 4096);
+    }
+    assert!(rig.pool.cached_names().all(|hash| rig.store.is_unwritten(&hash)));
+    assert_eq!(rig.store.load(rig.now).dropped_blocks + rig.store.unwritten_blocks() as u64, 30_000);
+}
+
+#[test]
+fn shared_storage_gets_the_start_of_a_run_whose_end_was_evicted() {
+    let history = chain(1, RUN_BLOCKS);
+    let config = TierConfig { record_bytes: RECORD_BYTES, shared_run_blocks: RUN_BLOCKS, ..TierConfig::default() };
+    let store = Store::new(Medium::Shared, Limits::new(1 << 40, None), &config, 20 * SECOND);
+    let mut rig = Rig { store, ..Rig::new(Vec::new()) };
+    rig.done(Done::Opened(Ok(Opened::default())));
+    rig.done(Done::Swept(Ok(Usage::default())));
+    rig.compute(&history);
+    rig.jobs.clear();
+    rig.store.on_evicted(&history[RUN_BLOCKS - 1]);
+    rig.done(Done::WrittenShared(Ok(Added { dropped: RUN_BLOCKS, ..Added::default() })));
+    let Some(Job::WriteShared(rest)) = rig.jobs.pop_front() else { panic!("the cached blocks are not written") };
+    assert_eq!(Vec::from_iter(rest.blocks.iter().map(|(hash, _)| *hash)), history[..RUN_BLOCKS - 1]);
+    assert_eq!(rig.store.load(rig.now).dropped_blocks, 1);
 }

@@ -178,6 +178,20 @@ async fn a_history_that_a_hanging_disk_never_got_is_not_called_evicted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_agents_turn_does_not_stall_behind_the_write_of_its_own_history() {
+    let mut scene = Scene::with(&[]).await;
+    let shim = build_shim("bad_disk", &scene.rig.path(""));
+    scene.rig.env.push(("LD_PRELOAD", shim.display().to_string()));
+    scene.rig.env.push(("TEST_WRITE_BYTES_PER_S", "100000".into()));
+    scene.rig.add(FIRST, "--checksum-engine 0 --kv-blocks 6400 --kv-shared kv").await;
+    let tokens = prompt(1, 101_000);
+    scene.ask(&tokens[..100_272]).await;
+    assert_eq!(scene.ask(&tokens).await["tokens"], json!({"new": 728}));
+    assert!(scene.rig.metric(FIRST, "tier_unwritten_blocks", "").await > 1000, "the history was written before the turn");
+    assert_eq!(scene.rig.metric(FIRST, "cache_short_load_tokens_total", "").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_system_prompt_that_another_node_is_computing_is_in_flight() {
     // The first prompt takes one step of 8 s, so no block of it can be fetched before its end.
     let flags = "--checksum-engine 2000 --kv-blocks 750 --step-tokens 8192 --prompt-step-ms 0";

@@ -244,7 +244,7 @@ impl Rig {
         let launch = Launch::from((self.launcher)(&program(role))).env([("MILLRACE_LOG", "info")]);
         let launch = launch.flag("--model", data(self.setup.model)).flag("--dtype", self.setup.dtype);
         let launch = launch.flag("--block-size", self.setup.block_size);
-        launch.words(r#"--model-name m --hf-overrides {"max_position_embeddings":65536}"#)
+        launch.words(r#"--model-name m --hf-overrides {"max_position_embeddings":131072}"#)
     }
 }
 

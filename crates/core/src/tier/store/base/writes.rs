@@ -54,7 +54,7 @@ impl Base {
 
     /// Queues a block of the pool for writing.
     pub fn queue(&mut self, hash: BlockHash) {
-        if !self.is_down() && !self.pending.push_back(hash) {
+        if !self.pending.push_back(hash) {
             self.load.dropped_blocks += 1;
         }
     }
@@ -63,6 +63,9 @@ impl Base {
     pub fn delay(&mut self, now: Time, key: Key) {
         if !self.is_down() {
             self.pending.delay(now, key);
+        } else if !self.pending.has(&key.name) {
+            // Unlike the backlog, the queue has a bound.
+            self.queue(key.name);
         }
     }
 
@@ -140,7 +143,7 @@ impl Base {
     pub fn decide_guard(&mut self, conditions: &Conditions) {
         let now = conditions.now;
         self.block_compute_ns = conditions.block_compute_ns;
-        if self.jobs.writes() > 0 || self.has_due_writes(conditions) {
+        if self.jobs.writes() > 0 || self.is_up() && self.has_due_writes(conditions) {
             self.pace.silent_since.get_or_insert(now);
         } else {
             self.pace.silent_since = None;

@@ -14,10 +14,10 @@ use crate::pool::Pool;
 use crate::tier::Key;
 use crate::tier::run::{RunPages, RunWrite};
 use crate::tier::shared::Added;
-use crate::tier::store::Conditions;
 use crate::tier::store::base::Base;
 use crate::tier::store::jobs::Write;
 use crate::tier::store::remember;
+use crate::tier::store::{Conditions, Event};
 
 #[derive(Debug, Default)]
 pub(super) struct Groups {
@@ -27,6 +27,8 @@ pub(super) struct Groups {
     long: BTreeSet<BlockHash>,
     /// The blocks that need no write of their own, because their prompt fills their group.
     expected: BTreeSet<BlockHash>,
+    /// Such blocks that are cached, and wait for the last block of their group.
+    deferred: BTreeSet<BlockHash>,
     /// The windows that this node wrote. Others may be another node's branch points, so it deletes only these.
     own_windows: BTreeSet<BlockHash>,
 }
@@ -60,6 +62,12 @@ impl Shared {
     /// The pool has cached a block that came from this storage.
     pub fn on_loaded(&mut self, hash: &BlockHash) {
         self.groups.expected.remove(hash);
+        self.groups.deferred.remove(hash);
+    }
+
+    /// Whether a block has left the queue without a write, because a later block will fill its group.
+    pub fn defers(&self, hash: &BlockHash) -> bool {
+        self.groups.deferred.contains(hash)
     }
 
     /// Returns whether this node had written the block's window record.
@@ -102,7 +110,16 @@ impl Shared {
                 base.pending.push_window(key.name);
             }
         }
-        if is_expected { 0 } else { self.write_records(base, conditions.now, &records, RunPages::Bare) }
+        if is_expected {
+            for (key, _) in &records[first..] {
+                remember(&mut self.groups.deferred, key.name);
+            }
+            return 0;
+        }
+        for (key, _) in &records {
+            self.groups.deferred.remove(&key.name);
+        }
+        self.write_records(base, conditions.now, &records, RunPages::Bare)
     }
 
     /// Writes a block's window, or queues the block if it has a plain record. Returns the bytes.
@@ -127,10 +144,15 @@ impl Shared {
         let run = write.run.as_ref().expect("a group is written as a run");
         if let Err(error) = result {
             // The group is tried again, until so many writes have failed that the tier goes down.
-            if let Some((last, _)) = run.blocks.last() {
-                base.queue(*last);
-            }
+            queue_again(base, run);
             return base.update_failed(error);
+        }
+        if added.dropped > 0 {
+            // A run is stored whole or not at all, and the pool may have evicted only its end.
+            queue_again(base, run);
+        } else if run.pages == RunPages::Bare && !base.evictions.may_concern(run.key.owner) {
+            let evicted = &run.blocks[run.valid_blocks().len()..];
+            base.jobs.events.extend(evicted.iter().map(|(hash, _)| Event::WrittenLate(*hash)));
         }
         let new = added.records.saturating_sub(added.replaced) as u64;
         if run.pages == RunPages::Bare {
@@ -139,7 +161,7 @@ impl Shared {
             remember(&mut self.groups.own_windows, run.key.name);
         }
         base.load.bytes += new * record_bytes(&write);
-        base.load.dropped_blocks += added.dropped as u64;
+        base.load.dropped_blocks += added.dropped.min(run.blocks.len() - run.valid_blocks().len()) as u64;
         base.wrote();
     }
 
@@ -157,6 +179,13 @@ impl Shared {
         self.sweeps.begin_write(bytes);
         base.write_run(now, RunWrite::new(first, blocks, pages, keep_us), bytes, false);
         bytes
+    }
+}
+
+/// Puts the blocks of a write that the pool still has at the front of the queue.
+fn queue_again(base: &mut Base, run: &RunWrite) {
+    for (hash, _) in run.valid_blocks().iter().rev() {
+        base.pending.push_front(*hash);
     }
 }
 
