@@ -3,11 +3,12 @@
 //! Each source of evidence makes *claims* about ranges of tokens, without regard to the others. A token gets the claim of the strongest
 //! [`Evidence`]. A token that an earlier prompt had, and that no evidence explains, has an unknown cause.
 
+mod loads;
+
 use std::ops::Range;
 
 use millrace_core::ids::NodeId;
-use millrace_core::message::{LoadEnd, LoadSource, ShortLoad};
-use millrace_core::planted::{TierBug, planted_tier};
+use millrace_core::message::ShortLoad;
 
 use super::cause::NOTABLE_TOKENS_MIN;
 use super::change::Comparison;
@@ -57,6 +58,8 @@ enum Evidence {
     Gap,
     /// A node has reported their loss.
     Loss,
+    /// They were lost unwritten, but shared storage that does not answer may have an earlier copy.
+    Silence,
     /// The KV index lists them for a node that is lost.
     LostHolder,
     /// It lists them for a node that the router did not use.
@@ -85,6 +88,12 @@ struct Sample {
     mark: Mark,
     /// The block is the last of an earlier prompt.
     is_end: bool,
+}
+
+impl Sample {
+    fn within(&self, tokens: &Range<u32>) -> Range<u32> {
+        self.tokens.start.max(tokens.start)..self.tokens.end.min(tokens.end)
+    }
 }
 
 /// One prompt at its first token. All lengths are leading tokens.
@@ -118,7 +127,7 @@ impl History {
         let comparison = self.compare(prompt, survey, case.seen, case.known.min(found.cached_tokens.max(case.held())));
         let groups = [
             case.request_claims(),
-            case.load_claims(short_loads),
+            self.load_claims(&case, short_loads),
             case.holder_claims(),
             self.loss_claims(&case),
             self.state_claims(&case),
@@ -181,7 +190,12 @@ impl History {
     fn loss_claims(&mut self, case: &Case) -> Vec<Claim> {
         let sources = [case.found.node, case.survey.plan.and_then(|plan| plan.holder)];
         let mut claims = Vec::new();
-        for Sample { tokens, mark, .. } in &case.samples {
+        let mut last_missed: Option<&Mark> = None;
+        for Sample { tokens, mark, is_end } in &case.samples {
+            let is_between_marks = *is_end && case.prompt.next_mark(tokens.start) > tokens.end;
+            // The end of a prompt is not renewed, so a later prompt that has had the missed block before it may have had it too.
+            let mark = last_missed.filter(|before| is_between_marks && before.clock > mark.clock).unwrap_or(mark);
+            last_missed = (tokens.end > case.found.cached_tokens).then_some(mark);
             let missed = Missed { owner: case.prompt.owner, mark, survey: case.survey, start: case.found.start };
             let planned = tokens.start..tokens.end.min(case.planned);
             let unplanned = tokens.start.max(case.planned)..tokens.end.min(case.known);
@@ -254,38 +268,13 @@ impl Case<'_> {
         vec![Claim::new(Evidence::Request, 0..bypassed, Reason::of(Cause::Bypassed))]
     }
 
-    fn load_claims(&self, short_loads: &[ShortLoad]) -> Vec<Claim> {
-        short_loads.iter().filter_map(|short| self.load_claim(short)).collect()
-    }
-
-    fn load_claim(&self, short: &ShortLoad) -> Option<Claim> {
-        let cause = cause_of(short.end())?;
-        let holder = self.survey.plan.and_then(|plan| plan.holder);
-        let is_of_storage = matches!(cause, Cause::SlowStorage | Cause::StorageDown | Cause::Damaged);
-        let (node, place) = match short.source() {
-            LoadSource::Disk => (self.found.node, Some(Place::Disk)),
-            LoadSource::Shared => (self.found.node, Some(Place::Shared)),
-            _ => (holder, is_of_storage.then_some(Place::Disk)),
-        };
-        // A tier that does not answer cannot say what it has, so its node reports all remaining blocks.
-        let (evidence, end_max) = match (short.source(), cause) {
-            (LoadSource::Disk, Cause::StorageDown) => (Evidence::Load, self.planned),
-            (LoadSource::Shared, Cause::SlowStorage) => (Evidence::Load, u32::MAX),
-            (_, Cause::Damaged) => (Evidence::Gap, u32::MAX),
-            (LoadSource::Shared, _) => (Evidence::Gap, self.known),
-            (LoadSource::Disk, _) => (Evidence::Load, u32::MAX),
-            _ => (Evidence::Load, self.known),
-        };
-        let tokens = self.tokens(short.first_block)..self.tokens(short.first_block.saturating_add(short.blocks)).min(end_max);
-        let reason = Reason { node, place, read_bytes_per_s: short.read_bytes_per_s, ..Reason::of(cause) };
-        Some(Claim::new(evidence, tokens, reason))
-    }
-
     fn holder_claims(&self) -> Vec<Claim> {
         let slow = self.survey.plan.and_then(|plan| plan.slow_holder);
         let mut claims = Vec::new();
         for holding in &self.survey.holdings {
-            let end = self.tokens(holding.blocks);
+            // The KV index lags behind a node's reports, and a node that has lost a block has lost those after it.
+            let gone = self.samples.iter().find(|sample| sample.mark.losses.has_just_left(holding.node, self.found.start));
+            let end = self.tokens(holding.blocks).min(gone.map_or(u32::MAX, |sample| sample.tokens.start));
             if end <= self.planned {
                 continue;
             }
@@ -311,23 +300,6 @@ impl Case<'_> {
         let claim =
             |shared: &Range<u32>| Claim::new(Evidence::Change, shared.start..shared.end.min(usable), Reason::of(Cause::Changed));
         comparison.shared.iter().map(claim).collect()
-    }
-}
-
-/// `None` for an end that says only that the source lacked the blocks.
-fn cause_of(end: LoadEnd) -> Option<Cause> {
-    match end {
-        _ if planted_tier(TierBug::ShortLoadCalledEviction) => Some(Cause::Evicted),
-        LoadEnd::SlowStorage => Some(Cause::SlowStorage),
-        LoadEnd::StorageDown => Some(Cause::StorageDown),
-        LoadEnd::Damaged => Some(Cause::Damaged),
-        LoadEnd::Deleted => Some(Cause::Deleted),
-        LoadEnd::HolderBusy => Some(Cause::HolderBusy),
-        LoadEnd::HolderLost => Some(Cause::NodeLost),
-        LoadEnd::Stalled => Some(Cause::Stalled),
-        LoadEnd::TransferFailed => Some(Cause::TransferFailed),
-        LoadEnd::NoCapacity => Some(Cause::NoState),
-        _ => None,
     }
 }
 

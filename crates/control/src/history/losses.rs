@@ -15,6 +15,8 @@ use super::{Cause, History, Holding, Mark, Place, Reason, Start, Survey};
 
 /// The KV index has a new block within this time.
 const INDEX_LAG_MS: u64 = 2_000;
+/// A node reports a loss within this time.
+const REPORT_LAG_MS: u64 = 20;
 
 /// A block has left a node.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -37,6 +39,16 @@ pub(super) struct Losses {
 impl Losses {
     pub const fn is_empty(&self) -> bool {
         self.of_keeper.is_none() && self.of_other.is_none()
+    }
+
+    pub fn has(&self, cause: Cause) -> bool {
+        self.all().any(|loss| loss.cause == Some(cause))
+    }
+
+    /// Whether a node lost the block so shortly before a placement that the KV index may still have listed it.
+    pub fn has_just_left(&self, node: NodeId, start: Start) -> bool {
+        let reported_ms = start.at_ms.saturating_sub(INDEX_LAG_MS)..=start.at_ms + REPORT_LAG_MS;
+        self.all().any(|loss| loss.node == node.0 && reported_ms.contains(&loss.at_ms))
     }
 
     fn all(&self) -> impl Iterator<Item = Loss> {
@@ -167,6 +179,17 @@ impl History {
             Some(_) if is_recent => Fate::Inferred(Reason::on(Cause::InFlight, node)),
             Some(_) => Fate::Unknown,
         }
+    }
+
+    /// Whether a node has said that shared storage has a block.
+    pub(super) fn was_written_to_shared(&mut self, mark: &Mark, survey: &Survey) -> bool {
+        if !mark.losses.is_empty() {
+            return mark.losses.all().any(|loss| loss.cause.is_none());
+        }
+        // A node with both tiers does not say which of them has all its blocks.
+        let has_disks = survey.holdings.iter().any(|holding| holding.disk != TierState::Absent);
+        let keeper = self.summaries.peek(&mark.summary).map(|summary| summary.keeper());
+        !has_disks && keeper.is_some_and(|keeper| self.operations.had_written(keeper, mark))
     }
 
     /// A restart loses the pool. What was on storage by then is missing for a reason that no process has seen.

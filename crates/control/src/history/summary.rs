@@ -54,6 +54,8 @@ pub struct Holding {
     pub is_lost: bool,
     pub(super) disk: TierState,
     pub(super) shared: TierState,
+    /// The node has had to leave blocks out of shared storage.
+    pub(super) has_dropped_shared: bool,
 }
 
 /// The state of one of a node's storage tiers.
@@ -77,6 +79,7 @@ impl Holding {
             is_lost: !view.usable && tiers.as_ref().is_none_or(|tiers| !tiers.serves),
             disk: TierState::of(load.and_then(|load| load.disk.as_ref())),
             shared: TierState::of(load.and_then(|load| load.shared.as_ref())),
+            has_dropped_shared: load.and_then(|load| load.shared.as_ref()).is_some_and(|shared| shared.dropped_blocks > 0),
         }
     }
 }

@@ -59,8 +59,15 @@ impl Chat {
     }
 
     fn holding(&self, node: NodeId, blocks: u32) -> Holding {
-        let mut holding =
-            Holding { node, epoch: Epoch(1), blocks, is_lost: false, disk: TierState::HasRoom, shared: TierState::Absent };
+        let mut holding = Holding {
+            node,
+            epoch: Epoch(1),
+            blocks,
+            is_lost: false,
+            disk: TierState::HasRoom,
+            shared: TierState::Absent,
+            has_dropped_shared: false,
+        };
         if let Some(change) = self.change_there.filter(|_| node == THERE) {
             change(&mut holding);
         }
@@ -110,13 +117,17 @@ impl Chat {
 }
 
 fn lose(history: &mut History, node: NodeId, reason: LossReason, blocks: &[BlockHash]) {
+    lose_at(history, 77, node, reason, blocks);
+}
+
+fn lose_at(history: &mut History, at_ms: u64, node: NodeId, reason: LossReason, blocks: &[BlockHash]) {
     let mut group = LostBlocks::new(reason, true);
     for block in blocks {
         group.push(block);
     }
     let mut report = LossReport::default();
     report.groups.push(group);
-    history.lost(77, (node, Epoch(1)), &report);
+    history.lost(at_ms, (node, Epoch(1)), &report);
 }
 
 /// The causes in the order of the prompt, as in `evicted 480 on 2, new 165`.
@@ -204,6 +215,61 @@ fn a_short_load_has_the_cause_that_its_node_states() {
     assert_eq!(after(&first, |_| {}, &lacking), "unknown 480, new 165", "a holder only knows that it lacks them");
     let unwritten = |history: &mut History| lose(history, THERE, LossReason::Unwritten, &first.blocks());
     assert_eq!(after(&first, unwritten, &lacking), "unwritten 480 on 2, new 165");
+}
+
+#[test]
+fn shared_storage_is_blamed_only_for_blocks_that_it_got() {
+    let first = Chat::of(&[1, 2, 3]);
+    let told = |loss: Option<LossReason>, end: LoadEnd, end_block: u32| {
+        let mut next = Chat::of(&[1, 2, 3, 4]).hitting(160);
+        next.short_loads = vec![ShortLoad::new(end, LoadSource::Shared, 10..end_block)];
+        next.change_there = Some(|there| there.has_dropped_shared = true);
+        let report = |history: &mut History| {
+            if let Some(loss) = loss {
+                lose(history, HERE, loss, &first.blocks());
+            }
+        };
+        after(&first, report, &next)
+    };
+    let written = Some(LossReason::OnSharedStorage);
+    let unwritten = Some(LossReason::Unwritten);
+    // A probe without an answer ends with the prompt, at block 50.
+    assert_eq!(told(written, LoadEnd::Stalled, 50), "stalled 480 on 1, new 165");
+    assert_eq!(told(None, LoadEnd::Stalled, 50), "unknown 480, new 165");
+    assert_eq!(told(unwritten, LoadEnd::Stalled, 50), "unknown 480, new 165");
+    assert_eq!(told(unwritten, LoadEnd::Stalled, 30), "stalled 320 on 1, unwritten 160 on 1, new 165");
+    assert_eq!(told(unwritten, LoadEnd::StorageDown, 50), "storage_down 480 on 1, new 165");
+    assert_eq!(told(written, LoadEnd::Damaged, 40), "damaged 480 on 1, new 165");
+    assert_eq!(told(unwritten, LoadEnd::Damaged, 40), "unwritten 480 on 1, new 165");
+    assert_eq!(told(None, LoadEnd::Damaged, 40), "unknown 480, new 165");
+}
+
+#[test]
+fn a_holder_is_blamed_only_for_blocks_that_it_had() {
+    let first = Chat::of(&[1, 2, 3]).on(THERE);
+    let mut next = Chat { held: [10, 30], ..Chat::of(&[1, 2, 3, 4]) }.hitting(160);
+    let evict = |history: &mut History| lose_at(history, 2 * GAP_MS, THERE, LossReason::Evicted, &first.blocks()[20..]);
+    assert_eq!(after(&first, evict, &next), "passed_over 160 on 2, evicted 320 on 2, new 165", "the KV index lags");
+    next.plan = fetch(10, 30);
+    next.short_loads = vec![ShortLoad::new(LoadEnd::HolderLost, LoadSource::Peer, 10..50)];
+    assert_eq!(after(&first, |_| {}, &next), "node_lost 320 on 2, unknown 160, new 165");
+}
+
+#[test]
+fn a_retried_turn_is_not_told_of_a_loss_from_before_its_first_try() {
+    let chat = |messages: &[u32]| Chat { system: text(0, 100_000), ..Chat::of(messages) };
+    let deleted_and_computed = |history: &mut History| {
+        lose(history, HERE, LossReason::Deleted, &chat(&[1]).blocks());
+        chat(&[1, 2]).on(THERE).run(history);
+    };
+    let retry = Chat { change_there: Some(|there| there.is_lost = true), ..chat(&[1, 3]) };
+    assert_eq!(after(&chat(&[1]), deleted_and_computed, &retry), "node_lost 100160 on 2, new 165");
+}
+
+#[test]
+fn a_short_load_after_a_preemption_does_not_make_new_tokens_avoidable() {
+    let chat = Chat { short_loads: vec![ShortLoad::new(LoadEnd::Stalled, LoadSource::Disk, 20..30)], ..Chat::of(&[1, 2, 3]) };
+    assert_eq!(told(&chat.run(&mut History::default())), "new 645");
 }
 
 #[test]

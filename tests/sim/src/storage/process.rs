@@ -2,19 +2,20 @@
 //! that `millrace_storage::Order` allows.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
+use millrace_core::ids::BlockHash;
 use millrace_core::node::NodeInput;
-use millrace_core::tier::{Done, Job, Medium};
+use millrace_core::tier::{Done, Job, Key, Medium};
 use millrace_storage::{Driver, Lane, Order};
 
 use super::checks::{PendingWrite, SweepWatch};
 use super::mount::{Mount, Trace, Trouble};
 use super::pool::{NodePool, Snapshot, copied_slots};
 use super::{Access, Progress, SHARED_VOLUME, Storage, Task};
-use crate::event::Life;
+use crate::event::{Host, Life};
 
 /// With fixed rates, the time of a step apart from its blocks.
 const STEP_US: u64 = 100;
@@ -44,6 +45,8 @@ pub(super) struct Tier {
     queued_writes: VecDeque<millrace_storage::Task>,
     /// The writes of runs that have no result yet, by their serial number.
     pub writes: BTreeMap<u64, PendingWrite>,
+    /// The first block of each file or end of a file that has yet to be deleted, by the serial number of the task.
+    removals: BTreeMap<u64, Vec<Key>>,
     pub sweep: SweepWatch,
 }
 
@@ -75,6 +78,12 @@ impl Storage {
         progress
     }
 
+    /// The blocks from which on a host's node has given up a file of its disk, although the deletion still waits for its turn.
+    pub fn pending_removals(&self, host: Host) -> BTreeSet<BlockHash> {
+        let disk = self.hosts[host].process.as_ref().and_then(|process| process.tiers.get(&Medium::Disk));
+        disk.into_iter().flat_map(|disk| disk.removals.values()).flatten().map(|key| key.name).collect()
+    }
+
     fn take_process(&mut self, access: &Access<'_>) -> Process {
         match self.hosts[access.host].process.take() {
             Some(process) if process.life == access.life => process,
@@ -93,6 +102,7 @@ impl Storage {
             running: BTreeMap::new(),
             queued_writes: VecDeque::new(),
             writes: BTreeMap::new(),
+            removals: BTreeMap::new(),
             sweep: SweepWatch::default(),
         }
     }
@@ -155,6 +165,7 @@ impl Storage {
         if running.lane == Lane::Write && tier.running.range(..serial).any(|(_, earlier)| earlier.lane == Lane::Write) {
             self.counts.overtaking_writes += 1;
         }
+        tier.removals.remove(&serial);
         tier.order.finish(running.task);
     }
 
@@ -215,10 +226,18 @@ impl Tier {
             Job::WriteRun(run) | Job::WriteShared(run) => Some(run.clone()),
             _ => None,
         };
+        let removed = match &job {
+            Job::Remove(keys) => Some(keys.clone()),
+            Job::Truncate(key, _) => Some(vec![*key]),
+            _ => None,
+        };
         let snapshot = Snapshot { slots: copied_slots(&job), pages };
         let task = self.driver.prepare(job, &snapshot);
         if let Some(run) = run {
             self.writes.insert(task.serial(), PendingWrite { run, missed: Vec::new() });
+        }
+        if let Some(keys) = removed {
+            self.removals.insert(task.serial(), keys);
         }
         self.order.submit(task);
     }

@@ -235,6 +235,7 @@ impl Histories {
                 let was_running = self.world.hosts[host].node.is_some();
                 self.world.handle(event);
                 self.watch_pool(host);
+                self.watch_tiers(host);
                 self.aim_incident(host);
                 if was_running && self.world.hosts[host].node.is_none() {
                     self.on_exit(host);

@@ -60,3 +60,15 @@ fn worlds_with_long_histories_miss_no_hit() {
     assert!(20 * explained(&Cause::Unknown) <= avoidable, "I23: under 95 % of {avoidable} missed tokens have a known cause");
     assert_eq!(run(7, false), run(7, false), "a seed is one history");
 }
+
+/// Few seeds draw storage that cannot keep up, where causes are hardest to tell apart.
+#[test]
+fn causes_are_true_where_storage_drops_writes() {
+    let mut reached = Reached::default();
+    for seed in [5028, 7067, 7158, 7449, 7946, 8049, 8240, 8258, 8520, 8707, 8807, 9308, 10970, 12177, 334_742_477] {
+        reached.merge(&run(seed, false));
+    }
+    for situation in ["blocks computed: SlowWrites", "tokens explained as unwritten", "tokens explained as stalled"] {
+        assert!(reached.of(situation) >= 1_000, "{situation}: {reached:#?}");
+    }
+}

@@ -1,5 +1,6 @@
 //! Why a block was computed, and which of a node's reasons the world confirms.
 
+use millrace_core::ids::Time;
 use millrace_core::message::{LoadEnd, LoadSource, ShortLoad};
 use millrace_core::route::reads::LOAD_SLACK_US;
 
@@ -86,23 +87,8 @@ impl Histories {
             if confirmed.is_empty() {
                 return Cause::Missed(tier);
             }
-            // The disk's index has given these records up with a block that was dropped, so the node has nothing to state.
-            if confirmed.contains(&LoadEnd::Evicted)
-                && let Some(fate) = dropped_before(request, computed.position)
-            {
-                cause = fate;
-            }
-            // The same holds if another source has delivered the dropped block.
-            let is_after_gap = || (0..computed.position).any(|position| !request.was_stored(Volume::Disk(computed.host), position));
-            if tier == Tier::Disk && confirmed.contains(&LoadEnd::Evicted) && is_after_gap() {
-                cause = Cause::SlowWrites;
-            }
             let is_stated = |end: &LoadEnd| {
-                // A node does not look behind a gap on storage that it has given up as too slow.
-                let is_behind =
-                    |short: &ShortLoad| *end == LoadEnd::SlowStorage && positions(short).end < computed.position && is_after_gap();
-                let states =
-                    |short: &ShortLoad| short.end() == *end && (positions(short).contains(&computed.position) || is_behind(short));
+                let states = |short: &ShortLoad| short.end() == *end && positions(short).contains(&computed.position);
                 stated.is_none_or(|stated| stated.iter().any(states))
             };
             if let Some(end) = confirmed.into_iter().find(is_stated) {
@@ -162,7 +148,7 @@ impl Histories {
         match short.end() {
             LoadEnd::Damaged => {
                 let was_damaged = |position: usize| self.ledger.was_damaged(volume, &request.blocks[position], request.arrived);
-                // A node cannot tell a lost file from one that slow storage has dropped before later ones were written.
+                // A node cannot tell a lost file from one that another process has dropped. I23 holds the gateway to the truth.
                 let may_be_dropped = volume == Volume::Shared && self.shape.writes_slowly();
                 may_be_dropped
                     || positions(short).any(was_damaged)
@@ -201,29 +187,36 @@ impl Histories {
                 let read_us = shortfall.blocks as u64 * self.shape.read_block_us + self.lasted_us(request, storage_pause);
                 // A holder judges all the blocks that it was asked for, and may then report only the last of those that it has.
                 let is_holder_slow = shortfall.tier == Tier::HolderDisk && self.shape.read_block_us > 2 * COMPUTE_BLOCK_US;
-                is_holder_slow || RATE_ERROR * read_us > LOAD_SLACK_US + 2 * compute_us
+                // Reads that wait for the writes of their files are as slow as those.
+                is_holder_slow || self.shape.writes_slowly() || RATE_ERROR * read_us > LOAD_SLACK_US + 2 * compute_us
             }
-            LoadEnd::StorageDown => {
-                // A tier is opened again only after its jobs have ended, which takes long if it writes slowly.
-                let mut pauses = self.incidents.all.iter().filter(|incident| storage_pause(incident.trouble));
-                let has_stalled = pauses.any(|pause| pause.lasted_us(self.world.now) >= STALL_US);
-                let is_paused = self.lasted_us(request, storage_pause) >= STALL_US;
-                is_paused || has_stalled && self.shape.writes_slowly() || shortfall.is_stored() && self.shape.starves_a_tier()
-            }
+            LoadEnd::StorageDown => shortfall.is_stored() && self.had_outage(shortfall.source(), request.arrived),
             LoadEnd::Stalled => {
                 let pause_us = self.lasted_us(request, |trouble| storage_pause(trouble) || link_pause(trouble));
                 // A read waits for the write of its file, and that for the writes before it.
                 RATE_ERROR * pause_us >= compute_us.max(1) || shortfall.is_stored() && self.shape.writes_slowly()
             }
             LoadEnd::HolderLost | LoadEnd::TransferFailed => {
-                self.lasted_us(request, holder_end) > 0 || self.lasted_us(request, link_cut) > 0
+                // A link that only breaks is dialed again, unless the fetch has used up its time behind slow writes.
+                let mut incidents = self.incidents.all.iter().filter(|incident| incident.touches(request.arrived, self.world.now));
+                let broke_late = self.shape.writes_slowly() && incidents.any(|incident| link_cut(incident.trouble));
+                broke_late || self.lasted_us(request, holder_end) > 0 || self.lasted_us(request, link_cut) > 0
             }
-            // If the pool evicts a block before its write, the disk gives up the records after it. Their removal waits for the writes.
-            LoadEnd::Evicted => shortfall.is_stored() && self.shape.writes_slowly(),
             LoadEnd::Deleted => self.lasted_us(request, |trouble| trouble == Trouble::Deletion(request.tenant)) > 0,
-            // A holder sends through a few blocks, however full its pool is. No model here has windows, and no node is older.
+            // A holder sends through a few blocks, however full its pool is. Only slow writes can tie those up.
+            LoadEnd::HolderBusy => shortfall.tier == Tier::HolderDisk && self.shape.writes_slowly(),
+            // No model here has windows, and no node is older.
             _ => false,
         }
+    }
+
+    /// Whether a host's storage has been down at any time from `since` on, and the world has given it a reason.
+    pub(super) fn had_outage(&self, host: Host, since: Time) -> bool {
+        let now = self.world.now;
+        let mut pauses = self.incidents.all.iter().filter(|incident| incident.trouble == Trouble::StoragePause(host));
+        // The silence begins with the write calls that a pause interrupts, and the tier is opened again only after all its jobs.
+        let has_stalled = pauses.any(|pause| pause.lasted_us(now) + self.shape.write_silence_us() >= STALL_US);
+        (has_stalled || self.shape.starves_a_tier()) && self.ledger.had_outage(host, since)
     }
 
     /// The total length of the chosen incidents that have touched a request.
@@ -232,12 +225,6 @@ impl Histories {
         let incidents = self.incidents.all.iter().filter(|incident| incident.touches(request.arrived, now));
         incidents.filter(|incident| is_chosen(incident.trouble)).map(|incident| incident.lasted_us(now)).sum()
     }
-}
-
-/// Why a block of a request before `position` was dropped before its write, if one was.
-fn dropped_before(request: &Request, position: usize) -> Option<Cause> {
-    let earlier = request.computed.iter().filter(|earlier| earlier.position < position && earlier.held_by.is_empty());
-    earlier.map(|earlier| earlier.fate).find(|fate| matches!(fate, Cause::SlowWrites | Cause::StorageSilent | Cause::Crashed))
 }
 
 pub(super) fn positions(short: &ShortLoad) -> std::ops::Range<usize> {

@@ -15,7 +15,7 @@ use millrace_core::route::reads::Reach;
 use super::Histories;
 use super::causes::positions;
 use super::files::{Stored, Volume};
-use super::incidents::{STALL_US, Trouble};
+use super::incidents::Trouble;
 use super::shape::BLOCK_TOKENS;
 use super::truth::{Request, Route};
 use crate::callers::{Caller, TENANTS};
@@ -160,18 +160,20 @@ impl Histories {
         let last_use = self.explainer.last_uses.get(block);
         let since = last_use.map_or(request.arrived, |last| last.arrived.min(request.arrived));
         let now = self.world.now;
-        let happened = |is_meant: &dyn Fn(Trouble) -> bool, least_us: u64| {
+        let happened = |is_meant: &dyn Fn(Trouble) -> bool| {
             let mut incidents = self.incidents.all.iter().filter(|incident| incident.touches(since, now));
-            incidents.any(|incident| is_meant(incident.trouble) && incident.lasted_us(now) >= least_us)
+            incidents.any(|incident| is_meant(incident.trouble))
         };
         let host = (0..HOSTS.len()).find(|host| reason.node.is_some() && self.world.number(*host) == reason.node);
         let volume = if reason.place == Some(Place::Shared) { Some(Volume::Shared) } else { host.map(Volume::Disk) };
         let computed = request.computed.iter().find(|computed| computed.position == position);
         // The source may have lost the block between the end of the load and the step that computed it.
         let was_at_source = match volume {
-            Some(Volume::Disk(source)) => position < prompt.held_at_arrival[source],
+            Some(Volume::Disk(source)) => position < prompt.held_at_arrival[source].max(request.pooled_while_waiting(source)),
             _ => request.was_stored(Volume::Shared, position),
         };
+        // It may also have got the block while the request waited for its turn.
+        let was_at_source = was_at_source || volume.is_some_and(|volume| stored.on(volume).contains(block));
         // Only a read finds damage. Storage that is not read costs the blocks of a damaged file as it costs the others.
         let is_unread_damage = volume.is_some_and(|volume| self.ledger.was_damaged(volume, block, request.arrived));
         let not_loaded = |end: LoadEnd| {
@@ -180,7 +182,8 @@ impl Histories {
             is_stated && was_at_source || computed.is_some_and(|computed| self.confirms_for(request, computed, end))
         };
         // A block that its node could have loaded was not lost.
-        let was_lost = computed.is_none_or(|computed| computed.held_by.is_empty()) || not_loaded(LoadEnd::Evicted);
+        let was_lost = computed.is_none_or(|computed| computed.held_by.is_empty());
+        let was_deleted = happened(&|trouble| trouble == Trouble::Deletion(request.tenant));
         match reason.cause {
             Cause::Unknown => true,
             Cause::New => last_use.is_none(),
@@ -191,8 +194,13 @@ impl Histories {
             }
             Cause::Evicted => was_lost && self.ledger.has_full_disk,
             // A disk gives up the records after one whose write was dropped.
-            Cause::Unwritten => was_lost && volume.is_some_and(|volume| (0..=position).any(|at| !request.was_stored(volume, at))),
-            Cause::Deleted => happened(&|trouble| trouble == Trouble::Deletion(request.tenant), 0),
+            Cause::Unwritten => {
+                let had_gap = |volume: Volume| (0..=position).any(|at| !request.was_stored(volume, at));
+                // A deletion since the arrival takes the record, and the block may then be computed and dropped again.
+                let is_gone = |volume: Volume| was_deleted && !stored.on(volume).contains(block);
+                was_lost && volume.is_some_and(|volume| had_gap(volume) || is_gone(volume))
+            }
+            Cause::Deleted => was_deleted,
             Cause::Damaged => volume.is_some_and(|volume| {
                 let is_stray =
                     !stored.on(volume).contains(block) && self.ledger.may_lack_strays(volume, &request.blocks[..position]);
@@ -200,18 +208,14 @@ impl Histories {
             }),
             Cause::NodeLost => {
                 let has_ended = |trouble| matches!(trouble, Trouble::Stop(ended) | Trouble::Kill(ended) if Some(ended) == host);
-                happened(&has_ended, 0) || not_loaded(LoadEnd::HolderLost)
+                happened(&has_ended) || not_loaded(LoadEnd::HolderLost)
             }
-            Cause::StorageDown => {
-                let is_pause = |trouble| matches!(trouble, Trouble::StoragePause(paused) if Some(paused) == host);
-                let has_stalled =
-                    self.incidents.all.iter().any(|pause| is_pause(pause.trouble) && pause.lasted_us(now) >= STALL_US);
-                happened(&is_pause, STALL_US) || has_stalled && self.shape.writes_slowly() || self.shape.starves_a_tier()
-            }
+            Cause::StorageDown => host.is_some_and(|host| self.had_outage(host, since)),
             Cause::SlowStorage => not_loaded(LoadEnd::SlowStorage),
             Cause::Stalled => not_loaded(LoadEnd::Stalled),
             Cause::TransferFailed => not_loaded(LoadEnd::TransferFailed),
-            // No model here has states, no holder is too busy, no client changes a prompt, and none bypasses the cache.
+            Cause::HolderBusy => not_loaded(LoadEnd::HolderBusy),
+            // No model here has states, no client changes a prompt, and none bypasses the cache.
             _ => false,
         }
     }

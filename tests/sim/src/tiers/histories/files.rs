@@ -65,8 +65,15 @@ pub(super) fn storage(shape: &Shape, plan: &Plan, random: &mut Random) -> Storag
 impl Histories {
     /// Reads all files.
     pub(super) fn stored(&self) -> Stored {
-        let blocks = |volume: Volume| self.world.storage.files(volume.host()).into_iter().flat_map(|(_, blocks)| blocks).collect();
-        Stored(Volume::ALL.map(blocks))
+        Stored(Volume::ALL.map(|volume| self.blocks_on(volume)))
+    }
+
+    /// A record that waits for its deletion does not count. Behind slow writes, that wait is long.
+    fn blocks_on(&self, volume: Volume) -> HashSet<BlockHash> {
+        let storage = &self.world.storage;
+        let removed = volume.host().map(|host| storage.pending_removals(host)).unwrap_or_default();
+        let kept = |blocks: Vec<BlockHash>| blocks.into_iter().take_while(|block| !removed.contains(block));
+        storage.files(volume.host()).into_iter().flat_map(|(_, blocks)| kept(blocks)).collect()
     }
 
     /// Cuts or deletes the file that has `block`. Returns the blocks of that file.

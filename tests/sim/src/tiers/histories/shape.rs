@@ -2,6 +2,7 @@
 
 use millrace_core::batch::BatchConfig;
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+use millrace_core::tier::run;
 use millrace_core::version::Version;
 
 use super::incidents::Kind;
@@ -124,6 +125,11 @@ impl Shape {
     /// Whether storage writes much more slowly than a node computes, so that it cannot take every block.
     pub const fn writes_slowly(&self) -> bool {
         self.write_block_us > 2 * COMPUTE_BLOCK_US
+    }
+
+    /// The longest time between two signs of progress of working storage. Four threads write a run each at one rate.
+    pub const fn write_silence_us(&self) -> u64 {
+        4 * run::BLOCKS_MAX as u64 * self.write_block_us
     }
 
     /// A host writes to both tiers at one rate, so one tier answers nothing while a few slow runs go to the other.

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use millrace_core::ids::{AttemptId, BlockHash, Time, TokenId};
 use millrace_core::message::{LoadEnd, LoadSource, ScoredToken, ShortLoad, Ticket};
+use millrace_core::tier::run::BLOCKS_MAX;
 
 use super::Histories;
 use super::causes::{Cause, describe};
@@ -71,6 +72,8 @@ struct Presence {
     pooled_at_arrival: usize,
     /// The leading blocks that its pool has had without a break, since the arrival or since the request's last step there.
     pooled: usize,
+    /// The most leading blocks that its pool has had before the request's first step.
+    pooled_while_waiting: usize,
     /// The furthest token that the request has reached there.
     reached_tokens: usize,
 }
@@ -91,6 +94,8 @@ pub(super) struct Request {
     pub blocks_to_load: usize,
     /// For each volume, whether it had each block at the arrival.
     stored_at_arrival: [Vec<bool>; Volume::ALL.len()],
+    /// No probe of shared storage has to find the blocks from this one on.
+    shared_reach: usize,
     presences: [Presence; HOSTS.len()],
     /// The tokens of the prompt that its prefill node has computed, each once.
     computed_tokens: BTreeSet<usize>,
@@ -115,6 +120,7 @@ impl Request {
             blocks,
             blocks_to_load: 0,
             stored_at_arrival: Default::default(),
+            shared_reach: 0,
             presences: Default::default(),
             computed_tokens: BTreeSet::new(),
             was_preempted: false,
@@ -131,6 +137,11 @@ impl Request {
     /// How many of the blocks that are to be checked this tier held.
     pub fn computed_blocks_of(&self, tier: Tier) -> usize {
         self.computed.iter().filter(|computed| computed.held_by.contains(&tier)).count()
+    }
+
+    /// A host's disk lists these leading blocks from the start of their write, whether or not that succeeds.
+    pub const fn pooled_while_waiting(&self, host: Host) -> usize {
+        self.presences[host].pooled_while_waiting
     }
 
     pub fn was_stored(&self, volume: Volume, position: usize) -> bool {
@@ -162,11 +173,17 @@ pub(super) struct Ledger {
     damaged_again: BTreeSet<(Volume, BlockHash)>,
     /// A disk has been nearly full, so its node may have evicted blocks.
     pub has_full_disk: bool,
+    /// When each host last had a tier that was not in use.
+    last_outages: [Option<Time>; HOSTS.len()],
 }
 
 impl Ledger {
     pub fn tenant_of(&self, block: &BlockHash) -> usize {
         self.blocks[block].tenant
+    }
+
+    pub fn had_outage(&self, host: Host, since: Time) -> bool {
+        self.last_outages[host] >= Some(since)
     }
 
     pub fn note_damage(&mut self, volume: Volume, blocks: Vec<BlockHash>) {
@@ -215,9 +232,10 @@ impl Histories {
             request.stored_at_arrival[volume.index()] =
                 request.blocks.iter().map(|block| stored.on(volume).contains(block)).collect();
         }
+        request.shared_reach = probe_reach(&request.stored_at_arrival[Volume::Shared.index()]);
         for host in 0..HOSTS.len() {
             let pooled = self.pool_prefix(host, &request.blocks);
-            request.presences[host] = Presence { pooled_at_arrival: pooled, pooled, reached_tokens: 0 };
+            request.presences[host] = Presence { pooled_at_arrival: pooled, pooled, ..Presence::default() };
         }
         let route = request.route;
         if route.decode != route.prefill {
@@ -249,10 +267,24 @@ impl Histories {
         let is_pooled = |block: &BlockHash| batch.is_some_and(|batch| batch.resident(block).is_some());
         for request in self.requests.values_mut() {
             let presence = &mut request.presences[host];
+            if request.computed_tokens.is_empty() {
+                presence.pooled_while_waiting +=
+                    request.blocks[presence.pooled_while_waiting..].iter().take_while(|block| is_pooled(block)).count();
+            }
             let pooled = &request.blocks[..presence.pooled];
             if !pooled.last().is_none_or(is_pooled) {
                 presence.pooled = pooled.partition_point(is_pooled);
             }
+        }
+    }
+
+    pub(super) fn watch_tiers(&mut self, host: Host) {
+        let Some(node) = &self.world.hosts[host].node else { return };
+        let load = node.machine.tier_load();
+        // A disk makes room for a write when that begins, which may be long before its file appears.
+        self.ledger.has_full_disk |= load.disk.as_ref().is_some_and(|disk| disk.bytes > disk.bytes_max * 3 / 4);
+        if [load.disk, load.shared].iter().flatten().any(|store| !store.up) {
+            self.ledger.last_outages[host] = Some(self.world.now);
         }
     }
 
@@ -398,10 +430,12 @@ impl Histories {
                 && !self.ledger.was_damaged(volume, block, request.arrived)
         };
         let is_on_disk = |host: Host| is_on(Volume::Disk(host), has_left_pool(host));
+        // Slow storage may get the block only after the request has looked for it, and from any node.
+        let has_moved_to_shared = !self.shape.writes_slowly() && (has_left_pool(host) || holder.is_some_and(has_left_pool));
         let tiers = [
             (Tier::Pool, is_in_pool(host)),
             (Tier::Disk, is_on_disk(host)),
-            (Tier::Shared, is_on(Volume::Shared, has_left_pool(host) || holder.is_some_and(has_left_pool))),
+            (Tier::Shared, is_on(Volume::Shared, has_moved_to_shared) && position < request.shared_reach),
             (Tier::HolderPool, holder.is_some_and(is_in_pool)),
             (Tier::HolderDisk, holder.is_some_and(|holder| !is_in_pool(holder) && is_on_disk(holder))),
         ];
@@ -439,11 +473,11 @@ impl Histories {
         self.ledger.has_full_disk |= (0..HOSTS.len()).any(is_full);
     }
 
-    /// A node that has computed the blocks of its own damaged file has to write them again.
+    /// A node that has computed the blocks of its own damaged file has to write them again. Slow storage may drop that write too.
     fn expect_repairs(&mut self, request: &Request, short_loads: &[ShortLoad]) {
         for short in short_loads.iter().filter(|short| short.end() == LoadEnd::Damaged) {
             self.reached.add("gaps after which a load went on", u64::from(short.is_gap));
-            if short.source() != LoadSource::Disk {
+            if short.source() != LoadSource::Disk || self.shape.writes_slowly() {
                 continue;
             }
             for block in request.blocks.iter().skip(short.first_block as usize).take(short.blocks as usize) {
@@ -454,6 +488,13 @@ impl Histories {
             }
         }
     }
+}
+
+/// The first stored block behind a gap of several runs. A probe looks past only one.
+fn probe_reach(is_stored: &[bool]) -> usize {
+    let is_long_gap = |run_start: &usize| !is_stored[run_start - 1] && !is_stored[*run_start];
+    let gap = (BLOCKS_MAX..is_stored.len()).step_by(BLOCKS_MAX).find(is_long_gap);
+    gap.and_then(|gap| (gap..is_stored.len()).find(|at| is_stored[*at])).unwrap_or(usize::MAX)
 }
 
 /// A token that was found, and computed after a preemption, counts as cached too.
