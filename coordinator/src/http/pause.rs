@@ -199,15 +199,22 @@ impl Pause {
         } = self;
         let unbound = gateway.app.dispatcher.gateway();
         let Ok(rules) = unbound.bind(&served, None) else { return unbound.routing.pauses.count(Outcome::NoNode) };
-        let Ok(mut body) = gateway.parse(&body) else { return rules.routing.pauses.count(Outcome::Busy) };
-        images.describe(&mut body);
+        let mut outcome = Outcome::Unchanged;
+        let read_body = || {
+            let Ok(mut body) = gateway.parse(&body) else {
+                outcome = Outcome::Busy;
+                return None;
+            };
+            images.describe(&mut body);
+            Some(body)
+        };
         let context = gateway.context(&client, &served);
         let has_reasoning = answer.has_reasoning();
         let answered = Answered { prompt: &prompt, images: &prompt_images, answer: &tokens, has_reasoning, is_marked, timings };
         let asked = Asked { api, context: &context, keeps_states: rules.keeps_states(&served) };
         let is_rewritten = |next: &[TokenId]| answered.is_rewritten(next, context.block_tokens as usize);
-        let Some(history) = pause::history(asked, body, &answer, is_rewritten) else {
-            return rules.routing.pauses.count(Outcome::Unchanged);
+        let Some(history) = pause::history(asked, read_body, &answer, is_rewritten) else {
+            return rules.routing.pauses.count(outcome);
         };
         next.tokens = history.tokens;
         next.options.images = history.images;

@@ -79,13 +79,17 @@ pub fn may_be_continued(api: Api, body: &Object, generation: &Generation) -> boo
         && generation.extras.options.logits.prompt_logprobs.is_none()
 }
 
-/// The history after `body` has got `answer`. `None` if the next request would be refused, or unless `is_wanted` holds for a prompt
-/// that begins with the history. Renders the chat once, and again if it is wanted.
-pub fn history(asked: Asked, mut body: Object, answer: &Answer, is_wanted: impl FnOnce(&[TokenId]) -> bool) -> Option<History> {
-    add_answer(asked.api, &mut body, answer)?;
-    let mut first = with_question(asked, body.clone(), PROBES[0])?;
+/// The history after a request has got `answer`. `None` if the next request would be refused, or unless `is_wanted` holds for a prompt
+/// that begins with the history. Reads and renders the body once, and again if the history is wanted.
+pub fn history(
+    asked: Asked,
+    mut read_body: impl FnMut() -> Option<Object>,
+    answer: &Answer,
+    is_wanted: impl FnOnce(&[TokenId]) -> bool,
+) -> Option<History> {
+    let mut first = with_question(asked, read_body()?, answer, PROBES[0])?;
     let mut tokens = first.prompts.pop().filter(|tokens| is_wanted(tokens))?;
-    let second = with_question(asked, body, PROBES[1])?;
+    let second = with_question(asked, read_body()?, answer, PROBES[1])?;
     tokens.truncate(tokens.iter().zip(&second.prompts[0]).take_while(|(own, other)| own == other).count());
     let options = first.extras.options;
     let mut breakpoints = options.breakpoints;
@@ -93,7 +97,8 @@ pub fn history(asked: Asked, mut body: Object, answer: &Answer, is_wanted: impl 
     Some(History { tokens, images: options.images, breakpoints })
 }
 
-fn with_question(asked: Asked, mut body: Object, question: &str) -> Option<Generation> {
+fn with_question(asked: Asked, mut body: Object, answer: &Answer, question: &str) -> Option<Generation> {
+    add_answer(asked.api, &mut body, answer)?;
     turns(asked.api, &mut body)?.push(json!({"role": "user", "content": question}));
     let (generation, _) = asked.api.take(asked.context, &mut body, asked.keeps_states).ok()?;
     Some(generation)

@@ -116,7 +116,11 @@ impl Answered<'_> {
     }
 
     fn same_tokens(&self, next: &[TokenId]) -> usize {
-        self.prompt.iter().chain(self.answer).zip(next).take_while(|(own, other)| own == other).count()
+        // Most templates keep the whole prompt, and slices compare much faster than single tokens.
+        if let Some(rest) = next.strip_prefix(self.prompt) {
+            return self.prompt.len() + self.answer.iter().zip(rest).take_while(|(own, other)| own == other).count();
+        }
+        self.prompt.iter().zip(next).take_while(|(own, other)| own == other).count()
     }
 }
 
