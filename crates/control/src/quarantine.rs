@@ -57,6 +57,9 @@ pub struct Quarantined {
     /// Set if it is only a suspect. `left_ms` is then 0, so gateways of earlier releases ignore it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     evidence: Vec<Evidence>,
+    /// Set if it was a suspect, to the time since it has passed its trial. `left_ms` is 0 then too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    passed: Option<Duration>,
 }
 
 /// What one gateway has done since its start.
@@ -133,6 +136,9 @@ impl Quarantine {
     pub fn learn(&self, now: Instant, list: Vec<Quarantined>) {
         let mut table = self.0.lock();
         list.iter().filter(|about| !about.evidence.is_empty()).for_each(|about| table.learn_suspect(now, about));
+        for about in &list {
+            table.learn_pass(now, about);
+        }
         for about in list.into_iter().filter(|about| u128::from(about.left_ms) > SHARE_INTERVAL.as_millis()) {
             if table.lifted.contains_key(&about.request) {
                 continue;
@@ -167,7 +173,7 @@ impl Quarantine {
         table.entries.retain(|_, entry| now < entry.until);
         table.lifted.retain(|_, until| now < *until);
         table.suspects.retain(|_, suspect| suspect.tried.is_some() || now < suspect.changed + suspect.lifetime());
-        let is_new = |suspect: &Suspect| suspect.is_own() && table.last_share.is_none_or(|last| suspect.changed > last);
+        let is_new = |suspect: &Suspect| !suspect.is_learned && table.last_share.is_none_or(|last| suspect.changed > last);
         let is_due = table.last_share.is_none_or(|last| now >= last + SHARE_INTERVAL)
             || table.entries.values().any(|entry| !entry.is_shared)
             || table.suspects.values().any(is_new);
@@ -377,6 +383,7 @@ impl Gateway {
             nodes,
             left_ms: 0,
             evidence: Vec::new(),
+            passed: None,
         }
     }
 }

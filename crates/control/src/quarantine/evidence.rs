@@ -64,9 +64,9 @@ impl Suspect {
 }
 
 impl Table {
-    /// The newest of the suspects that this gateway has found.
+    /// The newest of the suspects that this gateway has found or cleared.
     pub(super) fn own_suspects(&self, now: Instant) -> Vec<Quarantined> {
-        let mut own = Vec::from_iter(self.suspects.iter().filter(|(_, suspect)| suspect.is_own()));
+        let mut own = Vec::from_iter(self.suspects.iter().filter(|(_, suspect)| !suspect.is_learned));
         own.sort_by_key(|(_, suspect)| std::cmp::Reverse(suspect.changed));
         let about = |(key, suspect): (&BlockHash, &Suspect)| Quarantined {
             key: key.0,
@@ -76,8 +76,20 @@ impl Table {
             nodes: Vec::new(),
             left_ms: 0,
             evidence: suspect.deaths.iter().map(|death| Evidence::of(now, death)).collect(),
+            passed: suspect.deaths.is_empty().then(|| now.saturating_duration_since(suspect.changed)),
         };
         own.into_iter().take(ENTRIES_MAX).map(about).collect()
+    }
+
+    /// Forgets a suspect that has passed at another gateway since its last death. Otherwise equal requests would inherit those deaths,
+    /// and carry them from gateway to gateway until an unrelated one convicts them.
+    pub(super) fn learn_pass(&mut self, now: Instant, about: &Quarantined) {
+        let Some(passed) = about.passed.and_then(|age| now.checked_sub(age)) else { return };
+        let key = BlockHash(about.key);
+        let Some(suspect) = self.suspects.get(&key).filter(|suspect| suspect.tried.is_none()) else { return };
+        if suspect.deaths.iter().map(|death| death.noticed).max().is_some_and(|last| last <= passed) {
+            self.suspects.remove(&key);
+        }
     }
 
     /// What this gateway has seen itself stays, unless the other knows of more deaths.
@@ -129,5 +141,25 @@ mod tests {
         second.0.lock().take_turn(now, key, &mut moved);
         assert!(moved.deaths.is_guilty());
         assert_eq!((moved.deaths.list[1].placed, moved.deaths.list[1].node.node), (began, NodeId(2)));
+    }
+
+    #[test]
+    fn a_pass_clears_a_suspect_at_other_gateways_unless_a_node_has_died_since() {
+        let began = Instant::now();
+        let at = |seconds| began + Duration::from_secs(seconds);
+        let report = |deaths: Vec<Death>, changed: Instant| {
+            let gateway = Quarantine::default();
+            gateway.0.lock().suspects.insert(BlockHash([7; 16]), Suspect { deaths, tried: None, changed, is_learned: false });
+            gateway.due(at(4)).expect("a change is sent at once")
+        };
+        for (noticed, is_cleared) in [(at(1), true), (at(3), false)] {
+            let node = Peer { node: NodeId(1), epoch: Epoch(1), name: "node".into(), address: String::new() };
+            let death = Death { node, placed: began, noticed, is_reported: false, is_in_group: false, before_first_token: true };
+            let other = Quarantine::default();
+            other.learn(at(4), report(vec![death], noticed));
+            assert!(!other.is_empty());
+            other.learn(at(4), report(Vec::new(), at(2)));
+            assert_eq!(other.is_empty(), is_cleared);
+        }
     }
 }
