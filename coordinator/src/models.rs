@@ -133,7 +133,9 @@ impl ModelSpec {
         }
         // Last, because the digests above cover the model's own context length.
         checkpoint.config.max_positions = context;
-        Ok((Served::new(declared, weights).with_alias(alias).with_other_names(self.other_names.clone()), checkpoint))
+        let windows = checkpoint.spec().kv_windows_or_states(declared.layout);
+        let served = Served::new(declared, weights).with_windows(windows);
+        Ok((served.with_alias(alias).with_other_names(self.other_names.clone()), checkpoint))
     }
 }
 

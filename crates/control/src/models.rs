@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::identity::Fingerprint;
+use millrace_core::layout::Windows;
 use millrace_core::message::ModelIdentity;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,7 @@ pub struct Served {
     pub(crate) standby: Mutex<crate::standby::Standby>,
     alias: Option<String>,
     other_names: Vec<String>,
+    windows: Option<Windows>,
 }
 
 impl Served {
@@ -59,6 +61,7 @@ impl Served {
             standby: Mutex::default(),
             alias: None,
             other_names: Vec::new(),
+            windows: None,
         }
     }
 
@@ -72,6 +75,19 @@ impl Served {
     #[must_use]
     pub fn with_other_names(self, other_names: Vec<String>) -> Self {
         Self { other_names, ..self }
+    }
+
+    /// The same model with sliding windows or recurrent states.
+    #[must_use]
+    pub fn with_windows(self, windows: Option<Windows>) -> Self {
+        Self { windows, ..self }
+    }
+
+    /// The mean bytes of a block when a prompt of so many tokens is read or sent. Only its last blocks have windows or a state.
+    pub(crate) fn moved_block_bytes(&self, tokens: usize) -> u64 {
+        let layout = &self.declared.layout;
+        let Some(windows) = self.windows.as_ref().filter(|_| tokens > 0) else { return layout.block_bytes() as u64 };
+        (windows.sequence_pages(tokens) * layout.cell_bytes()).div_ceil(layout.blocks(tokens)) as u64
     }
 
     /// The names that `/v1/models` lists.

@@ -156,7 +156,7 @@ impl Gateway {
         (assignment.ticket.decode, assignment.options.reads) = (decode, advice);
         self.add_limits(now, request, &mut assignment, split);
         self.accept_offer(now, request);
-        let survey = Survey { names, holdings, plan: route.reads.reach };
+        let survey = Survey { names, holdings, plan: route.reads.sources() };
         Ok(Placement { prefill, assignment, route, survey })
     }
 
@@ -295,7 +295,7 @@ impl Gateway {
             tokens: tokens as u32,
             max_new,
             block_tokens: u32::from(layout.block_tokens),
-            block_bytes: layout.block_bytes() as u64,
+            block_bytes: self.served.moved_block_bytes(tokens),
             layers: layout.layers,
             seed: 0,
             exclude: &[],

@@ -23,6 +23,8 @@ pub struct ReadPlan {
     pub decode_percent: Option<u8>,
     /// Bytes that wait to be read from shared storage at the prefill node and at the decode node.
     pub queued_bytes: [u64; 2],
+    /// The node that the prefill node may fetch from, with the number of leading blocks.
+    pub(crate) holder: Option<(NodeId, u32)>,
 }
 
 /// Prompts in each of the two generations of [`StoredPrompts`].
@@ -113,17 +115,30 @@ impl ReadPlan {
         let bytes = [rest, own.blocks().saturating_sub(at_decode)].map(|blocks| u64::from(blocks) * ask.block_bytes);
         let queued =
             |load: Option<&TierLoad>| load.and_then(|load| load.shared.as_ref()).map_or(0, |store| store.queued_read_bytes);
+        // A prefill node evicts its copy of a history first, and the KV index hears of that later. The decode node then fills in.
+        let serves = |id: &NodeId| find(*id).and_then(|node| node.tiers.as_ref()).is_some_and(|tiers| tiers.serves);
+        let fallback_blocks = at_decode.min(own.memory_blocks);
+        let fallback = decision.decode.filter(|id| fallback_blocks > 0 && is_near(id) && serves(id));
+        let planned = own.holder.map(|holder| (holder, own.blocks()));
         Self {
             reach: Some(own),
+            holder: planned.or(fallback.map(|decode| (decode, fallback_blocks))),
             decode_percent: decode_percent(prefill, decode, decision.decode_speed.send_bytes_per_s, bytes.into()),
             queued_bytes: [queued(Some(prefill)), queued(decode)],
         }
     }
 
+    /// The prefill node's reach, with the node that it may fetch from even if no fetch is planned.
+    pub(crate) fn sources(&self) -> Option<Reach> {
+        let mut reach = self.reach?;
+        reach.holder = self.holder.map(|(holder, _)| holder);
+        Some(reach)
+    }
+
     /// What the prefill node is told.
     pub(crate) fn advice(&self, cluster: &Cluster) -> Reads {
         let mut reads = Reads::default();
-        reads.holder = self.reach.and_then(|reach| Some((source(cluster, reach.holder?)?, reach.blocks())));
+        reads.holder = self.holder.and_then(|(holder, blocks)| Some((source(cluster, holder)?, blocks)));
         reads.decode_percent = self.decode_percent.unwrap_or(0);
         reads
     }

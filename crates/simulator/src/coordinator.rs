@@ -6,7 +6,7 @@ use millrace_control::SharedCluster;
 use millrace_control::decisions::Decisions;
 use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
-use millrace_control::models::Models;
+use millrace_control::models::{Models, Served, Weights};
 use millrace_control::pause::{Answered, setting as pause_prefill};
 use millrace_control::routing::Routing;
 use millrace_control::types::{DEFAULT_TENANT, Output, RequestSpec, SubmitError};
@@ -35,7 +35,8 @@ pub(crate) fn start(setup: &Setup, base: Instant) -> Result<Vec<Coordinator>, Se
         routing.place_by(setup.policy);
         routing.serve_late(setup.serves_late);
         setup.nominal_cap().into_iter().for_each(|cap| routing.zones.cap(cap));
-        let gateway = Gateway::serving(replica, Models::single(setup.identity()), cluster.clone(), Default::default(), routing);
+        let served = Served::new(setup.identity(), Weights::Local).with_windows(setup.windows());
+        let gateway = Gateway::serving(replica, Models::new(vec![served]), cluster.clone(), Default::default(), routing);
         let machine = InMemory::new(base, gateway);
         machine.enable_queue();
         Coordinator { machine, timer: NO_TIMER }

@@ -298,3 +298,15 @@ fn one_tenant_cannot_take_all_places_of_held_requests() {
     drop((first, second));
     assert_eq!(served.held_requests(), 0);
 }
+
+#[test]
+fn a_long_prompt_of_a_hybrid_model_moves_one_state() {
+    let layout =
+        KvLayout { layers: 4, parts: KvParts::KeysValues, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
+    let dense = Served::new(ModelIdentity { name: "m".into(), weights: [1; 32], tokenizer: [2; 32], layout }, Weights::Local);
+    let page_bytes = layout.cell_bytes() as u64;
+    assert_eq!(dense.moved_block_bytes(101_000), 4 * page_bytes);
+    let hybrid = dense.with_windows(Windows::of_states(&layout, &[true, true, true, false]));
+    assert_eq!(hybrid.moved_block_bytes(10), 4 * page_bytes);
+    assert!((page_bytes + 1..page_bytes * 101 / 100).contains(&hybrid.moved_block_bytes(101_000)));
+}

@@ -47,3 +47,19 @@ fn an_answer_ends_by_itself_before_its_limit() {
     spec.sampling = ending_at(spec.sampling, 100 + 7 - 1);
     assert_eq!(serve(setup(1, 1), &[spec])[0].tokens.len(), 7);
 }
+
+#[test]
+fn a_history_that_its_prefill_node_evicts_after_the_placement_comes_from_its_decode_node() {
+    let mut setup = setup(1, 1);
+    setup.device_blocks = Some(2000);
+    setup.host_bytes = Some(2000 * setup.block_bytes());
+    setup.gateways = 3;
+    let mut simulator = Simulator::new(setup).unwrap();
+    simulator.submit(0, request(1, 100_269, 2)).unwrap();
+    finish(&mut simulator, 1);
+    // A request for one token stays on the prefill node.
+    simulator.submit(1, request(2, 60_000, 1)).unwrap();
+    simulator.submit(2, request(1, 101_000, 2)).unwrap();
+    let answers = finish(&mut simulator, 2);
+    assert_eq!(answers[1].stats.usage.cached_tokens, 100_224);
+}
