@@ -605,6 +605,8 @@ def scratch(case):
     tempfile.tempdir = TMPFS if case in KV_CASES or case in STATE_CASES else None
     with old.scratch():
         os.environ["HOME"] = os.getcwd()
+        # The ids are those of a CPU without this feature. With it, attention over bf16 KV rounds its queries.
+        os.environ["MILLRACE_HIDE_CPU_FEATURES"] = "avx512_bf16"
         for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME", "MILLRACE_DIR", "MILLCTL_CONTEXT"):
             os.environ.pop(name, None)
         yield

@@ -103,7 +103,7 @@ impl Setup {
 struct Client {
     http: SocketAddr,
     setup: Setup,
-    /// Unrelated prompts that were sent.
+    /// The requests with unrelated prompts that were sent.
     fillers: usize,
     _directory: TempDir,
 }
@@ -131,6 +131,7 @@ impl Client {
         for count in FILLER_ROUNDS {
             let first = self.fillers + 1;
             self.fill(count).await;
+            self.fillers += 1;
             if loaded_tokens(&self.filler(first).await, "memory") == 0 {
                 return;
             }

@@ -130,7 +130,10 @@ async fn one_shared_store_rolls_from_the_previous_release() {
 
 pub fn released(program: &str) -> Command {
     let folder = std::env::var_os("MILLRACE_PREVIOUS_BIN").expect("MILLRACE_PREVIOUS_BIN names a release's binaries");
-    Command::new(Path::new(&folder).join(program))
+    let mut command = Command::new(Path::new(&folder).join(program));
+    // A release is built without optimisation, and its AVX-512 kernels then overflow the default stack.
+    command.env("RUST_MIN_STACK", (64 << 20).to_string());
+    command
 }
 
 fn limited(program: &str, protocol_max: &str) -> Command {

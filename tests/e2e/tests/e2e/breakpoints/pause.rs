@@ -142,7 +142,7 @@ async fn questions_compute_only_themselves(model: &'static str, block_tokens: us
     let computed = of_nodes(&cluster, "millrace_node_pause_prefill_tokens_total").await;
     let used = of_nodes(&cluster, "millrace_node_pause_prefill_used_tokens_total").await;
     assert!(used >= 7.0 * 600.0 && used <= computed, "{used} of {computed}");
-    let requests = (client.fillers + 1 + 7 * 3) as f64;
+    let requests = (client.fillers + 7 * 3) as f64;
     assert_eq!(client.metric(("millrace_requests_total", "")).await, requests);
     assert_eq!(cluster.ctl("cache report").await["models"][0]["requests"], requests as u64);
     assert_eq!(of_nodes(&cluster, "millrace_node_attempts_failed_total").await, 0.0);
