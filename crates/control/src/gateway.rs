@@ -16,7 +16,7 @@ use crate::registry::Registry;
 use crate::routing::Routing;
 use crate::types::NodeEvent;
 
-/// One replica's gateway. Each part has its own lock, so that requests are hashed and placed in parallel.
+/// One replica's gateway. Each part has its own lock, so that requests are hashed in parallel.
 /// Clones share all state, and may be bound to different models ([`Gateway::bind`]).
 #[derive(Clone)]
 pub struct Gateway {

@@ -38,6 +38,9 @@ pub struct Served {
     pub asked: AskedPrefixes,
     /// Placements so far, for round-robin routing.
     pub(crate) turns: AtomicU64,
+    /// Held from the choice of a request's nodes until the registry has it, so that each placement sees all earlier ones.
+    /// Taken before any other lock.
+    pub(crate) placing: Mutex<()>,
     pub(crate) fallbacks: Mutex<Fallbacks>,
     pub(crate) answers: crate::place::Answers,
     pub(crate) splitter: Mutex<millrace_core::route::split::Splitter>,
@@ -55,6 +58,7 @@ impl Served {
             weights,
             asked: AskedPrefixes::default(),
             turns: AtomicU64::new(0),
+            placing: Mutex::default(),
             fallbacks: Mutex::default(),
             answers: crate::place::Answers::default(),
             splitter: Mutex::default(),

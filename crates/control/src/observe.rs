@@ -44,6 +44,8 @@ pub struct Plan {
 pub struct Watch {
     pub plan: Plan,
     pub placed: Instant,
+    /// Its node may have to load a LoRA adapter first.
+    pub(crate) has_adapter: bool,
     observed: Observed,
     /// The prompt's tokens and pairs that were believed uncached. Every placement reads them.
     uncached: (u64, u64),
@@ -57,12 +59,17 @@ impl Watch {
         let (tokens, cached) =
             (u64::from(plan.tokens), u64::from(plan.decision.prefill_cached_blocks) * u64::from(plan.block_tokens));
         let uncached = (tokens.saturating_sub(cached), pairs(cached, tokens));
-        Self { plan, placed, observed: Observed::default(), uncached, steady: None, newest: None }
+        Self { plan, placed, has_adapter: false, observed: Observed::default(), uncached, steady: None, newest: None }
     }
 
     /// Prompt tokens that are still to be computed, as far as is known, and their [`pairs`].
     pub fn to_compute(&self) -> (u64, u64) {
         if self.observed.cached_tokens.is_some() { (0, 0) } else { self.uncached }
+    }
+
+    /// Whether the sequence is known to have a row on its decode node, or to wait for one. The wait for an adapter takes none.
+    pub(crate) fn needs_row(&self) -> bool {
+        self.observed.outcome.is_none() && (!self.has_adapter || self.steady.is_some())
     }
 
     /// Blocks of the sequence, with the next token.

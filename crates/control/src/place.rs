@@ -3,6 +3,10 @@
 mod deadline;
 mod explain;
 pub(crate) mod filters;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod world;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -108,6 +112,7 @@ impl Gateway {
             request.keep_names(names);
             return Err(NotPlaced::Unsent);
         }
+        let placing = self.served.placing.lock();
         let is_counted = request.begin_routing() && new;
         let (spec, hot) = (request.spec(), self.routing.hot(now, &names, is_counted));
         if is_counted {
@@ -151,7 +156,10 @@ impl Gateway {
             first_token: Duration::from_micros(decision.cost.ttft_us),
             ..Expected::default()
         });
-        self.watch(now, no, &question, decision.clone(), (&prefill, decode.as_ref().unwrap_or(&prefill)));
+        let mut watch = self.watch(now, no, &question, decision.clone(), (&prefill, decode.as_ref().unwrap_or(&prefill)));
+        watch.has_adapter = request.spec().options.adapter.is_some();
+        self.routing.learn(now, self.registry.placed(attempt.request, watch));
+        drop(placing);
         let mut assignment = self.assignment(now, request, tokens, key);
         (assignment.ticket.decode, assignment.options.reads) = (decode, advice);
         self.add_limits(now, request, &mut assignment, split);
@@ -263,8 +271,15 @@ impl Gateway {
         assignment
     }
 
-    /// From now on what the nodes say of the attempt is compared with what was predicted.
-    fn watch(&self, now: Instant, no: DecisionNo, asked: &Question, decision: Decision, (prefill, decode): (&Peer, &Peer)) {
+    /// Compares what the nodes will say of the attempt with what was predicted.
+    fn watch(
+        &self,
+        now: Instant,
+        no: DecisionNo,
+        asked: &Question,
+        decision: Decision,
+        (prefill, decode): (&Peer, &Peer),
+    ) -> Watch {
         let plan = Plan {
             no,
             attempt: asked.attempt,
@@ -275,8 +290,7 @@ impl Gateway {
             block_tokens: self.block_tokens() as u32,
             layers: self.model.layout.layers,
         };
-        let learned = self.registry.placed(asked.attempt.request, Watch::new(now, plan));
-        self.routing.learn(now, learned);
+        Watch::new(now, plan)
     }
 
     pub(super) fn block_tokens(&self) -> usize {
@@ -381,6 +395,7 @@ impl Gateway {
         self.locate(now, &members, &mut nodes);
         self.routing.senders.close_off(now, &mut nodes);
         self.registry.add_unreported(now, &mut nodes, self.model.layout.block_bytes() as u64);
+        self.registry.count_own_sequences(&mut nodes);
         let split = self.assign_roles(now, cluster.config(), &mut nodes);
         route::groups::link(&mut nodes);
         (nodes, split)

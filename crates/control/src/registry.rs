@@ -230,6 +230,25 @@ impl Registry {
         }
     }
 
+    /// Raises each node's sequences to those that this gateway runs there. A report can arrive after an assignment was sent, and still
+    /// be older than it. The nodes must be sorted. O(requests).
+    pub(crate) fn count_own_sequences(&self, nodes: &mut [Candidate]) {
+        let ids: Vec<NodeId> = nodes.iter().map(|node| node.view.node).collect();
+        let mut own = vec![(0u32, 0u64); nodes.len()];
+        for watch in self.entries.lock().values().filter_map(Entry::running).filter(|watch| watch.needs_row()) {
+            if let Ok(at) = ids.binary_search(&watch.plan.decode.0) {
+                own[at].0 += 1;
+                own[at].1 += u64::from(watch.plan.tokens);
+            }
+        }
+        for (node, (sequences, context_tokens)) in nodes.iter_mut().zip(own) {
+            if let Some(work) = &mut node.work {
+                work.sequences = work.sequences.max(sequences);
+                work.context_tokens = work.context_tokens.max(context_tokens);
+            }
+        }
+    }
+
     /// Blocks of the sequences that were sent to be decoded at `node` from `since` on. O(requests).
     pub fn blocks_sent(&self, node: NodeId, since: Instant) -> usize {
         self.sent(node, since).blocks

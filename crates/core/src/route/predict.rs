@@ -227,10 +227,13 @@ impl Steps {
     }
 
     /// From the heartbeat of a node that has no step model yet, or is of a release without one.
-    fn of_load(view: &NodeView, speed: &Speed, costs: &CostModel) -> Self {
+    fn of_load(node: &Candidate, speed: &Speed, costs: &CostModel) -> Self {
+        let view = &node.view;
         let (growth_us, (tokens, pairs)) = (percent(speed.step_us(), costs.step_growth_percent), view.queued());
+        let decoding = u64::from(view.load.running) + u64::from(view.inflight_sequences);
         Self {
-            sequences: u64::from(view.load.running) + u64::from(view.inflight_sequences),
+            // A heartbeat leaves out the sequences whose prompts are not computed yet.
+            sequences: node.work.map_or(decoding, |work| work.sequences.into()),
             step_us: speed.step_us() + growth_us,
             lone_step_us: 0,
             growth_us,
@@ -456,7 +459,7 @@ impl<'a> Terms<'a> {
 /// A step model follows its node's speed by itself, so the gateway's corrections apply only to nodes without one.
 fn speed_and_steps(node: &Candidate, context: &Context) -> (Speed, Steps) {
     let mut speed = Speed::of(&node.view, &context.costs);
-    let Some(work) = node.timed() else { return (speed, Steps::of_load(&node.view, &speed, &context.costs)) };
+    let Some(work) = node.timed() else { return (speed, Steps::of_load(node, &speed, &context.costs)) };
     [speed.prefill_ns_per_token, speed.prefill_ps_per_pair] = super::speed::prefill_rates(&StepCurve::from(&work.times));
     (speed.decode_step_us, speed.correction.prefill, speed.correction.step) = (work.token_us(0, 0), Ratio::ONE, Ratio::ONE);
     // A link that seems slow before anyone has measured it would never be tried.

@@ -3,104 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use millrace_core::cluster::{Answer, Command, Entry, NodeState};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{Epoch, ReplicaId, RequestId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{
-    Adapter, AdapterDigest, AdapterFailure, Capabilities, Join, Load, ModelIdentity, NodeDetails, Pooling, PromptImage,
-};
+use millrace_core::cluster::NodeState;
+use millrace_core::ids::RequestId;
+use millrace_core::message::{AdapterFailure, Capabilities, NodeDetails, Pooling, PromptImage};
 use millrace_core::route::NoPlace;
 
 use super::*;
-use crate::decisions::Decisions;
 use crate::hash_cache::HashCache;
-use crate::models::Models;
-use crate::nodes::LinkId;
 use crate::place::NotPlaced;
-use crate::routing::Routing;
-use crate::types::{DEFAULT_TENANT, RequestSpec};
-
-const PROMPT_TOKENS: u32 = 1100;
-
-/// A gateway with two decode nodes. The router prefers `fast`, unless a filter rules it out.
-struct World {
-    now: Instant,
-    gateway: Gateway,
-    fast: Member,
-    slow: Member,
-    spec: RequestSpec,
-}
-
-#[derive(Clone, Copy)]
-struct Member {
-    name: &'static str,
-    who: (NodeId, Epoch),
-    link: LinkId,
-}
-
-fn apply(gateway: &Gateway, command: Command) -> Answer {
-    let mut cluster = gateway.cluster.write();
-    let index = cluster.applied() + 1;
-    cluster.apply_entry(index, &Entry::Command(command))
-}
-
-fn load(prefill_ns_per_token: u64, blocks: u32) -> Load {
-    Load { free_blocks: blocks, total_blocks: blocks, prefill_ns_per_token, ..Load::default() }
-}
-
-fn join(gateway: &Gateway, now: Instant, name: &'static str, role: Role) -> Member {
-    let model = gateway.model.clone();
-    let join = Join { name: name.into(), role, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 1000 };
-    let Answer::Joined { node, epoch } = apply(gateway, Command::Join(join)) else { panic!("{name} is refused") };
-    let link = gateway.nodes.connect(now, name, 1, Version::MAX, Arc::new(|_| true));
-    gateway.nodes.joined(name, link, (node, epoch));
-    Member { name, who: (node, epoch), link }
-}
-
-fn adapter() -> Adapter {
-    Adapter::new("sql".into(), "/adapters/sql".into(), AdapterDigest([3; 32]))
-}
+use crate::place::world::{PROMPT_TOKENS, World, adapter, join, load};
+use crate::types::RequestSpec;
 
 impl World {
-    fn new() -> Self {
-        let now = Instant::now();
-        let layout =
-            KvLayout { layers: 2, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 8, block_tokens: 16, dtype: KvDtype::F32 };
-        let model = ModelIdentity { name: "model".into(), weights: [1; 32], tokenizer: [2; 32], layout };
-        let routing = Routing::new(now, Decisions::default());
-        let gateway = Gateway::serving(ReplicaId(1), Models::single(model), Arc::default(), Arc::default(), routing);
-        apply(&gateway, Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([5; 32]) });
-        let fast = join(&gateway, now, "fast", Role::Decode);
-        let slow = join(&gateway, now, "slow", Role::Decode);
-        let spec = RequestSpec::greedy(DEFAULT_TENANT.into(), (0..PROMPT_TOKENS).collect(), 4);
-        let world = Self { now, gateway, fast, slow, spec };
-        world.heartbeat(fast, load(10_000, 1000));
-        world.heartbeat(slow, load(1_000_000, 1000));
-        world
-    }
-
-    fn heartbeat(&self, node: Member, load: Load) {
-        self.gateway.nodes.heartbeat(self.now, node.name, node.link, node.who, load);
-        self.gateway.nodes.answered(self.now, node.name, node.link);
-    }
-
-    fn set_state(&self, node: Member, state: NodeState) {
-        apply(&self.gateway, Command::SetState { node: node.who.0, state });
-    }
-
-    /// The node reports that it can serve everything, but for `change`.
-    fn describe(&self, node: Member, change: impl FnOnce(&mut NodeDetails, &mut Capabilities)) {
-        let mut details = NodeDetails::default();
-        let mut capabilities = Capabilities::default();
-        capabilities.images = true;
-        capabilities.max_lora_rank = 16;
-        capabilities.context_tokens = 4096;
-        change(&mut details, &mut capabilities);
-        details.capabilities = Some(capabilities);
-        self.gateway.nodes.reported_details(node.name, node.link, details);
-    }
-
     /// Gives the request an adapter, and lets `fast` report `change`.
     fn with_adapter(&mut self, change: impl FnOnce(&mut NodeDetails, &mut Capabilities)) {
         self.spec.options.adapter = Some(adapter());

@@ -1,0 +1,99 @@
+//! A gateway for the tests of placement.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use millrace_core::cluster::{Answer, Command, Entry, NodeState};
+use millrace_core::identity::TenantKey;
+use millrace_core::ids::{Epoch, NodeId, ReplicaId};
+use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+use millrace_core::message::{Adapter, AdapterDigest, Capabilities, Join, Load, ModelIdentity, NodeDetails, Role};
+use millrace_core::version::Version;
+
+use crate::decisions::Decisions;
+use crate::gateway::Gateway;
+use crate::models::Models;
+use crate::nodes::LinkId;
+use crate::routing::Routing;
+use crate::types::{DEFAULT_TENANT, RequestSpec};
+
+pub(super) const PROMPT_TOKENS: u32 = 1100;
+
+/// A gateway with two decode nodes. The router prefers `fast`, unless a filter rules it out.
+pub(super) struct World {
+    pub now: Instant,
+    pub gateway: Gateway,
+    pub fast: Member,
+    pub slow: Member,
+    pub spec: RequestSpec,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Member {
+    pub name: &'static str,
+    pub who: (NodeId, Epoch),
+    pub link: LinkId,
+}
+
+fn apply(gateway: &Gateway, command: Command) -> Answer {
+    let mut cluster = gateway.cluster.write();
+    let index = cluster.applied() + 1;
+    cluster.apply_entry(index, &Entry::Command(command))
+}
+
+pub(super) fn load(prefill_ns_per_token: u64, blocks: u32) -> Load {
+    Load { free_blocks: blocks, total_blocks: blocks, prefill_ns_per_token, ..Load::default() }
+}
+
+pub(super) fn join(gateway: &Gateway, now: Instant, name: &'static str, role: Role) -> Member {
+    let model = gateway.model.clone();
+    let join = Join { name: name.into(), role, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 1000 };
+    let Answer::Joined { node, epoch } = apply(gateway, Command::Join(join)) else { panic!("{name} is refused") };
+    let link = gateway.nodes.connect(now, name, 1, Version::MAX, Arc::new(|_| true));
+    gateway.nodes.joined(name, link, (node, epoch));
+    Member { name, who: (node, epoch), link }
+}
+
+pub(super) fn adapter() -> Adapter {
+    Adapter::new("sql".into(), "/adapters/sql".into(), AdapterDigest([3; 32]))
+}
+
+impl World {
+    pub(super) fn new() -> Self {
+        let now = Instant::now();
+        let layout =
+            KvLayout { layers: 2, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 8, block_tokens: 16, dtype: KvDtype::F32 };
+        let model = ModelIdentity { name: "model".into(), weights: [1; 32], tokenizer: [2; 32], layout };
+        let routing = Routing::new(now, Decisions::default());
+        let gateway = Gateway::serving(ReplicaId(1), Models::single(model), Arc::default(), Arc::default(), routing);
+        apply(&gateway, Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([5; 32]) });
+        let fast = join(&gateway, now, "fast", Role::Decode);
+        let slow = join(&gateway, now, "slow", Role::Decode);
+        let spec = RequestSpec::greedy(DEFAULT_TENANT.into(), (0..PROMPT_TOKENS).collect(), 4);
+        let world = Self { now, gateway, fast, slow, spec };
+        world.heartbeat(fast, load(10_000, 1000));
+        world.heartbeat(slow, load(1_000_000, 1000));
+        world
+    }
+
+    pub(super) fn heartbeat(&self, node: Member, load: Load) {
+        self.gateway.nodes.heartbeat(self.now, node.name, node.link, node.who, load);
+        self.gateway.nodes.answered(self.now, node.name, node.link);
+    }
+
+    pub(super) fn set_state(&self, node: Member, state: NodeState) {
+        apply(&self.gateway, Command::SetState { node: node.who.0, state });
+    }
+
+    /// The node reports that it can serve everything, but for `change`.
+    pub(super) fn describe(&self, node: Member, change: impl FnOnce(&mut NodeDetails, &mut Capabilities)) {
+        let mut details = NodeDetails::default();
+        let mut capabilities = Capabilities::default();
+        capabilities.images = true;
+        capabilities.max_lora_rank = 16;
+        capabilities.context_tokens = 4096;
+        change(&mut details, &mut capabilities);
+        details.capabilities = Some(capabilities);
+        self.gateway.nodes.reported_details(node.name, node.link, details);
+    }
+}
