@@ -62,16 +62,10 @@ fn change_view(miss: &Explanation, change: Change) -> Value {
         "message": if let Part::Message(index) = change.part { Some(index) } else { None },
         "reordered": change.is_reordered,
         "same_tokens": change.same_tokens,
-        "would_hit_tokens": would_hit_tokens(miss),
+        "would_hit_tokens": miss.reusable_tokens_without_change(),
         "earlier_tokens": change.earlier_tokens,
         "earlier_at_ms": change.earlier_at_ms,
     })
-}
-
-/// The tokens before the first one that is new or changed, and the changed ones.
-fn would_hit_tokens(miss: &Explanation) -> u32 {
-    let first = miss.spans.iter().find(|span| matches!(span.reason.cause, Cause::New | Cause::Changed));
-    first.map_or(0, |span| span.tokens.start) + miss.tokens_of(Cause::Changed)
 }
 
 fn sentence(miss: &Explanation, reason: &Reason, tokens: u32, name: Name) -> String {
@@ -117,8 +111,11 @@ fn change_sentence(miss: &Explanation, change: Change, count: &str) -> String {
     } else {
         format!("{} changed", part_name(change.part))
     };
-    let (place, would_hit) = (place_of_change(change.same_tokens), would_hit_tokens(miss));
-    format!("{count} missed because {what}, {place}. Without that, {would_hit} tokens would hit.")
+    let place = place_of_change(change.same_tokens);
+    let would_hit = miss.reusable_tokens_without_change();
+    let has_lost_prefix = miss.spans.first().is_some_and(|span| span.tokens.start < miss.reusable_tokens);
+    let condition = if has_lost_prefix { "Without that, and with the tokens before it cached" } else { "Without that" };
+    format!("{count} missed because {what}, {place}. {condition}, {would_hit} tokens would hit.")
 }
 
 /// Where a prompt leaves an earlier one, with which it shares `same_tokens`.

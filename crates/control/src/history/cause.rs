@@ -193,6 +193,12 @@ impl Explanation {
         self.spans.iter().map(|span| span.tokens.len() as u32).sum()
     }
 
+    /// What a cache without a limit or a fault would have hit, had the client kept the start of its prompt.
+    #[must_use]
+    pub fn reusable_tokens_without_change(&self) -> u32 {
+        self.reusable_tokens + self.tokens_of(Cause::Changed)
+    }
+
     /// The largest that could have been avoided, or else [`Cause::New`].
     #[must_use]
     pub fn cause(&self) -> Cause {

@@ -15,6 +15,8 @@ const LATER_TEXT_FACTOR: u32 = 4;
 /// After a prefill during the pause, a hit goes beyond the change. Less shared text than this is then a question that repeats earlier
 /// words, and more is the rest of a history whose prefill gave way.
 const AFTER_HIT_TOKENS_MIN: u32 = 256;
+/// Unrelated prompts of one tenant may have so many tokens in common at their changing start.
+const COMMON_START_TOKENS_MAX: u32 = 256;
 
 /// The first thing in which two requests differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,17 +127,19 @@ impl History {
         }
         let text = self.shared_text(prompt, seen.max(cached));
         let source = text.source.and_then(|key| self.summaries.peek(&key).cloned());
-        // Text from a prompt that differs sooner would miss wherever it stood.
-        let is_closest = |other: &Arc<Summary>| other.owner == prompt.owner && prompt.next_mark(prompt.same_tokens(other)) > seen;
         // A hit that a loss has ended says nothing of the prefix, so only text after the next mark proves a change.
         let proof_start = prefix_end.max(prompt.next_mark(seen));
         let unproven =
             text.ranges.first().filter(|first| first.start < proof_start && first.end >= prefix_end + OPENING_TOKENS_MAX);
-        comparison.doubtful_tokens = unproven.map_or(0, |first| first.end.min(proof_start));
-        comparison.shared = after_changing_start(text.ranges, seen.max(cached), proof_start);
-        comparison.change = source.filter(is_closest).and_then(|other| prompt.change_from(&other, survey, cached));
-        if comparison.change.is_none() {
-            comparison.shared.clear();
+        let unproven_end = unproven.map_or(0, |first| first.end);
+        let shared = after_changing_start(text.ranges, seen.max(cached), proof_start);
+        let source = source.filter(|other| !shared.is_empty() && prompt.is_variant_of(other, seen, tokens_after(&shared, seen)));
+        comparison.change = source.and_then(|other| prompt.change_from(&other, survey, cached));
+        if comparison.change.is_some() {
+            comparison.shared = shared;
+        } else {
+            // No earlier prompt had the block that ends at `proof_start`.
+            comparison.doubtful_tokens = unproven_end.min(proof_start.saturating_sub(prompt.block_tokens));
         }
         comparison
     }
@@ -162,6 +166,15 @@ impl Summary {
 
     fn same_tokens(&self, other: &Self) -> u32 {
         self.marks().zip(&other.marks).take_while(|((own, _), other)| own == *other).last().map_or(0, |((_, tokens), _)| tokens)
+    }
+
+    /// Whether `shared_tokens` of another prompt would hit but for a change. They would not if this prompt continues a third one for
+    /// long after leaving the other. A short start that it has in common with a third one, such as the time, does not matter.
+    fn is_variant_of(&self, other: &Self, seen: u32, shared_tokens: u32) -> bool {
+        let same_tokens = self.same_tokens(other);
+        let is_closest = self.next_mark(same_tokens) > seen;
+        let is_near = seen.saturating_sub(same_tokens) <= COMMON_START_TOKENS_MAX.min(shared_tokens / LATER_TEXT_FACTOR);
+        other.owner == self.owner && (is_closest || is_near)
     }
 
     /// Whether it begins with all that the `earlier` prompt had, whatever their block hashes are.

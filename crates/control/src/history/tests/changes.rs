@@ -66,6 +66,57 @@ fn text_behind_a_changing_start_is_found_at_any_length_and_place() {
     }
 }
 
+/// The tenant's key decides where the first anchor falls.
+#[test]
+fn a_change_in_the_first_block_leaves_no_doubt_under_any_key() {
+    for tenant in 0..=u8::MAX {
+        let changed_tokens = 1 + u32::from(tenant) % 15;
+        let system = |request: u32| [text(request, changed_tokens), text(9, 770)].concat();
+        let chat = |request: u32| Chat { tenant, system: system(request), ..Chat::of(&[request + 20]) };
+        let explanation = second(&chat(1), &chat(2));
+        assert_changed(&explanation, Part::System, 770, 16);
+        assert_eq!(explanation.tokens_of(Cause::Unknown), 0, "{}", told(&explanation));
+    }
+}
+
+#[test]
+fn a_change_after_a_long_hit_leaves_no_doubt_and_would_not_hit_itself() {
+    for tenant in 0..32 {
+        let system = |request: u32| [text(8, 15_008), text(request, 40), text(9, 3_000)].concat();
+        let chat = |request: u32| Chat { tenant, system: system(request), ..Chat::of(&[request + 20]) };
+        let explanation = second(&chat(1), &chat(2).hitting(15_008));
+        let would_hit = explanation.reusable_tokens_without_change();
+        assert!((17_400..=18_008).contains(&would_hit), "{would_hit}: {}", told(&explanation));
+        assert_eq!(would_hit, 15_008 + explanation.tokens_of(Cause::Changed));
+        assert_eq!(explanation.tokens_of(Cause::Unknown), 0, "{}", told(&explanation));
+    }
+}
+
+#[test]
+fn a_time_that_another_application_has_sent_too_is_still_a_change() {
+    for time_tokens in [16, 40, 200] {
+        let chat = |time: u32, application: u32| {
+            let system = [text(time, time_tokens), text(application, 3_000)].concat();
+            Chat { system, ..Chat::of(&[100 * time + application]) }
+        };
+        let mut history = History::default();
+        chat(1, 10).run(&mut history);
+        assert_eq!(chat(2, 11).run(&mut history).cause(), Cause::New);
+        let explanation = chat(2, 10).hitting(time_tokens / 16 * 16).run(&mut history);
+        assert_changed(&explanation, Part::System, 3_000, 64);
+    }
+}
+
+#[test]
+fn text_after_a_long_start_of_another_prompt_is_no_change() {
+    let chat =
+        |start: u32, rest: u32| Chat { system: [text(start, 1_024), text(rest, 8_000)].concat(), ..Chat::of(&[start + rest]) };
+    let mut history = History::default();
+    chat(100, 10).run(&mut history);
+    chat(200, 11).run(&mut history);
+    assert_eq!(chat(200, 10).hitting(1_024).run(&mut history).tokens_of(Cause::Changed), 0);
+}
+
 #[test]
 fn text_that_repeats_one_sentence_is_found_too() {
     let chat = |request: u32| Chat { system: [text(request, 9), text(9, 7).repeat(110)].concat(), ..Chat::of(&[request + 20]) };
