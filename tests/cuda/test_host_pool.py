@@ -60,6 +60,14 @@ class MockDriver(unittest.TestCase):
             running.check(goldens(MODEL))
             running.wait("a buffer that a core dump leaves out", lambda: left_out() > before + MIB)
 
+    def test_the_cache_report_counts_the_host_pool_and_not_the_device(self) -> None:
+        with cluster(MODEL) as running:
+            start(running)
+            running.wait_until_ready()
+            running.check(goldens(MODEL))
+            curve = running.query("cache report")["models"][0]["curve"]
+            self.assertEqual([point["bytes"] for point in curve if point["factor"] == 1], [POOL_BYTES])
+
     def test_a_refused_registration_is_tried_again_in_smaller_pieces(self) -> None:
         with cluster(MODEL) as running:
             start(running, REGISTRATION_BYTES_MAX=str(5 * MIB))

@@ -201,15 +201,15 @@ impl Admin {
     fn capacity(&self, served: &Arc<Served>, copies: f64) -> Capacity {
         let gateway = self.dispatcher.gateway();
         let now = Instant::now();
-        let mut layout = served.declared.layout;
+        let mut block = served.cached_block(&served.declared.layout);
         let mut nodes = Vec::new();
         for node in gateway.usable_nodes(now, served) {
-            layout = node.model.layout;
+            block = served.cached_block(&node.model.layout);
             let tiers = gateway.nodes.tiers(&node.name, node.epoch).unwrap_or_default();
-            let pool_blocks = gateway.nodes.seen(now, &node.name, node.epoch).map_or(0, |seen| seen.load.total_blocks);
-            nodes.push(NodeCapacity::new(node.node, pool_blocks.into(), &layout, (&tiers, gateway.nodes.cache(&node).as_ref())));
+            let total_blocks = gateway.nodes.seen(now, &node.name, node.epoch).map_or(0, |seen| seen.load.total_blocks);
+            nodes.push(NodeCapacity::new(node.node, total_blocks.into(), block, (&tiers, gateway.nodes.cache(&node).as_ref())));
         }
-        Capacity::new(nodes, layout, copies)
+        Capacity::new(nodes, block, copies)
     }
 
     /// The mean number of GPUs of a model's nodes. A node on CPUs counts as its ranks.

@@ -34,7 +34,7 @@ pub use self::copy::Page;
 use self::curve::Reuse;
 pub use self::curve::{Curve, Reuses};
 pub use self::explain::{Found, Start};
-pub use self::forecast::{Capacity, Doubt, Forecast, NodeCapacity};
+pub use self::forecast::{BlockSize, Capacity, Doubt, Forecast, NodeCapacity};
 use self::losses::{Losses, Operations};
 pub use self::summary::{Holding, Outline, Summary, Survey, TRACE_BLOCK_TOKENS};
 pub use self::tally::{ChangeCount, Tally};

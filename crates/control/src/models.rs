@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::identity::Fingerprint;
-use millrace_core::layout::Windows;
+use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::message::ModelIdentity;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::asked::AskedPrefixes;
 use crate::fallback::Fallbacks;
 use crate::gateway::Gateway;
+use crate::history::BlockSize;
 
 /// Where a coordinator gets the digest of a model's weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -85,6 +86,12 @@ impl Served {
     #[must_use]
     pub fn with_windows(self, windows: Option<Windows>) -> Self {
         Self { windows, ..self }
+    }
+
+    /// The size of a block that a node of this `layout` caches.
+    #[must_use]
+    pub fn cached_block(&self, layout: &KvLayout) -> BlockSize {
+        BlockSize::new(layout, self.windows.as_ref())
     }
 
     /// The mean bytes of a block when a prompt of so many tokens is read or sent. Only its last blocks have windows or a state.

@@ -186,7 +186,7 @@ impl Gateway {
         let cluster = self.cluster.read();
         for (from, to, blocks) in transfer.into_iter().chain(fetch) {
             if let Some((from, to)) = self.crossing(&cluster, from, to) {
-                let bytes = u64::from(blocks) * self.model.layout.block_bytes() as u64;
+                let bytes = u64::from(blocks) * self.served.moved_block_bytes(tokens);
                 self.routing.zones.change(now, (&from, &to), |link, cap| link.place(now, bytes, cap));
             }
         }

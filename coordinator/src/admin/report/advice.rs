@@ -116,7 +116,10 @@ impl Advisor<'_> {
     fn growth_sentence(&self, place: Place, bytes: u64, added_bytes: u64) -> String {
         let (size, added) = (ByteSize(bytes), ByteSize(added_bytes));
         match place {
-            Place::Memory => format!("Or raise each node's KV pool to {size}. That adds {added} of memory."),
+            Place::Memory => {
+                let flags = "--kv-cache-size, or --kv-host-size on a GPU";
+                format!("Or raise each node's KV pool to {size} ({flags}). That adds {added} of memory.")
+            }
             _ if !self.full_file_systems.is_empty() => {
                 let nodes = listed(&self.full_file_systems);
                 format!(
@@ -152,6 +155,7 @@ impl Advisor<'_> {
 
 fn change_sentence(change: &ChangeCount) -> String {
     let ChangeCount { requests, same_tokens, .. } = change;
+    let place = place_of_change(*same_tokens);
     match change.part {
         Part::Tools if change.is_reordered => format!("Send the tools in one fixed order. It differed in {requests} requests."),
         Part::Tools => format!("Keep the tools the same between requests. They changed in {requests} requests."),
@@ -161,10 +165,14 @@ fn change_sentence(change: &ChangeCount) -> String {
         Part::Tokens if change.is_chat => {
             format!("Have the chat template keep earlier turns as they were, with their reasoning. It rewrote {requests} prompts.")
         }
+        Part::Message(_) => format!(
+            "Move what changes in a message, such as a time or an id, to the end of the prompt, and do not edit or drop earlier \
+             messages. A message changed in {requests} requests; the earliest change is {place}."
+        ),
         part => format!(
-            "Move what changes in {}, such as a time or an id, to the end of the prompt. It comes {}, in {requests} requests.",
-            part_name(part),
-            place_of_change(*same_tokens)
+            "Move what changes in {}, such as a time or an id, to the end of the prompt. It changed in {requests} requests; the \
+             earliest change is {place}.",
+            part_name(part)
         ),
     }
 }

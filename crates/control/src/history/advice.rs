@@ -118,7 +118,7 @@ impl<'a> Findings<'a> {
     }
 
     fn for_faults(&self, capacity: &Capacity) -> Vec<Action> {
-        let token_bytes = capacity.layout.block_bytes() as f64 / f64::from(capacity.layout.block_tokens);
+        let token_bytes = capacity.block.bytes as f64 / f64::from(capacity.block.tokens);
         let needed_bytes_per_s = self.total.token_us().map(|token_us| (token_bytes * 1e6 / token_us.max(1e-3)) as u64);
         let mut actions = vec![
             self.for_causes(&[Cause::SlowStorage], |faults| Remedy::SpeedUpReads { faults, needed_bytes_per_s }),
@@ -166,7 +166,7 @@ impl Capacity {
         }
         let nodes = self.nodes.len() as u64;
         let blocks = (self.own_blocks() as f64 * factor / nodes as f64) as u64;
-        let block_bytes = self.layout.block_bytes() as u64;
+        let block_bytes = self.block.bytes;
         let disks = || self.nodes.iter().filter_map(|node| node.disk);
         let record_bytes = disks().map(|disk| disk.record_bytes).max().unwrap_or(block_bytes);
         let disk_bytes: u64 = disks().map(|disk| disk.blocks * disk.record_bytes).sum();

@@ -4,7 +4,7 @@
 //! running requests take blocks. That factor is fitted to the measured hit rate, within bounds, and taken to hold at every size.
 
 use millrace_core::ids::NodeId;
-use millrace_core::layout::KvLayout;
+use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::message::{CacheUse, StoreLoad, TierLoad};
 
 use super::Reuses;
@@ -20,6 +20,24 @@ const ERROR_MAX: f64 = 0.03;
 const REQUESTS_MIN: u64 = 50;
 /// A tier that holds less than this share of its configured size is limited by its file system.
 const LIMITED_SHARE: f64 = 0.9;
+/// The size of a pool in which rounding does not matter.
+const WHOLE_BLOCKS: usize = 1 << 20;
+
+/// A cached block of one model.
+#[derive(Clone, Copy, Debug)]
+pub struct BlockSize {
+    pub(super) tokens: u16,
+    pub(super) bytes: u64,
+}
+
+impl BlockSize {
+    /// Few cached blocks have `windows` or a state, so a pool has more blocks than its memory would hold whole.
+    #[must_use]
+    pub fn new(layout: &KvLayout, windows: Option<&Windows>) -> Self {
+        let blocks = windows.map_or(WHOLE_BLOCKS, |windows| windows.slots(WHOLE_BLOCKS));
+        Self { tokens: layout.block_tokens, bytes: (WHOLE_BLOCKS * layout.block_bytes()).div_ceil(blocks) as u64 }
+    }
+}
 
 /// What one node can hold.
 #[derive(Clone, Copy, Debug)]
@@ -40,11 +58,13 @@ pub(super) struct TierSize {
 }
 
 impl NodeCapacity {
-    /// From a node's last reports. Nodes of 0.4 and older send no `cache`.
+    /// From a node's last reports. `total_blocks` are its heartbeat's. Nodes of 0.4 and older send no `cache`.
     #[must_use]
-    pub fn new(node: NodeId, pool_blocks: u64, layout: &KvLayout, reports: (&TierLoad, Option<&CacheUse>)) -> Self {
+    pub fn new(node: NodeId, total_blocks: u64, block: BlockSize, reports: (&TierLoad, Option<&CacheUse>)) -> Self {
         let (tiers, cache) = reports;
-        let size = |store: &Option<StoreLoad>, reported: Option<u64>| Some(TierSize::of(store.as_ref()?, reported, layout));
+        // A GPU node's heartbeat counts its device, but the larger host pool is its cache.
+        let pool_blocks = cache.map_or(0, |cache| cache.load.memory_blocks).max(total_blocks);
+        let size = |store: &Option<StoreLoad>, reported: Option<u64>| Some(TierSize::of(store.as_ref()?, reported, block));
         // The reported capacity is the pool's if that is larger.
         let disk = size(&tiers.disk, cache.map(|cache| cache.load.capacity_blocks));
         let shared = size(&tiers.shared, cache.map(|cache| cache.shared_capacity_blocks));
@@ -58,8 +78,8 @@ impl NodeCapacity {
 }
 
 impl TierSize {
-    fn of(store: &StoreLoad, reported_blocks: Option<u64>, layout: &KvLayout) -> Self {
-        let record_bytes = store.bytes.checked_div(store.blocks).unwrap_or(layout.block_bytes() as u64).max(1);
+    fn of(store: &StoreLoad, reported_blocks: Option<u64>, block: BlockSize) -> Self {
+        let record_bytes = store.bytes.checked_div(store.blocks).unwrap_or(block.bytes).max(1);
         let configured = store.bytes_max / record_bytes;
         let is_below = |blocks: &u64| store.up && store.blocks > 0 && (*blocks as f64) < LIMITED_SHARE * configured as f64;
         let limit = reported_blocks.filter(is_below);
@@ -71,28 +91,28 @@ impl TierSize {
 #[derive(Clone, Debug)]
 pub struct Capacity {
     pub(super) nodes: Vec<NodeCapacity>,
-    pub(super) layout: KvLayout,
+    pub(super) block: BlockSize,
     /// The mean number of nodes that hold a block.
     copies: f64,
 }
 
 impl Capacity {
     #[must_use]
-    pub const fn new(nodes: Vec<NodeCapacity>, layout: KvLayout, copies: f64) -> Self {
-        Self { nodes, layout, copies }
+    pub const fn new(nodes: Vec<NodeCapacity>, block: BlockSize, copies: f64) -> Self {
+        Self { nodes, block, copies }
     }
 
     /// The distinct tokens that the caches hold.
     #[must_use]
     pub fn tokens(&self) -> f64 {
         let blocks = self.deciding_shared().map_or(self.own_blocks() as f64 / self.copies, |shared| shared.blocks as f64);
-        blocks * f64::from(self.layout.block_tokens)
+        blocks * f64::from(self.block.tokens)
     }
 
     /// The KV of those tokens and their copies.
     #[must_use]
     pub fn bytes(&self) -> f64 {
-        self.deciding_shared().map_or(self.own_blocks(), |shared| shared.blocks) as f64 * self.layout.block_bytes() as f64
+        self.deciding_shared().map_or(self.own_blocks(), |shared| shared.blocks) as f64 * self.block.bytes as f64
     }
 
     /// The nodes on which the tier that decides the size has filled its file system.

@@ -1,6 +1,6 @@
 //! Forecasts and advice for one node with an exact LRU cache.
 
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+use millrace_core::layout::{KvDtype, KvLayout, KvParts, Windows};
 use millrace_core::message::{CacheUse, StoreLoad, TierLoad};
 
 use super::*;
@@ -20,7 +20,18 @@ fn disk_of(configured: u64, real: u64) -> Capacity {
     tiers.disk = Some(disk);
     let mut cache = CacheUse::default();
     cache.load.capacity_blocks = real;
-    Capacity::new(vec![NodeCapacity::new(HERE, 100, &LAYOUT, (&tiers, Some(&cache)))], LAYOUT, 1.0)
+    cache.load.memory_blocks = 100;
+    let block = BlockSize::new(&LAYOUT, None);
+    Capacity::new(vec![NodeCapacity::new(HERE, 100, block, (&tiers, Some(&cache)))], block, 1.0)
+}
+
+/// A node without storage whose heartbeat counts 100 blocks, as on a GPU.
+fn pool_of(blocks: u64, windows: Option<&Windows>) -> Capacity {
+    let mut cache = CacheUse::default();
+    cache.load.capacity_blocks = blocks;
+    cache.load.memory_blocks = blocks;
+    let block = BlockSize::new(&LAYOUT, windows);
+    Capacity::new(vec![NodeCapacity::new(HERE, 100, block, (&TierLoad::default(), Some(&cache)))], block, 1.0)
 }
 
 fn forecast(history: &History, capacity: &Capacity) -> Forecast {
@@ -55,9 +66,30 @@ fn the_advised_disk_gains_what_was_promised_and_then_nothing_is_advised() {
 #[test]
 fn a_node_without_a_disk_can_get_one_or_more_memory() {
     let (history, tally) = run_in_lru(&sessions(), 800);
-    let capacity = Capacity::new(vec![NodeCapacity::new(HERE, 800, &LAYOUT, (&TierLoad::default(), None))], LAYOUT, 1.0);
+    let block = BlockSize::new(&LAYOUT, None);
+    let capacity = Capacity::new(vec![NodeCapacity::new(HERE, 800, block, (&TierLoad::default(), None))], block, 1.0);
     let place = |action: &Action| if let Remedy::Grow { place, .. } = action.remedy { Some(place) } else { None };
     assert_eq!(Vec::from_iter(advice(&history, &tally, &capacity).iter().map(place)), [Some(Place::Disk), Some(Place::Memory)]);
+}
+
+#[test]
+fn the_cache_of_a_gpu_node_is_its_host_pool() {
+    let (history, _) = run_in_lru(&sessions(), 800);
+    let capacity = pool_of(800, None);
+    assert_eq!(capacity.bytes() as usize, 800 * LAYOUT.block_bytes());
+    assert_eq!(forecast(&history, &capacity).doubts(), []);
+}
+
+#[test]
+fn a_hybrid_model_is_advised_no_space_for_states_that_it_does_not_keep() {
+    let (history, tally) = run_in_lru(&sessions(), 800);
+    let sizes = |windows: Option<&Windows>| {
+        let size = |action: &Action| if let Remedy::Grow { bytes, .. } = action.remedy { bytes } else { 0 };
+        Vec::from_iter(advice(&history, &tally, &pool_of(800, windows)).iter().map(size))
+    };
+    let dense = sizes(None);
+    assert!(dense.len() == 2 && dense[0] > 800 * LAYOUT.block_bytes() as u64, "{dense:?}");
+    assert_eq!(sizes(Windows::of_states(&LAYOUT, &[true, false]).as_ref()), [dense[0] / 2, dense[1] / 2]);
 }
 
 #[test]
