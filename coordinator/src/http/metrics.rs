@@ -429,10 +429,10 @@ fn session_tokens(app: &App, read_blocks: fn(&SessionStats) -> u64) -> Values {
 }
 
 fn queued_by_tenant(app: &App, accounts: &Mutex<Accounts>) -> Values {
-    let mut queued = BTreeMap::<String, u64>::new();
-    for (tenant, stats) in app.dispatcher.gateway().queue_stats(Instant::now()).into_values().flat_map(|queue| queue.tenants) {
-        *queued.entry(accounts.lock().label(&tenant).to_owned()).or_default() += stats.waiting;
-    }
+    let queues = app.dispatcher.gateway().queue_stats(Instant::now());
+    let waiting = queues.into_values().flat_map(|queue| queue.tenants).map(|(tenant, stats)| (tenant, stats.waiting)).collect();
+    let cluster = app.cluster.read();
+    let queued = accounts.lock().sum_by_label(cluster.policy(), waiting);
     queued.into_iter().map(|(tenant, waiting)| (waiting, vec![KeyValue::new("tenant", tenant)])).collect()
 }
 

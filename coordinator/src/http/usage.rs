@@ -54,8 +54,18 @@ impl Accounts {
     }
 
     /// The label under which a tenant is counted.
-    pub(super) fn label<'a>(&self, tenant: &'a str) -> &'a str {
+    fn label<'a>(&self, tenant: &'a str) -> &'a str {
         if self.own.contains_key(tenant) { tenant } else { OTHER_TENANTS }
+    }
+
+    /// Sums a gauge's values by `tenant` label. A tenant without a value gets 0, so that its series does not end while it is idle.
+    pub(super) fn sum_by_label(&mut self, policy: &Policy, values: Vec<(String, u64)>) -> BTreeMap<String, u64> {
+        self.close_deleted(policy);
+        let mut sums: BTreeMap<String, u64> = self.own.keys().map(|tenant| (tenant.clone(), 0)).collect();
+        for (tenant, value) in values {
+            *sums.entry(self.label(&tenant).to_owned()).or_default() += value;
+        }
+        sums
     }
 
     /// Every `tenant` label and its account.
@@ -94,6 +104,20 @@ mod tests {
     fn requests(accounts: &mut Accounts, cluster: &Cluster) -> BTreeMap<String, u64> {
         let all = accounts.all(cluster.policy()).into_iter();
         all.map(|(label, account)| (label, account.requests.lock().values().sum())).collect()
+    }
+
+    #[test]
+    fn a_gauge_stays_at_zero_for_an_idle_tenant_until_that_is_deleted() {
+        let (mut cluster, mut accounts) = (Cluster::new(), Accounts::default());
+        for name in ["busy", "deleted", "idle"] {
+            let tenant = create(&mut cluster, name);
+            accounts.of(cluster.policy(), &tenant);
+        }
+        delete(&mut cluster, "deleted");
+        let values = [("busy", 2), ("busy", 3), ("unlabelled", 7)].map(|(tenant, value)| (tenant.to_owned(), value));
+        let sums = accounts.sum_by_label(cluster.policy(), values.into());
+        let sums: Vec<(&str, u64)> = sums.iter().map(|(label, sum)| (label.as_str(), *sum)).collect();
+        assert_eq!(sums, [(OTHER_TENANTS, 7), ("busy", 5), ("idle", 0)]);
     }
 
     #[test]
