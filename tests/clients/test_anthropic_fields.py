@@ -23,6 +23,7 @@ QUESTION = {"role": "user", "content": "Level?"}
 TOOL = {"name": "level", "input_schema": {"type": "object"}}
 CALL = {"type": "tool_use", "id": "a", "name": "level", "input": {}}
 RESULT = {"type": "tool_result", "tool_use_id": "a", "content": "3"}
+COMPACT = {"type": "compact_20260112", "trigger": {"type": "input_tokens", "value": 5}}
 DOCUMENT = {"type": "document", "source": {"type": "text", "media_type": "text/plain", "data": "It is 3."}}
 
 # Tools that Anthropic runs, or whose definitions only Anthropic's models know.
@@ -60,8 +61,8 @@ REFUSED = {
     "compaction": {"compaction": {"type": "summarize"}},
     "container": {"container": "container_1"},
     "mcp_servers": {"mcp_servers": [{"type": "url", "name": "a", "url": "https://mcp.invalid"}]},
-    "context_management.edits[compact_20260112]": {"context_management": {"edits": [{"type": "compact_20260112"}]}},
-    "output_config.task_budget": {"output_config": {"task_budget": {"type": "tokens", "total": 20000}}},
+    "context_management.edits[compact_20260112]": {"context_management": {"edits": [COMPACT]}},
+    "output_config.task_budget": {"output_config": {"task_budget": {"type": "tokens", "total": 5}}},
     "resumption[enabled].token": {"resumption": {"type": "enabled", "token": "a"}},
     "tools[custom].allowed_callers": {"tools": [{**TOOL, "allowed_callers": ["code_execution_20260120"]}]},
     **{f"tools[{kind}]": {"tools": [{"type": kind, "name": "a"}]} for kind in BUILT_IN_TOOLS},
@@ -171,8 +172,8 @@ def test_every_field_is_classified():
 @pytest.mark.parametrize("path", REFUSED)
 def test_a_refused_field_is_named(url, path):
     name = "caller" if ".caller[" in path else re.findall(r"\w+", path)[-1]
-    # As at Anthropic, counting ignores `compaction`.
-    for route in ["/v1/messages"] if path == "compaction" else ["/v1/messages", "/v1/messages/count_tokens"]:
+    changes_only_the_answer = name in ("compaction", "compact_20260112", "task_budget", "citations")
+    for route in ["/v1/messages"] if changes_only_the_answer else ["/v1/messages", "/v1/messages/count_tokens"]:
         status, reply = post(url, route, REFUSED[path])
         assert (status, reply["error"]["code"]) == (400, "unsupported_parameter"), reply
         assert name in reply["error"]["message"]
@@ -192,6 +193,8 @@ def test_fields_without_effect_leave_the_prompt_as_it_is(url):
         "server_timeout_minutes": 15,
         "fallbacks": "default",
         "resumption": {"type": "enabled"},
+        "context_management": {"edits": [{"type": "compact_20260112"}]},
+        "output_config": {"task_budget": {"type": "tokens", "total": 20000}},
         "compaction": None,
         "thread": None,
     }

@@ -123,9 +123,8 @@ RESPONSES_REFUSED = {
     "moderation": {"moderation": {"model": "any"}},
     "personality": {"personality": "friendly"},
     "prompt": {"prompt": {"id": "pmpt_1"}},
-    "context_management.type": {"context_management": [{"type": "compaction"}]},
+    "context_management.type": {"context_management": [{"type": "summary"}]},
     "context_management.compact_threshold": {"context_management": [{"type": "compaction", "compact_threshold": 5}]},
-    "image.context_compression": {"image": {"context_compression": "enabled"}},
     "multi_agent.enabled": {"multi_agent": {"enabled": True}},
     "reasoning.mode": {"reasoning": {"mode": "pro"}},
     "reasoning.experimental.persistent": {"reasoning": {"experimental": {"persistent": {"deadline": "24h"}}}},
@@ -173,7 +172,8 @@ RESPONSES = Table(
         "input[additional_tools].role",
         "input[item_reference].id",
     ],
-    refused=list(RESPONSES_REFUSED),
+    # Compression is refused only beside an image, which this model does not take.
+    refused=[*RESPONSES_REFUSED, "image.context_compression"],
     no_effect=[
         ACCOUNTING,
         "{access_programs,storage_routing,betas}",
@@ -279,7 +279,7 @@ def test_values_without_effect_are_served_with_the_same_prompt(client):
 
     assert input_tokens() == input_tokens(
         context_management=[{"type": "compaction", "compact_threshold": 1000}],
-        image={"context_compression": "auto"},
+        image={"context_compression": "enabled"},
         multi_agent={"enabled": False},
         reasoning={"mode": "standard", "summary": "auto"},
         text={"verbosity": "medium"},

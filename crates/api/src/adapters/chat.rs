@@ -80,7 +80,8 @@ fn read_with(fields: Fields, messages: Option<Value>) -> Result<Chat, ApiError> 
 fn refuse_unsupported(fields: Fields, messages: Option<&Value>) -> Result<(), ApiError> {
     fields.refuse(&["functions"])?;
     let tools = fields.list("tools")?;
-    if fields.get("function_call").is_some_and(|choice| choice != "auto" && (choice != "none" || !tools.is_empty())) {
+    let may_call = !tools.is_empty() && fields.get("tool_choice").is_none_or(|choice| choice != "none");
+    if fields.get("function_call").is_some_and(|choice| choice != "auto" && (choice != "none" || may_call)) {
         return Err(fields.unsupported("function_call", "(use tool_choice)"));
     }
     let is_custom = |item: &Value| item["type"] == "custom" && !item["custom"].is_null();
@@ -99,6 +100,17 @@ fn refuse_unsupported(fields: Fields, messages: Option<&Value>) -> Result<(), Ap
         }
     }
     Ok(())
+}
+
+/// Refuses a tool that only the provider's code execution may call, unless `tool_choice` rules it out anyway.
+pub(super) fn check_callers(tool_choice: Option<&Value>, tool: Fields) -> Result<(), ApiError> {
+    let choice = tool_choice.unwrap_or(&Value::Null);
+    let name = tool.string("name")?.unwrap_or_default();
+    // A chosen name may begin with a namespace.
+    let chooses_another = choice["name"].as_str().is_some_and(|chosen| !chosen.ends_with(name));
+    let is_ruled_out = choice == "none" || choice["type"] == "none" || chooses_another;
+    let is_direct = tool.strings("allowed_callers")?.is_none_or(|callers| callers.iter().any(|caller| caller == "direct"));
+    if is_direct || is_ruled_out { Ok(()) } else { Err(tool.unsupported("allowed_callers", "without direct")) }
 }
 
 /// A chat with vLLM's template fields, which every chat API takes.

@@ -2,6 +2,7 @@
 
 mod edits;
 mod output;
+mod refusals;
 pub mod thread;
 mod tools;
 
@@ -38,7 +39,6 @@ struct Purpose {
 }
 
 pub(super) fn accept(context: &Context, fields: Fields, keeps_states: bool) -> Result<Accepted, ApiError> {
-    fields.refuse(&["compaction"])?;
     // 0 only fills the cache: one token is sampled and left out.
     let asked = fields.required("max_tokens", Fields::integer)?;
     let max_tokens = Some((if asked == 0 { 1 } else { asked }, "max_tokens"));
@@ -53,6 +53,8 @@ pub(super) fn accept(context: &Context, fields: Fields, keeps_states: bool) -> R
         return Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid("messages", message) });
     }
     let mut generation = Generation::read(context, fields, prompts, dialect)?;
+    let output_tokens_max = if asked == 0 { 0 } else { generation.sampling.max_new };
+    refusals::check_answer(fields, tokens, output_tokens_max)?;
     let diagnostics = fields.object("diagnostics")?;
     let previous = diagnostics.map_or(Ok(None), |diagnostics| diagnostics.string("previous_message_id"))?;
     generation.extras.compared = previous.map(super::diagnostics::response_number);
@@ -129,7 +131,7 @@ pub(super) fn error(error: &ApiError) -> Value {
 }
 
 fn chat(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
-    refuse_unsupported(fields)?;
+    refusals::check(fields)?;
     fields.required("messages", Fields::value)?;
     if fields.list("messages")?.is_empty() {
         return Err(fields.invalid("messages", "must not be empty"));
@@ -182,22 +184,6 @@ fn chat(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
     set_effort(&mut chat, effort(fields)?);
     chat.constraint = constraint(fields, format)?;
     Ok(chat)
-}
-
-/// Refuses the fields outside messages and tools that need something which only Anthropic's servers have.
-fn refuse_unsupported(fields: Fields) -> Result<(), ApiError> {
-    // A gateway with a store has replaced the field with its history.
-    if fields.get("thread").is_some() {
-        return Err(thread::unsupported("this server has no response store"));
-    }
-    fields.refuse(&["mcp_servers", "container"])?;
-    if let Some(config) = fields.object("output_config")? {
-        config.refuse(&["task_budget"])?;
-    }
-    if let Some(resumption) = fields.object("resumption")? {
-        resumption.refuse(&["token"])?;
-    }
-    Ok(())
 }
 
 /// The effort of the last system message that sets one, or else the request's.
@@ -346,11 +332,6 @@ fn text_part(block: Fields, toolbox: &mut Toolbox) -> Result<Value, ApiError> {
 
 /// The text of a document, below its title and context.
 fn document(block: Fields) -> Result<String, ApiError> {
-    if let Some(citations) = block.object("citations")?
-        && citations.flag("enabled")?
-    {
-        return Err(block.unsupported("citations", ""));
-    }
     let mut lines = Vec::new();
     for (name, label) in [("title", "Title"), ("context", "Context")] {
         if let Some(text) = block.string(name)?.filter(|text| !text.is_empty()) {

@@ -36,8 +36,8 @@ pub(super) fn accept(context: &Context, fields: Fields, keeps_states: bool) -> R
     let reasoning = reasoning::report(context, fields, &chat);
     let encoding = Encoding::read(context.checkpoint(), fields, "input")?.with_breakpoints(keeps_states);
     let prompts = prompts(context, fields, encoding, chat)?;
-    refusals::check_compaction(fields, prompts.tokens[0].len())?;
     let mut generation = Generation::read(context, fields, prompts, dialect)?;
+    refusals::check_answer(fields, generation.prompts[0].len())?;
     let compared = options.map_or(Ok(None), |options| options.string("comparison_response_id"))?;
     generation.extras.compared = compared.map(super::diagnostics::response_number);
     let shape = Shape {

@@ -13,39 +13,42 @@ use crate::chat::Chat;
 use crate::error::ApiError;
 
 const STEPS_PER_CONTEXT: usize = 4;
+/// A stated limit claims at most one part in so many of the context. Agents state a large one, whatever the model.
+const LIMITS_PER_CONTEXT: usize = 4;
 /// A chat that has to be cut anyway leaves one part in so many of the context to an answer without a limit.
 const ANSWERS_PER_CONTEXT: usize = 16;
 /// Characters of the oldest text, from which the bytes of a token are estimated.
 const SAMPLE_CHARACTERS: usize = 8 << 10;
 
-/// The prompt of as much of the chat as leaves room for `output_tokens`. A limit for which no cut makes room counts as none, and
-/// is lowered later. Renders the chat once if it fits, and else O(log steps) times.
+/// The prompt of as much of the chat as leaves room for `output_tokens`, or for a quarter of the context if that is less. A limit for
+/// which no cut makes room counts as none. Renders the chat once if it fits, and else O(log steps) times.
 pub(crate) fn fit(context: &Context, encoding: Encoding, chat: &Chat, output_tokens: Option<usize>) -> Result<Prompts, ApiError> {
     let checkpoint = context.checkpoint();
     let window = checkpoint.config.max_positions.min(context.rules.tokens_max).min(context.pool_tokens);
     let output_max = checkpoint.request_defaults.new_tokens_max.map_or(usize::MAX, |tokens| tokens as usize);
     let output_tokens = output_tokens.map(|tokens| tokens.min(output_max));
+    let reserved_tokens = output_tokens.unwrap_or(1).min(window / LIMITS_PER_CONTEXT).max(1);
     // An error that no cut can cure ends the search, as a prompt that fits does.
     let fits = |prompts: &Result<Prompts, ApiError>, answer_tokens: usize| match prompts {
         Ok(prompts) => prompts.tokens[0].len().saturating_add(answer_tokens) <= window,
         Err(error) => error.code != "context_length_exceeded",
     };
     let whole = Prompts::chat(context, encoding, chat.clone());
-    if fits(&whole, output_tokens.unwrap_or(1)) {
+    if fits(&whole, reserved_tokens) {
         return whole;
     }
     let history = History::new(chat);
     let Some(last_cut) = history.cuts().last().filter(|cut| *cut > 0) else { return whole };
     let mut best = history.prompts(context, encoding, last_cut);
     let answer_tokens = match output_tokens {
-        Some(tokens) if fits(&best, tokens) => tokens,
+        Some(tokens) if fits(&best, tokens) => reserved_tokens,
         _ if fits(&whole, 1) => return whole,
         _ => window.div_ceil(ANSWERS_PER_CONTEXT),
     };
     if !fits(&best, answer_tokens) {
         return best;
     }
-    let steps = history.steps(encoding, window, window.saturating_sub(answer_tokens))?;
+    let steps = history.steps(encoding, window)?;
     let mut untried = &steps[..steps.partition_point(|cut| *cut < last_cut)];
     while !untried.is_empty() {
         let middle = untried.len() / 2;
@@ -81,37 +84,29 @@ impl<'a> History<'a> {
     }
 
     /// The first cut after each step. The places of steps depend only on older messages, so they stay as the chat grows.
-    fn steps(&self, encoding: Encoding, window: usize, prompt_tokens_max: usize) -> Result<Vec<usize>, ApiError> {
-        let mut step_tokens = window.div_ceil(STEPS_PER_CONTEXT).max(1);
-        while step_tokens > 1 && step_tokens > prompt_tokens_max / 2 {
-            step_tokens /= 2;
-        }
-        let starts = self.estimated_starts(encoding, window)?;
-        let mut steps = Vec::new();
-        let mut last_step = 0;
-        for cut in self.cuts() {
-            if starts[cut] / step_tokens > last_step {
-                last_step = starts[cut] / step_tokens;
-                steps.push(cut);
-            }
-        }
+    fn steps(&self, encoding: Encoding, window: usize) -> Result<Vec<usize>, ApiError> {
+        let numbers = self.step_numbers(encoding, window)?;
+        let mut steps: Vec<usize> = self.cuts().filter(|cut| numbers[*cut] > 0).collect();
+        steps.dedup_by_key(|cut| numbers[*cut]);
         Ok(steps)
     }
 
-    /// For each message of `rest`, about how many tokens the earlier ones have.
-    fn estimated_starts(&self, encoding: Encoding, window: usize) -> Result<Vec<usize>, ApiError> {
+    /// For each message of `rest`, about how many whole steps the earlier ones fill.
+    fn step_numbers(&self, encoding: Encoding, window: usize) -> Result<Vec<usize>, ApiError> {
         let texts: Vec<String> = self.rest.iter().map(Value::to_string).collect();
         let sample: String = texts.iter().flat_map(|text| text.chars()).take(SAMPLE_CHARACTERS.min(window)).collect();
-        let sample_tokens = encoding.codec()?.encode_bare(&sample)?.len();
+        let sample_tokens = encoding.codec()?.encode_bare(&sample)?.len().max(1);
+        let bytes_of = |tokens: usize| tokens * sample.len() / sample_tokens;
+        let step_bytes = bytes_of(window / STEPS_PER_CONTEXT).max(1);
         let image_tokens = encoding.image_tokens()?;
-        let mut starts = Vec::new();
-        let mut tokens = 0;
+        let mut numbers = Vec::new();
+        let mut bytes = 0;
         for (message, text) in self.rest.iter().zip(&texts) {
-            starts.push(tokens);
-            tokens += text.len() * sample_tokens / sample.len().max(1);
-            tokens += images_of(message).into_iter().filter_map(|index| image_tokens.get(index)).sum::<usize>();
+            numbers.push(bytes / step_bytes);
+            bytes += text.len();
+            bytes += bytes_of(images_of(message).into_iter().filter_map(|index| image_tokens.get(index)).sum());
         }
-        Ok(starts)
+        Ok(numbers)
     }
 
     fn prompts(&self, context: &Context, encoding: Encoding, cut: usize) -> Result<Prompts, ApiError> {

@@ -1,6 +1,7 @@
 //! OpenAI's fields that change the prompt, and what a response says of them.
 
-use millrace_api::adapters::{Answer, Api, Head};
+use bytes::Bytes;
+use millrace_api::adapters::{Answer, Api, Head, stored};
 use millrace_api::error::ApiError;
 use millrace_api::generation::{Accepted, Context, Generation};
 use millrace_api::images::{self, Description};
@@ -95,8 +96,9 @@ fn truncation_cuts_only_what_does_not_fit_beside_a_stated_limit() {
     }
     for limit in [CONTEXT - whole + 1, 500, 2000, 3500] {
         let cut = generation(&model, Api::Responses, &conversation(81, Some(limit)));
-        assert_eq!(cut.sampling.max_new as usize, limit);
-        assert!(cut.prompts[0].len() >= (CONTEXT - limit) / 2, "{limit}: {}", cut.prompts[0].len());
+        let kept = cut.prompts[0].len();
+        assert!((CONTEXT / 2..=CONTEXT - limit.min(CONTEXT / 4)).contains(&kept), "{limit}: {kept}");
+        assert_eq!(cut.sampling.max_new as usize, limit.min(CONTEXT - kept));
     }
     for messages in [82, 100, 500, 5000] {
         for limit in [None, Some(32_000)] {
@@ -106,6 +108,93 @@ fn truncation_cuts_only_what_does_not_fit_beside_a_stated_limit() {
     }
     let huge = json!({"input": [user("Hi"), user(&"x".repeat(CONTEXT))], "truncation": "auto"});
     assert_eq!(accept(&model, Api::Responses, &huge).err().unwrap().code, "context_length_exceeded");
+}
+
+#[test]
+fn truncation_keeps_at_least_what_release_0_4_0_kept() {
+    let model = model("true");
+    let tokens = |messages, limit| generation(&model, Api::Responses, &conversation(messages, limit)).prompts[0].len();
+    let frame_tokens = tokens(1, None) - 50;
+    // That release dropped a quarter of the context at a time, counted in the messages' JSON.
+    let message_bytes = json!({"role": "user", "content": [{"type": "text", "text": "x".repeat(44)}]}).to_string().len();
+    for messages in [56, 61, 62, 70, 81, 82, 97, 130] {
+        for limit in [1, 300, 1024, 1025, 2048, 3700, 4096] {
+            let kept_after = |steps: usize| frame_tokens + 50 * (messages - (steps * CONTEXT / 4).div_ceil(message_bytes));
+            let released = (0..messages).map(kept_after).find(|kept| kept + limit.min(CONTEXT / 4) <= CONTEXT).unwrap();
+            let kept = tokens(messages, Some(limit));
+            assert!(kept >= released, "{messages} messages, a limit of {limit}: {kept} < {released}");
+        }
+    }
+}
+
+#[test]
+fn a_setting_that_is_not_implemented_is_refused_only_where_it_has_an_effect() {
+    let model = model("true");
+    let compaction = |threshold: Option<u32>| json!([{"type": "compaction", "compact_threshold": threshold}]);
+    let plain = prompt(&model, Api::Responses, &json!({"input": "Hi"}));
+    for (name, value) in [
+        ("context_management", compaction(None)),
+        ("context_management", compaction(Some(1000))),
+        ("personality", json!("none")),
+        ("image", json!({"context_compression": "enabled"})),
+    ] {
+        assert_eq!(prompt(&model, Api::Responses, &json!({"input": "Hi", name: value})), plain, "{name}");
+    }
+    let refused = |api, body: Value| accept(&model, api, &body).err().map(|error| error.code);
+    for (name, value) in
+        [("context_management", compaction(Some(5))), ("personality", json!("friendly")), ("reasoning", json!({"mode": "pro"}))]
+    {
+        assert_eq!(refused(Api::Responses, json!({"input": "Hi", name: value})), Some("unsupported_parameter"), "{name}");
+    }
+    for threshold in [None, Some(1000)] {
+        let long = json!({"input": "x".repeat(CONTEXT), "context_management": compaction(threshold)});
+        assert_eq!(refused(Api::Responses, long), Some("context_length_exceeded"));
+    }
+    for (choice, code) in [("none", None), ("auto", Some("unsupported_parameter"))] {
+        let tools = json!([{"type": "function", "name": "level", "allowed_callers": ["programmatic"]}]);
+        assert_eq!(refused(Api::Responses, json!({"input": "Hi", "tools": tools, "tool_choice": choice})), code);
+        let tools = json!([{"type": "function", "function": {"name": "level"}}]);
+        let chat = json!({"messages": [user("Hi")], "tools": tools, "tool_choice": choice, "function_call": "none"});
+        assert_eq!(refused(Api::Chat, chat), code);
+    }
+    let input = json!([{"role": "user", "content": [{"type": "input_image", "image_url": "AQ=="}]}]);
+    let body = json!({"input": input, "image": {"context_compression": "enabled"}});
+    assert!(accept(&vision_model("qwen3_vl"), Api::Responses, &body).err().unwrap().message.contains("context_compression"));
+}
+
+#[test]
+fn an_item_that_release_0_4_0_stored_goes_on_without_the_fields_that_it_ignored() {
+    let model = model("true");
+    let function = json!({"type": "function", "name": "level"});
+    let added =
+        json!({"type": "additional_tools", "tools": [function, {"type": "namespace", "name": "mill", "tools": [function]}]});
+    let call = json!({"type": "function_call", "call_id": "1", "name": "level", "arguments": r#"{"results":1}"#});
+    for (plain, place, name, value) in [
+        (&json!({"type": "web_search_call"}), "", "results", json!([{"type": "text_result", "snippet": "3 m"}])),
+        (&call, "", "caller", json!({"type": "program"})),
+        (&added, "/tools/0", "allowed_callers", json!(["programmatic"])),
+        (&added, "/tools/1/tools/0", "allowed_callers", json!([])),
+        (&added, "/tools/0", "async", json!("no")),
+    ] {
+        let mut item = plain.clone();
+        item.pointer_mut(place).unwrap()[name] = value;
+        let first = Bytes::from(user("Hi").to_string());
+        let line = Bytes::from(item.to_string());
+        let whole = |history: &[Bytes], input: Value| {
+            let mut request = stored::Request::read(json!({"input": input}).as_object().unwrap().clone()).unwrap().unwrap();
+            for reference in request.items.iter_mut().filter(|item| item.reference.is_some()) {
+                reference.json = line.clone();
+            }
+            let mut body = Vec::new();
+            request.body(history, &mut body);
+            serde_json::from_slice::<Value>(&body).unwrap()
+        };
+        let want = prompt(&model, Api::Responses, &json!({"input": [user("Hi"), plain, user("Go on.")]}));
+        assert_eq!(prompt(&model, Api::Responses, &whole(&[first.clone(), line.clone()], json!("Go on."))), want);
+        assert_eq!(prompt(&model, Api::Responses, &whole(&[], json!([user("Hi"), {"id": "a"}, user("Go on.")]))), want);
+        let sent_anew = accept(&model, Api::Responses, &whole(&[first], json!([item, user("Go on.")])));
+        assert!(sent_anew.err().unwrap().message.contains(name), "{name}");
+    }
 }
 
 #[test]

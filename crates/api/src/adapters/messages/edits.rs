@@ -1,16 +1,18 @@
 //! The edits of `context_management`: which reasoning and which tool results the model no longer sees.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use millrace_checkpoint::vision::{image_mark, split_at_image};
 use serde_json::{Value, json};
 
 use crate::error::ApiError;
-use crate::fields::{Fields, Object};
+use crate::fields::{Fields, Object, integer};
 use crate::images::{Description, describe, described};
 
 const CLEAR_TOOL_USES: &str = "clear_tool_uses_20250919";
+pub(super) const COMPACT: &str = "compact_20260112";
 /// Anthropic's defaults.
+const COMPACTION_TRIGGER_TOKENS: usize = 150_000;
 const TRIGGER_TOKENS: usize = 100_000;
 const KEPT_TOOL_USES: usize = 3;
 /// What the model sees in place of a result.
@@ -21,6 +23,8 @@ pub(super) struct Edits {
     /// The turns whose reasoning is kept. Without it, the template decides.
     pub(super) kept_turns: Option<usize>,
     pub(super) tool_uses: Option<ClearToolUses>,
+    /// The request asks for a summary of a prompt that is longer than this.
+    pub(super) compaction_trigger_tokens: Option<usize>,
 }
 
 /// Clears the results of all but the last tool calls, once a history has grown beyond its trigger.
@@ -54,15 +58,19 @@ impl Edits {
     pub(super) fn read(fields: Fields) -> Result<Self, ApiError> {
         let mut edits = Self::default();
         let Some(management) = fields.object("context_management")? else { return Ok(edits) };
-        let mut seen = HashSet::new();
+        let mut seen = HashMap::new();
         for edit in management.list("edits")? {
             let edit = Fields::within("context_management", edit)?;
             let kind = edit.required("type", Fields::string)?;
-            if !seen.insert(kind) {
-                return Err(edit.invalid("type", format!("{kind:.40} is there twice")));
+            if seen.insert(kind, edit.all()).is_some_and(|earlier| earlier != edit.all()) {
+                return Err(edit.invalid("type", format!("{kind:.40} is there twice, with different settings")));
             }
             match kind {
                 CLEAR_TOOL_USES => edits.tool_uses = Some(ClearToolUses::read(edit)?),
+                COMPACT => {
+                    let trigger = amount(edit, "trigger", "input_tokens")?;
+                    edits.compaction_trigger_tokens = Some(trigger.unwrap_or(COMPACTION_TRIGGER_TOKENS));
+                }
                 _ if kind.starts_with("clear_thinking") => edits.kept_turns = kept_turns(edit)?,
                 _ => return Err(edit.unsupported("type", format!("{kind:.40}"))),
             }
@@ -170,8 +178,8 @@ fn kept_turns(edit: Fields) -> Result<Option<usize>, ApiError> {
 /// Reads `{"type": UNIT, "value": COUNT}`.
 fn amount(edit: Fields, name: &'static str, unit: &str) -> Result<Option<usize>, ApiError> {
     let Some(amount) = edit.get(name) else { return Ok(None) };
-    match amount["value"].as_u64() {
-        Some(value) if amount["type"] == unit => Ok(Some(value as usize)),
+    match integer(&amount["value"]) {
+        Some(value @ 0..) if amount["type"] == unit => Ok(Some(value as usize)),
         _ => Err(edit.invalid(name, format!("must have the type {unit} and a value of 0 or more"))),
     }
 }

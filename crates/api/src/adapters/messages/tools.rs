@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use serde_json::{Value, json};
 
 use super::with_cache_control;
-use crate::adapters::chat::tool_announcement;
+use crate::adapters::chat::{check_callers, tool_announcement};
 use crate::chat::{BARRED, UNLISTED};
 use crate::error::ApiError;
 use crate::fields::Fields;
@@ -37,6 +37,7 @@ impl Toolbox {
             let tool = Fields::within("tools", tool)?;
             let listed = !tool.flag("defer_loading")? || searched;
             let function = function(tool)?;
+            check_callers(fields.get("tool_choice"), tool)?;
             let name = tool.required("name", Fields::string)?;
             if toolbox.places.insert(name.into(), toolbox.tools.len()).is_some() {
                 return Err(tool.invalid("name", format!("`{name:.128}` is there twice")));
@@ -89,6 +90,7 @@ impl Toolbox {
 
     /// A definition replaces an earlier one of its name.
     fn define(&mut self, definition: Fields) -> Result<String, ApiError> {
+        check_callers(None, definition)?;
         let (tool, name) = (function(definition)?, definition.required("name", Fields::string)?);
         let place = *self.places.entry(name.into()).or_insert(self.tools.len());
         match self.tools.get_mut(place) {
@@ -114,9 +116,6 @@ impl Entry {
 fn function(tool: Fields) -> Result<Value, ApiError> {
     if let Some(kind) = tool.string("type")?.filter(|kind| *kind != "custom") {
         return Err(tool.unsupported("type", format!("{kind:.40}")));
-    }
-    if tool.strings("allowed_callers")?.is_some_and(|callers| !callers.iter().any(|caller| caller == "direct")) {
-        return Err(tool.unsupported("allowed_callers", "without direct"));
     }
     let mut function = json!({"name": tool.required("name", Fields::string)?});
     for (from, to) in [("description", "description"), ("input_schema", "parameters"), ("strict", "strict")] {

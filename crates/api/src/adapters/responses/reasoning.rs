@@ -14,12 +14,6 @@ const PROBE: &str = "probe of earlier reasoning";
 
 pub(super) fn apply(fields: Fields, chat: &mut Chat) -> Result<(), ApiError> {
     let Some(reasoning) = fields.object("reasoning")? else { return Ok(()) };
-    if let Some(mode) = reasoning.string("mode")?.filter(|mode| *mode != "standard") {
-        return Err(reasoning.unsupported("mode", format!("{mode:.40}")));
-    }
-    if let Some(experimental) = reasoning.object("experimental")? {
-        experimental.refuse(&["persistent"])?;
-    }
     set_effort(chat, reasoning.string("effort")?);
     match reasoning.string("context")? {
         None | Some("auto") => {}

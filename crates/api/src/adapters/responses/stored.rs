@@ -3,6 +3,8 @@
 //!
 //! A stored item is one line of JSON that begins with its id, so a history is put together without being parsed.
 
+mod legacy;
+
 use std::fmt;
 use std::ops::Range;
 
@@ -215,7 +217,9 @@ impl Request {
         out.extend_from_slice(b"{\"input\":[");
         for (index, item) in self.input(history).enumerate() {
             out.extend((index > 0).then_some(b','));
-            out.extend_from_slice(item);
+            let is_stored = index < history.len() || self.items[index - history.len()].reference.is_some();
+            let cleaned = if is_stored { legacy::without_refused_fields(item) } else { None };
+            out.extend_from_slice(cleaned.as_deref().unwrap_or(item));
         }
         out.extend_from_slice(if self.rest == "{}" { b"]" } else { b"]," });
         out.extend_from_slice(&self.rest.as_bytes()[1..]);

@@ -168,9 +168,6 @@ fn namespace(group: Fields, defers: bool) -> Result<Vec<(Value, Target)>, ApiErr
 }
 
 fn function(tool: Fields, kind: ToolKind, namespace: Option<&str>, defers: bool) -> Result<(Value, Target), ApiError> {
-    if tool.strings("allowed_callers")?.is_some_and(|callers| !callers.iter().any(|caller| caller == "direct")) {
-        return Err(tool.unsupported("allowed_callers", "without direct"));
-    }
     let name = if kind == ToolKind::Search { SEARCH } else { tool.required("name", Fields::string)? };
     let mut function = json!({"name": joined_name(namespace, name)});
     tool.string("description")?.into_iter().for_each(|text| function["description"] = text.into());

@@ -165,3 +165,49 @@ fn the_model_sees_a_documents_title_and_context_and_a_tools_examples() {
     let tools = json!({"tools": [{"name": "level", "description": "Reads.", "input_examples": [{"at": 1}]}]});
     assert!(prompt_of(json!([user(json!("Hi"))]), tools).contains(r#"Reads.\nExample input: {\"at\":1}"#));
 }
+
+#[test]
+fn a_setting_that_is_not_implemented_is_refused_only_where_it_changes_the_answer() {
+    let model = model();
+    let context = Rules { checkpoint: &model, model: "m", answer_max: 0, tokens_max: 1 << 20 }.into();
+    let hello = |more: Value| request(json!([user(json!("Hi"))]), more);
+    let plain = count(&hello(json!({}))).unwrap();
+    let tokens = plain["input_tokens"].as_u64().unwrap();
+    let compact = |trigger: Option<u64>| {
+        let trigger = trigger.map(|value| json!({"type": "input_tokens", "value": value}));
+        hello(json!({"context_management": {"edits": [{"type": "compact_20260112", "trigger": trigger}]}}))
+    };
+    let budget = |remaining: Option<u64>| {
+        hello(json!({"output_config": {"task_budget": {"type": "tokens", "total": 20_000, "remaining": remaining}}}))
+    };
+    let cited = |enabled: bool, max_tokens: u32| {
+        let document = json!({"type": "document", "source": {"type": "text", "data": "Hi"}, "citations": {"enabled": enabled}});
+        request(json!([user(json!([document]))]), json!({"max_tokens": max_tokens}))
+    };
+    let edit = json!({"type": "clear_tool_uses_20250919", "trigger": {"type": "input_tokens", "value": 5e4}});
+    for body in [
+        compact(None),
+        compact(Some(150_000)),
+        compact(Some(tokens)),
+        budget(None),
+        budget(Some(tokens + 999)),
+        cited(false, 9),
+        cited(true, 0),
+        hello(json!({"context_management": {"edits": [edit, edit]}})),
+    ] {
+        assert_eq!(prompt(Api::Messages, &body), prompt(Api::Messages, &hello(json!({}))), "{body}");
+    }
+    for (name, body) in [
+        ("compact_20260112", compact(Some(tokens - 1))),
+        ("task_budget", budget(Some(tokens + 998))),
+        ("citations", cited(true, 9)),
+    ] {
+        let error = Api::Messages.accept(&context, body.as_object().unwrap()).err().unwrap();
+        assert!(error.code == "unsupported_parameter" && error.message.contains(name), "{error:?}");
+        assert_eq!(count(&body).unwrap(), plain, "{name}");
+    }
+    for (choice, is_served) in [("none", true), ("auto", false)] {
+        let tools = json!([{"name": "level", "allowed_callers": ["code_execution_20260120"]}]);
+        assert_eq!(count(&hello(json!({"tools": tools, "tool_choice": {"type": choice}}))).is_ok(), is_served);
+    }
+}
