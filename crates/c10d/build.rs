@@ -13,11 +13,11 @@ use std::path::PathBuf;
 
 fn main() {
     rpath::emit();
-    println!("cargo:rerun-if-changed=cpp/shim.cpp");
-    println!("cargo:rerun-if-changed=cpp/graph.cpp");
-    println!("cargo:rerun-if-changed=cpp/memory.cpp");
-    println!("cargo:rerun-if-changed=cpp/operator.cpp");
-    println!("cargo:rerun-if-changed=cpp/gloo");
+    // Clippy links nothing, and Cargo keeps its output apart from a build's.
+    if cfg!(clippy) {
+        return;
+    }
+    println!("cargo:rerun-if-changed=cpp");
     println!("cargo:rerun-if-env-changed=LIBTORCH_INCLUDE");
     let root = env::var_os("LIBTORCH_INCLUDE").or_else(|| env::var_os("LIBTORCH")).expect("LIBTORCH names LibTorch's folder");
     let include = PathBuf::from(root).join("include");
@@ -32,6 +32,6 @@ fn main() {
         .define("_GLIBCXX_USE_CXX11_ABI", "1")
         .define("USE_DISTRIBUTED", None)
         .define("USE_C10D_GLOO", None)
-        .files(["cpp/shim.cpp", "cpp/graph.cpp", "cpp/memory.cpp", "cpp/operator.cpp"])
+        .file("cpp/all.cpp")
         .compile("millrace_c10d_shim");
 }

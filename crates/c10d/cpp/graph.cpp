@@ -29,7 +29,7 @@ using Pool = std::pair<unsigned long long, unsigned long long>;
 // cudaStreamCaptureModeThreadLocal: other threads, such as NCCL's watchdog, may go on calling CUDA.
 constexpr int THREAD_LOCAL = 1;
 
-thread_local std::string last_error;
+thread_local std::string graph_error;
 
 template <class Result, class... Arguments> Result call(const char *symbol, Arguments... arguments) {
     void *function = dlsym(RTLD_DEFAULT, symbol);
@@ -37,16 +37,16 @@ template <class Result, class... Arguments> Result call(const char *symbol, Argu
     return reinterpret_cast<Result (*)(Arguments...)>(function)(arguments...);
 }
 
-template <class Body> bool caught(Body body) {
+template <class Body> bool graph_caught(Body body) {
     try {
         body();
         return true;
     } catch (const std::exception &error) {
         // A backtrace follows the first line.
-        last_error = error.what();
-        last_error = last_error.substr(0, last_error.find('\n'));
+        graph_error = error.what();
+        graph_error = graph_error.substr(0, graph_error.find('\n'));
     } catch (...) {
-        last_error = "unknown exception";
+        graph_error = "unknown exception";
     }
     return false;
 }
@@ -57,23 +57,23 @@ void set_stream(Stream stream) { call<void>("_ZN3c104cuda20setCurrentCUDAStreamE
 
 extern "C" {
 
-const char *millrace_graph_error() { return last_error.c_str(); }
+const char *millrace_graph_error() { return graph_error.c_str(); }
 
 // Makes `stream` LibTorch's stream for this thread, and gives the one before.
 bool millrace_stream_enter(void *stream, int8_t device, Stream *outer) {
-    return caught([&] {
+    return graph_caught([&] {
         *outer = call<Stream>("_ZN3c104cuda20getCurrentCUDAStreamEa", device);
         set_stream(call<Stream>("_ZN3c104cuda21getStreamFromExternalEP11CUstream_sta", stream, device));
     });
 }
 
 void millrace_stream_leave(const Stream *outer) {
-    caught([&] { set_stream(*outer); });
+    graph_caught([&] { set_stream(*outer); });
 }
 
 // Starts to capture the current stream. The graph shares the memory of `sibling`, if there is one.
 bool millrace_graph_begin(int8_t device, Graph *sibling, Graph **out) {
-    return caught([&] {
+    return graph_caught([&] {
         // A graph is of the thread's current device, which operators set only while they run.
         call<void>("_ZN3c104cuda10set_deviceEab", device, false);
         Pool pool = sibling ? call<Pool>("_ZN2at4cuda9CUDAGraph4poolEv", sibling) : Pool{};
@@ -85,15 +85,15 @@ bool millrace_graph_begin(int8_t device, Graph *sibling, Graph **out) {
 
 // After a failure the allocator may still point to the graph, so it must not be closed.
 bool millrace_graph_end(Graph *graph) {
-    return caught([&] { call<void>("_ZN2at4cuda9CUDAGraph11capture_endEv", graph); });
+    return graph_caught([&] { call<void>("_ZN2at4cuda9CUDAGraph11capture_endEv", graph); });
 }
 
 bool millrace_graph_replay(Graph *graph) {
-    return caught([&] { call<void>("_ZN2at4cuda9CUDAGraph6replayEv", graph); });
+    return graph_caught([&] { call<void>("_ZN2at4cuda9CUDAGraph6replayEv", graph); });
 }
 
 void millrace_graph_close(Graph *graph) {
-    caught([&] { call<void>("_ZN2at4cuda9CUDAGraphD1Ev", graph); });
+    graph_caught([&] { call<void>("_ZN2at4cuda9CUDAGraphD1Ev", graph); });
     delete graph;
 }
 

@@ -25,7 +25,7 @@ struct Word {
 
 thread_local std::string text;
 
-template <class Body> const char *caught(Body body) {
+template <class Body> const char *error_of(Body body) {
     try {
         return body(), nullptr;
     } catch (const c10::Error &error) {
@@ -56,7 +56,7 @@ const char *millrace_operators_open(const char *path) { return dlopen(path, RTLD
 
 // The handle is never freed.
 const char *millrace_operator_find(const char *name, const c10::OperatorHandle **handle, const char **signature) {
-    return caught([&] {
+    return error_of([&] {
         auto found = c10::Dispatcher::singleton().findSchema({name, ""});
         if (!found) throw std::runtime_error(std::string("there is no operator ") + name);
         text = listed(found->schema().arguments()) + " -> " + listed(found->schema().returns());
@@ -66,7 +66,7 @@ const char *millrace_operator_find(const char *name, const c10::OperatorHandle *
 
 // Assigns the first tensors that the operator returns, by themselves or in a list, to `results`.
 const char *millrace_operator_call(const c10::OperatorHandle *handle, const Word *words, size_t count, at::Tensor **results, size_t wanted) {
-    return caught([&] {
+    return error_of([&] {
         std::vector<c10::IValue> stack;
         for (size_t at = 0; at < count; at++) stack.push_back(words[at].value());
         handle->callBoxed(&stack);
