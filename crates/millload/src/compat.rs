@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use crate::behavior::Behavior;
 use crate::client::body::Writer;
 use crate::client::default_model;
-use crate::command::execute::{Once, SendArgs, run_plan_with};
+use crate::command::execute::{Once, SendArgs, run_plan};
 use crate::live::Live;
 use crate::plan::{Plan, Planned};
 use crate::record::Outcome;
@@ -24,7 +24,7 @@ use crate::run::{Options, Ran, Stop, replay};
 /// # Errors
 /// The server cannot be found, or the settings make no sense.
 pub fn execute(plan: &Arc<Plan>, send: &SendArgs, once: &Once) -> Result<Results> {
-    run_plan_with(plan, send, once, None, Behavior::RELEASED)
+    run_plan(plan, send, once, None, Behavior::RELEASED)
 }
 
 /// Runs a plan to its end, or until `stop`. Blocks; `started` is set when the clock starts.

@@ -110,7 +110,7 @@ pub(crate) fn read_requests(path: &Path) -> Result<Vec<Request>> {
     let prompts = count_names(PROMPT, USAGE_PROMPT);
     let answers = count_names(ANSWER, USAGE_ANSWER);
     let table = Table::open(path, &[&borrowed(&prompts), &borrowed(&answers)])?;
-    let columns = Columns::find(&table, &borrowed(&prompts), &borrowed(&answers))?;
+    let columns = Columns::find(&table, path, &borrowed(&prompts), &borrowed(&answers))?;
     let mut log = Log::default();
     let mut numeric = None;
     let mut first_gap = None;
@@ -189,7 +189,7 @@ struct Columns {
 }
 
 impl Columns {
-    fn find(table: &Table, prompts: Names<'_>, answers: Names<'_>) -> Result<Self> {
+    fn find(table: &Table, path: &Path, prompts: Names<'_>, answers: Names<'_>) -> Result<Self> {
         let usage_column = |name: &str| table.find(&borrowed(&count_names(&[], &[name])));
         let usage_columns =
             |names: Names<'_>| names.iter().filter_map(|name| usage_column(name).transpose()).collect::<Result<_, _>>();
@@ -203,7 +203,7 @@ impl Columns {
             prompt,
             answer: table.column(answers)?,
             rest_of_prompt: if leaves_out_cached { usage_columns(&usage::CACHED_INPUT)? } else { Vec::new() },
-            cached: usage_columns(&usage::CACHED)?,
+            cached: cached_columns(table, path),
             time,
             time_unit_s: time_unit_s.flatten(),
             message_id: if is_usage_log { optional(&[usage::MESSAGE_ID]) } else { None },
@@ -222,7 +222,9 @@ impl Columns {
         let is_filled = |column: &&usize| cell(row, **column).is_some();
         let mut input_length = u64::from(row.count(self.prompt)?);
         for column in self.rest_of_prompt.iter().filter(is_filled) {
-            input_length += u64::from(row.count(*column)?);
+            if !usage::is_not_available(row.text(*column)) {
+                input_length += u64::from(row.count(*column)?);
+            }
         }
         let lengths = TraceRow {
             timestamp: time.unwrap_or(0.0),
@@ -234,14 +236,28 @@ impl Columns {
             cls: None,
         };
         let mut request = Request::new(row.line(), lengths);
+        let mut cache_columns = self.cached.iter().chain(&self.rest_of_prompt).filter(is_filled);
         request.details = Details {
             id: self.id(row),
-            cached_tokens: self.cached.iter().find(is_filled).map(|column| row.count(*column)).transpose()?.map(u64::from),
+            cached_tokens: self.cached.iter().filter(is_filled).find_map(|column| row.count(*column).ok()).map(u64::from),
+            has_unknown_cached_tokens: cache_columns.any(|column| row.count(*column).is_err()),
             conversation: text(row, self.conversation),
             model: text(row, self.model),
         };
         Ok(request)
     }
+}
+
+/// The columns of cached tokens. A table reads without them, so two of one name are left out with a warning.
+fn cached_columns(table: &Table, path: &Path) -> Vec<usize> {
+    let mut columns = Vec::new();
+    for name in usage::CACHED {
+        match table.find(&borrowed(&count_names(&[], &[name]))) {
+            Ok(column) => columns.extend(column),
+            Err(_) => millrace_files::warn(path, format_args!("two columns are named {name}, so that count is taken as unknown")),
+        }
+    }
+    columns
 }
 
 fn text(row: &table::Row<'_>, column: Option<usize>) -> Option<String> {

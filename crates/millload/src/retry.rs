@@ -13,8 +13,8 @@ const SESSION_RETRIES: u32 = 10;
 /// The first wait and the longest, as in OpenAI's and Anthropic's SDKs.
 const FIRST_WAIT: Duration = Duration::from_millis(500);
 const WAIT_MAX: Duration = Duration::from_secs(8);
-/// Those SDKs ignore a longer `Retry-After`.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+/// The longest `Retry-After` that both SDKs honour. Beyond it OpenAI's gives up and Anthropic's waits on; here the wait is cut to it.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 /// The codes of Millrace's 429. A stream that has begun carries them in an error event.
 const REFUSAL_CODES: [&str; 3] = ["capacity", "objective", "session_capacity"];
 
@@ -46,7 +46,7 @@ impl Retries {
         // Up to a quarter less, so that requests that were refused together do not come back together.
         let jitter = 1.0 - (crate::rng::prf(0, request.i.into(), retries.into()) % 256) as f64 / 1024.0;
         let backoff = (FIRST_WAIT * (1 << retries.min(8))).min(WAIT_MAX).mul_f64(jitter);
-        let asked = refusal.retry_after.filter(|wait| *wait <= RETRY_AFTER_MAX).unwrap_or_default();
+        let asked = refusal.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
         (retries < most).then_some(backoff.max(asked))
     }
 }
@@ -85,12 +85,12 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_lengthens_the_backoff_up_to_a_minute() {
+    fn retry_after_lengthens_the_backoff_up_to_two_minutes() {
         assert!((0.375..=0.5).contains(&wait_s(&[], 0).unwrap()));
-        for (value, seconds) in [("1", 1.0), ("2.5", 2.5), ("15", 15.0), ("60", 60.0)] {
+        for (value, seconds) in [("1", 1.0), ("2.5", 2.5), ("15", 15.0), ("61", 61.0), ("120", 120.0), ("600", 120.0)] {
             assert_eq!(wait_s(&[("retry-after", value)], 0), Some(seconds));
         }
-        for ignored in ["61", "0", "-3", "NaN", "1e99", "", "Wed, 21 Oct 2026 07:28:00 GMT"] {
+        for ignored in ["0", "-3", "NaN", "1e99", "", "Wed, 21 Oct 2026 07:28:00 GMT"] {
             assert_eq!(wait_s(&[("retry-after", ignored)], 0), wait_s(&[], 0), "{ignored}");
         }
         assert!((6.0..=8.0).contains(&wait_s(&[("retry-after", "1")], 9).unwrap()));

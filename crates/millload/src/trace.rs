@@ -8,7 +8,7 @@ mod lines;
 mod published;
 mod sharing;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -345,10 +345,37 @@ pub fn agrees(plan: &Plan, rows: &[TraceRow], trace_block: u32) -> Result<()> {
 }
 
 /// Does what [`agrees`] does, with all that the file says about its blocks. The outer error is that of a file that cannot be read.
+///
+/// A plan does not name the release that made it, so one that reads the file as 0.4.0 did agrees too.
 pub(crate) fn agrees_with_file(plan: &Plan, path: &Path, trace_block: u32) -> Result<Result<()>> {
     let mut recorded = Recorded::read(path, plan.requests.len())?;
     let scale = scale_of(plan, &recorded.requests, recorded.trace_block(trace_block)?);
-    Ok(recorded.assign_blocks(scale).and_then(|_| compare(plan, &recorded.requests, scale)))
+    let compared = recorded.assign_blocks(scale).and_then(|_| compare(plan, &recorded.requests, scale));
+    if compared.is_ok() {
+        return Ok(compared);
+    }
+    let rows = if recorded.is_table {
+        Ok(recorded.requests.into_iter().map(|request| request.row).collect())
+    } else {
+        lines::read_every_line(path, plan.requests.len())
+    };
+    if rows.is_ok_and(|rows| shares_only_by_hash_ids(plan, &rows) && agrees(plan, &rows, trace_block).is_ok()) {
+        warn(
+            path,
+            "the plan has a request for each row and shares only by hash_ids, as in millload 0.4.0; a new plan would differ",
+        );
+        return Ok(Ok(()));
+    }
+    Ok(compared)
+}
+
+/// Whether `plan` has one piece for each hash id, or without ids, one piece of its own for each row.
+fn shares_only_by_hash_ids(plan: &Plan, rows: &[TraceRow]) -> bool {
+    let keys: Vec<u64> = plan.requests.iter().flat_map(|request| &request.prompt).map(|piece| piece.key).collect();
+    match rows.iter().map(|row| row.hash_ids.len()).sum::<usize>() {
+        0 => keys.len() == rows.len() && keys.iter().collect::<HashSet<_>>().len() == keys.len(),
+        ids => keys.len() == ids,
+    }
 }
 
 /// The scale at which `plan` was made.

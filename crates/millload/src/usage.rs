@@ -24,6 +24,8 @@ pub(crate) const MESSAGE_ID: &str = "message.id";
 pub(crate) const OTHER_ID: [&str; 5] = ["response.id", "response.body.id", "request_id", "requestId", "id"];
 pub(crate) const CONVERSATION: [&str; 4] = ["session", "sessionId", "session_id", "conversation_id"];
 pub(crate) const MODEL: [&str; 4] = ["model", "message.model", "response.model", "response.body.model"];
+/// How data frames and spreadsheets write a number that they do not have, in lower case.
+const NOT_AVAILABLE: [&str; 7] = ["nan", "n/a", "#n/a", "na", "<na>", "-", "undefined"];
 /// Rows with one [`Id::Other`] that are further apart are different requests.
 const REPEAT_GAP_MAX_MS: f64 = 600_000.0;
 
@@ -32,6 +34,8 @@ const REPEAT_GAP_MAX_MS: f64 = 600_000.0;
 pub(crate) struct Details {
     pub id: Option<Id>,
     pub cached_tokens: Option<u64>,
+    /// The row has something else than a count where its cached tokens belong.
+    pub has_unknown_cached_tokens: bool,
     pub conversation: Option<String>,
     pub model: Option<String>,
 }
@@ -67,6 +71,7 @@ impl Log {
 
     /// Merges the rows of each request, and warns of all that was left out. Times must be in milliseconds by now.
     pub(crate) fn finish(mut self, path: &Path) -> Vec<Request> {
+        self.warn_of_unknown_cached_tokens(path);
         let mut requests: Vec<Request> = Vec::with_capacity(self.requests.len());
         let mut known: HashMap<(Id, Option<u64>), usize> = HashMap::new();
         for request in std::mem::take(&mut self.requests) {
@@ -88,6 +93,14 @@ impl Log {
         requests
     }
 
+    fn warn_of_unknown_cached_tokens(&self, path: &Path) {
+        let unknown = self.requests.iter().filter(|request| request.details.has_unknown_cached_tokens);
+        if let Some(line) = unknown.clone().map(|request| request.line).min() {
+            let what = "a count of cached tokens is not a whole number, so it is taken as unknown";
+            warn(path, format_args!("line {line}: {what} ({} in total)", unknown.count()));
+        }
+    }
+
     fn warn_of_skipped(&self, path: &Path, requests: &[Request]) {
         let counted: HashSet<&Id> = requests.iter().filter_map(|request| request.details.id.as_ref()).collect();
         let mut lines: BTreeMap<Skip, Vec<usize>> = BTreeMap::new();
@@ -106,6 +119,10 @@ impl Log {
             warn(path, format_args!("line {}: {what} ({} in total)", lines[0], lines.len()));
         }
     }
+}
+
+pub(crate) fn is_not_available(text: &str) -> bool {
+    NOT_AVAILABLE.iter().any(|mark| text.trim().eq_ignore_ascii_case(mark))
 }
 
 /// A request has the earliest time of its rows, and the largest of their counts.

@@ -11,6 +11,7 @@ use tokio::net::TcpListener;
 
 use super::Verdict;
 use super::execute::{Once, SendArgs, run_plan};
+use crate::behavior::Behavior;
 use crate::plan::Plan;
 use crate::report::text::ms;
 use crate::server::{Script, Server};
@@ -157,7 +158,7 @@ pub fn check(args: &CheckArgs) -> Result<Verdict> {
 
 fn case(name: &str, script: &[&str], plan: &str, truths: &[Truth]) -> Result<bool> {
     let (server, plan) = (Own::start(script)?, made(plan)?);
-    let results = run_plan(&plan, &send(&server.url, "")?, &Once::at_speed(1.0), None)?;
+    let results = run_plan(&plan, &send(&server.url, "")?, &Once::at_speed(1.0), None, Behavior::default())?;
     let mut holds = true;
     for (figure, read, truth) in truths {
         let measured = read(&results.summary).unwrap_or(f64::NAN);
@@ -204,7 +205,7 @@ pub fn ceiling(args: &CeilingArgs) -> Result<Verdict> {
             args.output
         );
         let more = format!("--threads {} --in-flight-max 20000", args.threads);
-        let summary = run_plan(&made(&line)?, &send(&server.url, &more)?, &Once::at_speed(1.0), None)?.summary;
+        let summary = run_plan(&made(&line)?, &send(&server.url, &more)?, &Once::at_speed(1.0), None, Behavior::default())?.summary;
         let lag = summary.times.get("lag").copied().unwrap_or_default();
         let show = |value: Option<f64>| value.map_or("–".to_owned(), ms);
         let p99 = lag.p99().unwrap_or(lag.max);

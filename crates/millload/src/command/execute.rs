@@ -121,11 +121,7 @@ impl Once {
 }
 
 /// Runs a plan and makes its figures. The CA certificates in `cacert` replace the system's roots.
-pub(crate) fn run_plan(plan: &Arc<Plan>, send: &SendArgs, once: &Once, cacert: Option<&Path>) -> Result<Results> {
-    run_plan_with(plan, send, once, cacert, Behavior::default())
-}
-
-pub(crate) fn run_plan_with(
+pub(crate) fn run_plan(
     plan: &Arc<Plan>,
     send: &SendArgs,
     once: &Once,

@@ -9,6 +9,7 @@ use millrace_files::escape::terminal;
 
 use super::Verdict;
 use super::execute::{Once, SendArgs, run_plan};
+use crate::behavior::Behavior;
 use crate::experiment::{Ran, against, table, verdict};
 use crate::local::Local;
 use crate::plan::Plan;
@@ -49,6 +50,8 @@ pub struct ExperimentArgs {
     /// Folder of the results: one for each plan, rule and round
     #[arg(short, long, default_value = "experiment", value_name = "DIR")]
     out: PathBuf,
+    #[command(flatten)]
+    behavior: Behavior,
     #[command(flatten)]
     send: SendArgs,
 }
@@ -108,7 +111,7 @@ fn run(args: &ExperimentArgs, plan: &Arc<Plan>, rule: &str) -> Result<Results> {
     up.extend(["--route".into(), rule.into(), "--model".into(), args.weights.clone().into()]);
     let local = runtime.block_on(Local::start(up))?;
     let send = SendArgs { url: local.url().to_owned(), quiet: true, ..args.send.clone() };
-    let results = run_plan(plan, &send, &Once { label: rule.to_owned(), ..Once::at_speed(args.speed) }, None);
+    let results = run_plan(plan, &send, &Once { label: rule.to_owned(), ..Once::at_speed(args.speed) }, None, args.behavior);
     runtime.block_on(local.stop())?;
     let results = results?;
     ensure!(!results.summary.about.partial, "interrupted");

@@ -8,7 +8,7 @@ use clap::Args;
 use clap::builder::ArgPredicate;
 
 use super::Verdict;
-use super::execute::{Once, SendArgs, run_plan_with};
+use super::execute::{Once, SendArgs, run_plan};
 use crate::behavior::Behavior;
 use crate::faults::{self, Site, Step};
 use crate::golden::Compared;
@@ -112,7 +112,7 @@ pub fn main(args: &RunArgs) -> Result<Verdict> {
     if let Some(site) = once.site.as_ref().filter(|_| send.url == URL_OF_CLUSTER) {
         send.url = format!("{}://{}", if args.cacert.is_some() { "https" } else { "http" }, site.address()?);
     }
-    let results = run_plan_with(&plan, &send, &once, args.cacert.as_deref(), args.behavior)?;
+    let results = run_plan(&plan, &send, &once, args.cacert.as_deref(), args.behavior)?;
     let report = Report::new(&results, &plan);
     report.save(&args.out)?;
     print!("{}", report.text());

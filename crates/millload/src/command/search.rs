@@ -9,6 +9,7 @@ use clap::Args;
 
 use super::Verdict;
 use super::execute::{Once, SendArgs, run_plan};
+use crate::behavior::Behavior;
 use crate::plan::{Header, Plan};
 use crate::report::html::{card, document_head};
 use crate::report::svg::{Plot, Scale, Series};
@@ -29,6 +30,8 @@ struct Common {
     /// Use different prompts at each rate, so that none hits the cache of the one before
     #[arg(long)]
     cold: bool,
+    #[command(flatten)]
+    behavior: Behavior,
     #[command(flatten)]
     send: SendArgs,
     /// CA certificates (PEM) to trust for an https:// URL, instead of the system's
@@ -138,7 +141,7 @@ fn measure(plan: &Plan, common: &Common, rate: f64, at: u64) -> Result<Point> {
     let requests = plan.requests.iter().take_while(|request| request.due_ns <= limit_ns).cloned().collect();
     let seed = plan.header.seed.wrapping_add(if common.cold { at + 1 } else { 0 });
     let part = Arc::new(Plan::new(Header { seed, ..plan.header.clone() }, requests)?);
-    let results = run_plan(&part, &common.send, &Once::at_speed(speed), common.cacert.as_deref())?;
+    let results = run_plan(&part, &common.send, &Once::at_speed(speed), common.cacert.as_deref(), common.behavior)?;
     ensure!(!results.summary.about.partial, "interrupted");
     let point = Point::of(rate, &results.summary);
     let (low, high) = point.interval;

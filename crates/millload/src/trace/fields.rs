@@ -12,7 +12,7 @@ use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Vis
 use serde_json::{Map, Value};
 
 use crate::time_unit;
-use crate::usage::{CACHED, CACHED_INPUT, CONVERSATION, Details, Id, MESSAGE_ID, MODEL, OTHER_ID};
+use crate::usage::{CACHED, CACHED_INPUT, CONVERSATION, Details, Id, MESSAGE_ID, MODEL, OTHER_ID, is_not_available};
 
 /// Where a line may have a response: as itself, or in a field.
 const RESPONSES: [&str; 4] = ["", "response", "message", "response.body"];
@@ -63,18 +63,15 @@ impl Fields {
         }
     }
 
-    /// A count in the line itself, or in the `usage` of its response.
+    /// The path and the value of a count in the line itself, or in the `usage` of its response.
+    fn find_count(&self, name: &str) -> Option<(String, &Value)> {
+        let in_usage = RESPONSES.into_iter().map(|response| format!("{response}.usage.{name}"));
+        std::iter::once(name.to_owned()).chain(in_usage).find_map(|path| self.get(&path).map(|value| (path, value)))
+    }
+
     fn count(&self, name: &str) -> Result<Option<u64>> {
-        if let Some(value) = self.get(name) {
-            return whole_number(value).map(Some).with_context(|| name.to_owned());
-        }
-        for response in RESPONSES {
-            let path = format!("{response}.usage.{name}");
-            if let Some(value) = self.get(&path) {
-                return whole_number(value).map(Some).with_context(|| path.trim_start_matches('.').to_owned());
-            }
-        }
-        Ok(None)
+        let Some((path, value)) = self.find_count(name) else { return Ok(None) };
+        whole_number(value).map(Some).with_context(|| path.trim_start_matches('.').to_owned())
     }
 
     fn first_count(&self, names: &[&str]) -> Result<Option<u64>> {
@@ -87,7 +84,9 @@ impl Fields {
         }
         let Some(mut tokens) = self.count("input_tokens")? else { return Ok(None) };
         for name in CACHED_INPUT {
-            tokens = tokens.saturating_add(self.count(name)?.unwrap_or(0));
+            if !self.find_count(name).and_then(|(_, value)| value.as_str()).is_some_and(is_not_available) {
+                tokens = tokens.saturating_add(self.count(name)?.unwrap_or(0));
+            }
         }
         Ok(Some(tokens))
     }
@@ -118,14 +117,15 @@ impl Fields {
         self.text(&[MESSAGE_ID]).map(Id::Message).or_else(|| self.text(&OTHER_ID).map(Id::Other))
     }
 
-    pub(super) fn details(&self) -> Result<Details> {
-        Ok(Details {
+    pub(super) fn details(&self) -> Details {
+        Details {
             // A trace has one line for each request, whatever its ids.
             id: if self.has("input_length") { None } else { self.id() },
-            cached_tokens: self.first_count(&CACHED)?,
+            cached_tokens: CACHED.iter().find_map(|name| self.count(name).ok().flatten()),
+            has_unknown_cached_tokens: CACHED.iter().chain(&CACHED_INPUT).any(|name| self.count(name).is_err()),
             conversation: self.text(&CONVERSATION),
             model: self.text(&MODEL),
-        })
+        }
     }
 
     fn text(&self, paths: &[&str]) -> Option<String> {

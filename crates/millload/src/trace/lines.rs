@@ -60,6 +60,20 @@ enum Parsed {
     Skipped(Skip, Option<Id>),
 }
 
+/// The name of each session, by its number.
+#[derive(Default)]
+struct SessionNames(HashMap<u32, String>);
+
+impl SessionNames {
+    /// Renumbers the session of `row` if another name has the same hash.
+    fn separate(&mut self, row: &mut TraceRow, name: Option<String>) {
+        let Some((session, name)) = row.session.as_mut().zip(name) else { return };
+        while *self.0.entry(*session).or_insert_with(|| name.clone()) != name {
+            *session = session.wrapping_add(1);
+        }
+    }
+}
+
 /// The file's first `rows_max` requests, with their times in milliseconds.
 pub(super) fn read(path: &Path, rows_max: usize) -> Result<Vec<Request>> {
     let mut log = read_rows(path, rows_max)?;
@@ -73,10 +87,25 @@ pub(super) fn read(path: &Path, rows_max: usize) -> Result<Vec<Request>> {
     Ok(requests)
 }
 
+/// One row for each of the first `rows_max` lines, none merged or skipped, with times in the file's own unit.
+pub(super) fn read_every_line(path: &Path, rows_max: usize) -> Result<Vec<TraceRow>> {
+    let mut rows = Vec::new();
+    let mut session_names = SessionNames::default();
+    for line in json::lines(path)?.take(rows_max) {
+        let line = line?;
+        let trace: TraceFields = json::record(path, &line)?;
+        let name = trace.session.as_ref().map(session_name);
+        let mut row = row(&json::record(path, &line)?, trace)?;
+        session_names.separate(&mut row, name);
+        rows.push(row);
+    }
+    Ok(rows)
+}
+
 /// Reads until it has at least `rows_max` requests, and the lines that repeat them.
 fn read_rows(path: &Path, rows_max: usize) -> Result<Log> {
     let mut log = Log::default();
-    let mut session_names = HashMap::new();
+    let mut session_names = SessionNames::default();
     let mut ids = HashSet::new();
     let mut distinct = 0;
     for line in json::lines(path)? {
@@ -95,12 +124,7 @@ fn read_rows(path: &Path, rows_max: usize) -> Result<Log> {
                     }
                     distinct += 1;
                 }
-                if let Some(session) = &mut request.row.session {
-                    // Two names may have one hash.
-                    while *session_names.entry(*session).or_insert_with(|| name.clone()) != name {
-                        *session = session.wrapping_add(1);
-                    }
-                }
+                session_names.separate(&mut request.row, name);
                 log.requests.push(*request);
             }
         }
@@ -128,7 +152,7 @@ fn classify(fields: &Fields, mut trace: TraceFields, line: usize) -> Result<Pars
     let runs = trace.fine_blocks.take().unwrap_or_default();
     let session_name = trace.session.as_ref().map(session_name);
     let mut request = Request::new(line, row(fields, trace)?);
-    request.details = fields.details()?;
+    request.details = fields.details();
     request.blocks = fine_blocks(&runs, prompt).context("fine_blocks")?;
     request.fine_block_size = runs.first().map(|run| run.block_size.0);
     Ok(Parsed::Request(Box::new(request), session_name))

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
+use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -97,6 +98,23 @@ fn each_session_sends_its_own_id_unless_a_flag_says_otherwise() {
     assert_eq!(ids(sessions, " --no-session-ids"), [""; 4]);
     assert_eq!(ids(sessions, " --header x-session-id=mine"), ["mine"; 4]);
     assert_eq!(ids("random", ""), [""; 4]);
+}
+
+#[test]
+fn sweep_search_and_experiment_take_the_flags_for_clients() {
+    let dir = tempfile::tempdir().unwrap();
+    run(&dir, 0, "plan -o plan sessions --requests 2 --turns 1 --arrivals constant --rate 100");
+    for command in ["sweep plan --rates 100", "search plan --from 100 --steps 1"] {
+        for (flags, ids_of_requests) in [("", &[1, 1, 1][..]), (" --no-session-ids --max-retries 0", &[0, 0])] {
+            let (url, seen) = replies(vec!["429 No\r\n\r\n", TOKEN, TOKEN]);
+            let words = format!("{command} --url {url} --model m --plain --fresh-connections --quiet{flags}");
+            // The exit code depends on the generator's lag.
+            let output = Command::new(env!("CARGO_BIN_EXE_millload")).current_dir(&dir).args(words.split(' ')).output().unwrap();
+            assert_eq!(Vec::from_iter(seen.try_iter().map(|seen| seen.session_ids.len())), ids_of_requests, "{output:?}");
+        }
+    }
+    let text = run(&dir, 2, "experiment plan --weights absent --no-session-ids --max-retries 0");
+    assert!(text.contains("--weights absent: there is no such file"), "{text}");
 }
 
 #[test]

@@ -189,3 +189,58 @@ fn a_prompt_shares_with_its_own_conversation_and_never_with_another_model() {
     let first_with_start: Vec<usize> = starts.iter().map(|key| starts.iter().position(|other| other == key).unwrap()).collect();
     assert_eq!(first_with_start, [0, 1, 0, 3, 1]);
 }
+
+#[test]
+fn cached_tokens_that_are_no_count_are_unknown_with_a_warning() {
+    let planned = |log: &str| {
+        let dir = with_log(log);
+        let text = run(&dir, 0, "plan -o plan trace log --block-tokens 512");
+        (Plan::load(&dir.path().join("plan")).unwrap(), text)
+    };
+    let table = |names: [&str; 2], value: &str| format!("time_s,output_tokens,{}\n0,2,700,{value}\n1,2,900,640", names.join(","));
+    let json = |[prompt, cached]: [&str; 2], value: &str| {
+        let first = json!({"time_s": 0, "usage": {"output_tokens": 2, prompt: 700, cached: value}});
+        lines(&[first, json!({"time_s": 1, "usage": {"output_tokens": 2, prompt: 900, cached: 640}})])
+    };
+    for log in [table, json] {
+        for (names, values) in [
+            (["prompt_tokens", "cached_tokens"], &["NaN", "N/A", "#DIV/0!", "-1", "0.5", "true"][..]),
+            (["input_tokens", "cache_read_input_tokens"], &["nan", "#N/A"]),
+            (["input_tokens", "cache_creation_input_tokens"], &["<NA>"]),
+        ] {
+            let (want, text) = planned(&log(names, ""));
+            assert!(!text.contains("unknown"), "{text}");
+            for value in values {
+                let (plan, text) = planned(&log(names, value));
+                assert!(plan == want && text.contains("taken as unknown (1 in total)"), "{value}: {text}");
+            }
+        }
+        // This count is a part of the prompt's length.
+        let damaged = with_log(&log(["input_tokens", "cache_read_input_tokens"], "12k"));
+        assert!(run(&damaged, 2, "plan trace log").contains("cache_read_input_tokens"));
+    }
+    let (_, text) = planned("time_s,prompt_tokens,output_tokens,cached_tokens,cached_tokens\n0,700,2,0,64");
+    assert!(text.contains("two columns are named cached_tokens"), "{text}");
+}
+
+#[test]
+fn a_plan_of_release_0_4_0_verifies_against_its_log() {
+    let growing = [assistant(0, "a", [0, 1600, 9]), assistant(5, "b", [1600, 600, 9])];
+    let repeated_and_failed = [assistant(6, "b", [1600, 600, 9]), assistant(7, "c", [2200, 0, 0])];
+    for rows in [growing.to_vec(), [growing, repeated_and_failed].concat()] {
+        let dir = with_log(&lines(&rows));
+        // That release took only the time and the lengths from each line.
+        let lengths = rows.iter().zip([1604, 2204, 2204, 2204]).map(|(row, tokens)| {
+            json!({"timestamp": row["timestamp"], "input_length": tokens, "output_length": row["message"]["usage"]["output_tokens"]})
+        });
+        fs::write(dir.path().join("lengths"), lines(&Vec::from_iter(lengths))).unwrap();
+        fs::write(dir.path().join("other"), lines(&rows).replace(":600", ":900")).unwrap();
+        for flags in ["", " --block-tokens 512", " --requests 2"] {
+            run(&dir, 0, &format!("plan -o old trace lengths{flags}"));
+            assert!(run(&dir, 0, "plan verify old --against log").contains("as in millload 0.4.0"));
+            run(&dir, 1, "plan verify old --against other");
+            run(&dir, 0, &format!("plan -o new trace log{flags}"));
+            assert!(!run(&dir, 0, "plan verify new --against log").contains("0.4.0"));
+        }
+    }
+}
