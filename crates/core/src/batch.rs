@@ -32,6 +32,7 @@ mod schedule;
 mod sequence;
 mod speculate;
 mod trials;
+mod twins;
 mod upkeep;
 mod windows;
 mod writes;
@@ -361,7 +362,7 @@ impl Batch {
             let next = sequence.names.get(done / usize::from(self.config.block_tokens));
             let twin = next.map(|next| *first.entry(*next).or_insert(sequence));
             let waits_for = |twin: &&Sequence| sequence.phase == Phase::Waiting && sequence.attempt != twin.attempt;
-            let shared = twin.filter(waits_for).map_or(0, |twin| self.shared_tokens(sequence, twin));
+            let shared = twin.filter(waits_for).map_or(0, |twin| self.common_blocks(sequence, twin) * twin.block_tokens);
             let (start, end) = (done.max(shared) as u64, sequence.tokens.len() as u64);
             (queued_tokens, queued_pairs) = (queued_tokens + end - start, queued_pairs.saturating_add(pairs(start, end)));
         }
@@ -377,12 +378,6 @@ impl Batch {
             preemptions: self.preemptions,
             ..Load::default()
         })
-    }
-
-    /// Leading tokens of a sequence that it will find cached when `twin`, another, has been computed.
-    fn shared_tokens(&self, sequence: &Sequence, twin: &Sequence) -> usize {
-        let names = &sequence.names[..self.hits_max(sequence)];
-        names.iter().zip(&twin.names).take_while(|(name, other)| name == other).count() * usize::from(self.config.block_tokens)
     }
 
     /// All cached blocks, for a snapshot: equals the sum of all [`SchedulerOutput::Block`] once they are drained.
@@ -416,7 +411,7 @@ impl Batch {
         self.outputs.push_back(SchedulerOutput::Refused { attempt, kind, detail });
     }
 
-    fn take(&mut self, now: Time, assignment: Assignment, receives: bool, fixed_from: Option<usize>) {
+    fn take(&mut self, now: Time, mut assignment: Assignment, receives: bool, fixed_from: Option<usize>) {
         let attempt = assignment.ticket.attempt;
         if let Err((kind, detail)) = self.judge(&assignment.ticket) {
             return self.refuse(attempt, kind, detail);
@@ -429,10 +424,11 @@ impl Batch {
         }
         let rank = (now.after(assignment.ticket.budget_us), self.arrivals);
         self.pace.follow(&assignment);
+        let session = assignment.session.take();
         let mut sequence = Sequence::new(now, assignment, &self.config, receives);
         sequence.held.fixed_from = fixed_from;
         self.take_over_background(&sequence.names);
-        sequence.held.places = self.find_places(&sequence);
+        sequence.held.places = self.find_places(&sequence, session.as_ref());
         self.add_grammar(&mut sequence);
         let rank = self.inherit(&mut sequence).unwrap_or(rank);
         self.arrivals += 1;

@@ -6,6 +6,7 @@
 //! The pool knows nothing of tokens, sequences or bytes. Idea: vLLM's block pool and SGLang's radix cache, one table for both.
 
 mod ends;
+mod forks;
 mod left;
 mod shares;
 mod spare;

@@ -243,7 +243,7 @@ impl Batch {
         }
         let mut sequence = Sequence::new(self.now, job.assignment.clone(), &self.config, false);
         sequence.background_first_new = job.first_new;
-        sequence.held.places = self.find_places(&sequence);
+        sequence.held.places = self.find_places(&sequence, None);
         // The job expires first, which is no failure.
         sequence.deadline = Time(u64::MAX);
         sequence.priority = Priority { granted: i32::MAX, own: i32::MAX };

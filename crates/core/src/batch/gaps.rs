@@ -26,6 +26,8 @@ pub(super) struct Gap {
     pub end: Option<usize>,
     /// The sequence is being admitted for that load.
     pub loads_again: bool,
+    /// The sequence stops only to release its windows, and loads nothing.
+    skips_load: bool,
     /// The loads in a row that have brought nothing.
     fruitless_loads: u32,
 }
@@ -44,7 +46,15 @@ impl Batch {
         let goes_on = sequence.phase == Phase::Running && end < hits_max && end_tokens > sequence.computed;
         if goes_on && !planted_tier(TierBug::LoadEndsAtGap) {
             gap.end = Some(end_tokens);
+            gap.skips_load = false;
         }
+    }
+
+    /// A sequence is admitted again after so many blocks, which gives its windows there to the cache.
+    pub(super) fn readmit_at(&mut self, rank: Rank, blocks: usize) {
+        let sequence = self.sequence(rank);
+        sequence.gap.end = Some(blocks * sequence.block_tokens);
+        sequence.gap.skips_load = true;
     }
 
     /// Ends the chunks of a step at the ends of their gaps.
@@ -66,7 +76,11 @@ impl Batch {
         self.release_table(rank);
         self.sequence(rank).unseat();
         self.set_phase(rank, Phase::Waiting);
-        self.seat_to_load(rank);
+        if self.sequences[&rank].gap.skips_load {
+            self.seat(rank, true);
+        } else {
+            self.seat_to_load(rank);
+        }
     }
 
     /// Admits a sequence that has just given its blocks back, and has it load what the pool lacks.

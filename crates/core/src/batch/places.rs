@@ -9,11 +9,11 @@ use core::ops::Range;
 use super::sequence::Sequence;
 use super::windows::{end_range, hit_range};
 use super::{Batch, Rank};
-use crate::ids::AttemptId;
+use crate::ids::{AttemptId, BlockHash};
 use crate::layout::Windows;
-use crate::message::{Breakpoint, BreakpointKind, Options};
+use crate::message::{Breakpoint, BreakpointKind, Options, SessionTurn};
 use crate::planted::{TierBug, planted_tier};
-use crate::pool::EndedTurn;
+use crate::pool::{EndedTurn, Pool};
 
 /// The marks of one request whose windows are kept. The longest win.
 const MARKS_MAX: usize = 8;
@@ -33,9 +33,13 @@ pub(super) struct Places {
     breakpoints: Vec<(usize, BreakpointKind)>,
     /// In ascending order.
     marks: Vec<Mark>,
-    /// Those of the breakpoints and the marks together.
+    /// Those of the breakpoints and the marks together, and `inherited`.
     listed: Vec<usize>,
     resumed: usize,
+    /// A hash of its client's session id, or 0.
+    session: u64,
+    /// The prefix that was cached when its session began. For a fork, that is its parent's history.
+    inherited: usize,
     /// The leading blocks that some tier retains. `None` on a node without retention.
     leased_blocks: Option<usize>,
     /// The pool's clock at its arrival.
@@ -65,6 +69,43 @@ impl Places {
         places.listed.sort_unstable();
         places.listed.dedup();
         places
+    }
+
+    /// A fork lists the end of its parent's history, because the parent may be routed to any node that has the fork's blocks.
+    fn set_session(&mut self, turn: &SessionTurn, hashes: &[BlockHash]) {
+        self.session = turn.client_id;
+        let Some(root) = turn.root.and_then(|root| hashes.iter().position(|hash| *hash == root)) else { return };
+        self.inherited = root + 1;
+        if let Err(at) = self.listed.binary_search(&self.inherited) {
+            self.listed.insert(at, self.inherited);
+        }
+    }
+
+    /// Claims the windows at which the session's next turn may resume, and notes where other conversations leave its chain.
+    fn claim(&self, pool: &mut Pool, windows: &Windows, turn: &EndedTurn) {
+        let hashes = turn.names;
+        // A fork's first turn has its parent's history up to its last message.
+        let last_message = self.of_kind(BreakpointKind::PreviousTurn).fold(self.resumed, usize::max);
+        let is_foreign = |hash: &BlockHash| self.resumed <= self.inherited || pool.is_claimed_by_other(turn, hash);
+        let begins_fork = hashes[..self.resumed].last().is_some_and(is_foreign);
+        let inherited = if begins_fork { last_message.max(self.inherited) } else { self.inherited };
+        for &blocks in self.listed.iter().chain([&self.resumed]) {
+            let needed = &hashes[hit_range(windows, blocks)];
+            if blocks <= inherited {
+                pool.claim_fork_point(turn, needed);
+            } else {
+                pool.claim_windows(turn, needed);
+            }
+        }
+        let prompt_end = end_range(windows, turn.prompt_tokens);
+        pool.claim_windows(turn, &hashes[prompt_end.start..]);
+        let lasting_blocks = self.of_kind(BreakpointKind::Opening).max().unwrap_or(prompt_end.start);
+        if lasting_blocks > last_message {
+            pool.note_successor(turn, last_message, lasting_blocks - 1);
+        }
+        for blocks in pool.find_fork_points(turn, self.resumed.saturating_sub(1)) {
+            pool.claim_fork_point(turn, &hashes[hit_range(windows, blocks)]);
+        }
     }
 
     /// Whether a hit at a breakpoint or at a mark needs a block's window.
@@ -102,9 +143,13 @@ impl Batch {
     }
 
     /// The places of a sequence that has just arrived.
-    pub(super) fn find_places(&self, sequence: &Sequence) -> Places {
+    pub(super) fn find_places(&self, sequence: &Sequence, session: Option<&SessionTurn>) -> Places {
         let places = sequence.extras.as_ref().map(|extras| Places::new(&extras.options, sequence));
-        Places { arrived: self.pool.clock(), ..places.unwrap_or_default() }
+        let mut places = Places { arrived: self.pool.clock(), ..places.unwrap_or_default() };
+        if let Some(turn) = session.filter(|turn| turn.client_id != 0 && self.pool.windows().is_some()) {
+            places.set_session(turn, &sequence.names[..sequence.prompt_tokens / sequence.block_tokens]);
+        }
+        places
     }
 
     /// Notes where a waiting sequence resumes, and keeps the windows at its places from being evicted for its own blocks.
@@ -184,8 +229,20 @@ impl Batch {
         let is_repeated = places.breakpoints.is_empty() && places.resumed >= prompt_tokens.saturating_sub(1) / block_tokens;
         let earlier = if is_repeated { 0 } else { end_range(&windows, *prompt_tokens).start };
         let kept = self.kept_ranges(&windows, sequence);
-        let turn = EndedTurn { owner: *owner, names, prompt_tokens: *prompt_tokens, earlier, kept: &kept, arrived: places.arrived };
-        self.pool.supersede(self.now, &turn);
+        let mut turn = EndedTurn {
+            now: self.now,
+            owner: *owner,
+            session: places.session,
+            spared: Vec::new(),
+            names,
+            prompt_tokens: *prompt_tokens,
+            earlier,
+            kept: &kept,
+            arrived: places.arrived,
+        };
+        places.claim(&mut self.pool, &windows, &turn);
+        turn.spared = self.pool.spare_claims(&turn);
+        self.pool.supersede(&turn);
         // The next turn may lack the answer, and also the template's opening of it.
         let asked = places.of_kind(BreakpointKind::Opening).max().unwrap_or(prompt_tokens / block_tokens);
         if (1..names.len()).contains(&asked) && !self.pool.note_answer(&turn, asked) {

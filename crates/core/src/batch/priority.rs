@@ -68,10 +68,10 @@ impl Batch {
     /// Whose turn it is to be admitted, of those that wait for no twin, adapter or job of their tenant.
     pub(super) fn head(&self) -> Option<Rank> {
         self.in_phase(Phase::Waiting).next()?;
-        let running: Vec<&Sequence> = self.seated().map(|(_, sequence)| sequence).collect();
+        let admitted: Vec<&Sequence> = self.seated().chain(self.in_phase(Phase::Held)).map(|(_, sequence)| sequence).collect();
         let crowded = self.crowded_tenants();
         let is_held = |waits: &Sequence| waits.awaits_adapter() || crowded.contains(&waits.owner) && self.may_park(waits);
-        let is_ready = |(_, waits): &(Rank, &Sequence)| !is_held(waits) && !self.twin_computes(waits, &running);
+        let is_ready = |(_, waits): &(Rank, &Sequence)| !is_held(waits) && !self.waits_for_twin(waits, &admitted);
         let overdue = self.in_phase(Phase::Waiting).filter(|(_, s)| self.overtook && s.is_overdue(self.now)).find(is_ready);
         overdue.or_else(|| self.by_priority(Phase::Waiting).into_iter().find(is_ready)).map(|(rank, _)| rank)
     }

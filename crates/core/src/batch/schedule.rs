@@ -42,6 +42,7 @@ impl Batch {
         self.hold_back_streamed(&mut runnable);
         let mut plan = self.plan(runnable);
         self.plan_background(&mut plan);
+        self.plan_releases(&plan);
         self.fit_gaps(&mut plan);
         plan.iter_mut().for_each(|(rank, tokens)| *tokens = self.fit_windows(*rank, *tokens));
         self.fit_images(&mut plan);
@@ -95,21 +96,6 @@ impl Batch {
                 self.fail(rank, FailKind::TooLarge, detail);
             }
         }
-    }
-
-    /// Whether one of those that run is computing the very block that this one would compute first. Waiting for it costs little,
-    /// and many prompts with one beginning, come at once, compute it once. But one that has far more left may not have its turn for long.
-    pub(super) fn twin_computes(&self, waits: &Sequence, running: &[&Sequence]) -> bool {
-        let hits_max = self.hits_max(waits);
-        let computes = |s: &&Sequence| {
-            let next = s.computed / usize::from(self.config.block_tokens);
-            let is_same = next < hits_max && s.names.get(next) == Some(&waits.names[next]);
-            is_same && s.pending() <= 2 * (waits.tokens.len() - s.computed) && self.pool.prefix(&waits.names[next..=next]) == 0
-        };
-        // A twin's grammar may take long, which matters only if this one has not the same.
-        let is_held_up =
-            |s: &Sequence| s.is_background || s.awaits_trial() || s.lacks_a_mask() && s.grammar_hash() != waits.grammar_hash();
-        !waits.receives && running.iter().filter(|s| !is_held_up(s)).any(computes)
     }
 
     /// Blocks kept free for the growth of those that decode here.

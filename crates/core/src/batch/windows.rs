@@ -268,11 +268,13 @@ impl Batch {
 
     /// Gives back a sequence's windows before block `before`. If it `ends`, its last ones are valuable too.
     fn drop_windows(&mut self, rank: Rank, before: usize, ends: bool) {
+        let awaited = self.note_awaited_windows(rank);
         let (Some(windows), Some(sequence)) = (self.pool.windows().cloned(), self.sequences.get_mut(&rank)) else { return };
         let held = sequence.held.blocks.clone();
         for block in (held.start..before.min(held.end)).rev() {
-            let valuable =
-                sequence.values_window(&windows, block) || ends && end_range(&windows, sequence.computed).contains(&block);
+            let valuable = sequence.values_window(&windows, block)
+                || ends && end_range(&windows, sequence.computed).contains(&block)
+                || awaited.iter().any(|range| range.contains(&block));
             self.pool.release_window(sequence.table[block], valuable);
             if sequence.branch_range(&windows).contains(&block) {
                 self.pool.share_window(&sequence.names[block]);

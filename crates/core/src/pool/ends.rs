@@ -1,5 +1,5 @@
 //! When a valuable window stops being so. A later turn of a chain supersedes the windows that it does not name again, except those at
-//! a branch point, on the grid, or at a client's mark within its lifetime (`docs/design/kv-cache.md`).
+//! a branch point, on the grid, at a client's mark within its lifetime, or claimed by another session (`docs/design/kv-cache.md`).
 //!
 //! Windows are known by their block's hash. So what is known of one still holds while only storage has it.
 
@@ -10,6 +10,7 @@ use core::ops::Range;
 use hashbrown::HashMap;
 
 use super::Pool;
+use super::forks::{Claimant, SessionClaim, Successor};
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
 use crate::planted::{TierBug, planted_tier};
@@ -27,7 +28,7 @@ struct Mark {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+pub(super) struct Known {
     owner: Owner,
     /// When a request last named it, on the pool's clock.
     named: u64,
@@ -38,6 +39,14 @@ struct Known {
     mark: Option<Mark>,
     /// For the last block of a prompt: its answer, which the next turn may not repeat.
     answer: Option<Answer>,
+    pub claim: Option<SessionClaim>,
+    pub successor: Option<Successor>,
+}
+
+impl Known {
+    fn is_spared_by(&self, turn: &EndedTurn) -> bool {
+        self.claim.and_then(|claim| claim.claimant(turn)).is_some_and(|claimant| turn.spared.contains(&claimant))
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +71,12 @@ pub(super) struct Ends {
 /// A turn that has ended.
 #[derive(Debug)]
 pub(crate) struct EndedTurn<'a> {
+    pub now: Time,
     pub owner: Owner,
+    /// A hash of its client's session id, or 0.
+    pub session: u64,
+    /// See [`Pool::spare_claims`].
+    pub spared: Vec<Claimant>,
     /// Its chain, with its answer.
     pub names: &'a [BlockHash],
     pub prompt_tokens: usize,
@@ -100,8 +114,9 @@ impl Ends {
         if self.stored_max == 0 { self.marked.get(&owner).copied().unwrap_or(0) } else { 0 }
     }
 
-    fn entry(&mut self, name: BlockHash, owner: Owner, clock: u64) -> &mut Known {
-        let unnamed = Known { owner, named: clock, exists: false, is_shared: false, mark: None, answer: None };
+    pub(super) fn entry(&mut self, name: BlockHash, owner: Owner, clock: u64) -> &mut Known {
+        let unnamed =
+            Known { owner, named: clock, exists: false, is_shared: false, mark: None, answer: None, claim: None, successor: None };
         self.known.entry(name).or_insert(unnamed)
     }
 
@@ -202,7 +217,7 @@ impl Pool {
     /// A turn has an answer after its first `asked` blocks. False if the same prompt has had another answer.
     pub(crate) fn note_answer(&mut self, turn: &EndedTurn, asked: usize) -> bool {
         let answer = Answer { last: turn.names[turn.names.len() - 1], prompt_tokens: turn.prompt_tokens };
-        let known = self.pages.as_mut().and_then(|pages| pages.ends.known.get_mut(&turn.names[asked - 1]));
+        let known = self.known_window(&turn.names[asked - 1]);
         let Some(other) = known.and_then(|known| known.answer.replace(answer)) else { return true };
         if other.prompt_tokens != turn.prompt_tokens {
             // Several short turns end in one large block.
@@ -214,16 +229,16 @@ impl Pool {
     }
 
     /// Takes the value from the windows that a turn leaves behind. O(blocks of its chain).
-    pub(crate) fn supersede(&mut self, now: Time, turn: &EndedTurn) {
-        self.expire_marks(now);
+    pub(crate) fn supersede(&mut self, turn: &EndedTurn) {
+        self.expire_marks(turn.now);
         for (block, name) in turn.names.iter().enumerate().take(turn.earlier) {
-            let Some(known) = self.pages.as_mut().and_then(|pages| pages.ends.known.get_mut(name)) else { continue };
+            let Some(known) = self.known_window(name).filter(|known| !known.is_spared_by(turn)) else { continue };
             let answer = known.answer.take();
             if let Some(answer) = answer.filter(|_| !known.is_shared) {
                 self.supersede_answer(answer.last, turn);
             }
             if !turn.kept.iter().any(|kept| kept.contains(&block)) {
-                self.devalue(Key::of(turn.owner, turn.names, block), block, turn.arrived);
+                self.devalue(Key::of(turn.owner, turn.names, block), block, turn);
             }
         }
         self.forget_old_windows();
@@ -236,6 +251,10 @@ impl Pool {
         keys
     }
 
+    pub(super) fn known_window(&mut self, name: &BlockHash) -> Option<&mut Known> {
+        self.pages.as_mut()?.ends.known.get_mut(name)
+    }
+
     /// Takes the value from the windows of an earlier answer, as far as a turn has not repeated it.
     fn supersede_answer(&mut self, last: BlockHash, turn: &EndedTurn) {
         let mut next = Some(last);
@@ -243,19 +262,19 @@ impl Pool {
             && let Some(((key, _), depth)) = self.record(&name).zip(self.depth(&name))
             && turn.names.get(depth as usize) != Some(&name)
         {
-            self.devalue(key, depth as usize, turn.arrived);
+            self.devalue(key, depth as usize, turn);
             next = key.parent;
         }
     }
 
-    fn devalue(&mut self, key: Key, depth: usize, arrived: u64) {
+    fn devalue(&mut self, key: Key, depth: usize, turn: &EndedTurn) {
         let slot = self.by_name.get(&key.name).copied();
         let is_pinned = slot.is_some_and(|slot| self.block(slot).pinned);
         let is_on_grid = self.windows().is_some_and(|windows| windows.is_on_grid(depth));
         let Some(pages) = &mut self.pages else { return };
         let Some(known) = pages.ends.known.get(&key.name) else { return };
         let is_marked = known.mark.is_some() && !planted_tier(TierBug::MarkedStateSuperseded);
-        if is_pinned || is_on_grid || is_marked || known.is_shared || known.named > arrived {
+        if is_pinned || is_on_grid || is_marked || known.is_shared || known.is_spared_by(turn) || known.named > turn.arrived {
             return;
         }
         if slot.is_some_and(|slot| !pages.devalue(slot)) {

@@ -303,6 +303,15 @@ impl Pool {
         self.requeue_window(slot);
     }
 
+    /// Moves a block's cached window to the end of the eviction order. A turn can still supersede it.
+    pub(super) fn touch_window(&mut self, name: &BlockHash) {
+        let Some(&slot) = self.by_name.get(name) else { return };
+        let Some(window) = self.pages.as_mut().and_then(|pages| pages.by_slot[slot as usize].as_mut()) else { return };
+        self.clock += 1;
+        window.used = self.clock;
+        self.requeue_window(slot);
+    }
+
     /// How full the pool is. With windows the unit is a share of its pages, chosen so that the total is the longest sequence that
     /// fits, if that is more than the whole blocks that its memory holds.
     pub(crate) fn reported_stats(&self) -> PoolStats {

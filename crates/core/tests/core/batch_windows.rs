@@ -1,6 +1,7 @@
 //! Sliding windows in the scheduler and the pool, over a KV memory that has only the pages that the pool maps. The engine checks
 //! every position that it reads, so a window that is missing, stale or another block's fails the test at once.
 
+mod forks;
 mod places;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -51,6 +52,7 @@ struct Rig {
     cached_tokens: BTreeMap<AttemptId, u32>,
     failures: Vec<FailKind>,
     finished: usize,
+    computed_tokens: usize,
     moved_windows: usize,
     steps: VecDeque<Step>,
     device: Option<DeviceReport>,
@@ -79,6 +81,7 @@ impl Rig {
             cached_tokens: BTreeMap::new(),
             failures: Vec::new(),
             finished: 0,
+            computed_tokens: 0,
             moved_windows: 0,
             steps: VecDeque::new(),
             device: None,
@@ -224,6 +227,7 @@ impl Rig {
         let mut sampled = Vec::new();
         for row in &step.rows {
             let (start, end) = (row.start as usize, row.end() as usize);
+            self.computed_tokens += end - start;
             let kv = kv(&self.tokens[&row.attempt][..end]);
             for (layer, window) in self.by_layer.iter().enumerate() {
                 for (at, &right) in kv.iter().enumerate().skip(window.map_or(0, |window| (start + 1).saturating_sub(window))) {
