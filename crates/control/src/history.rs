@@ -27,7 +27,6 @@ use std::sync::Arc;
 use millrace_memory::FairCache;
 
 pub use self::advice::{Action, Fault, Findings, Remedy};
-use self::anchors::Anchors;
 pub use self::cause::{Cause, Explanation, Place, Reason, Span};
 pub use self::change::{Change, Diagnosis, Part};
 pub use self::copy::Page;
@@ -42,7 +41,7 @@ pub use self::timeline::Timeline;
 pub use self::trace::BlockRun;
 
 const MARKS_BYTES_MAX: usize = 64 << 20;
-const SUMMARIES_BYTES_MAX: usize = 32 << 20;
+const SUMMARIES_BYTES_MAX: usize = 48 << 20;
 const ANCHORS_BYTES_MAX: usize = 24 << 20;
 const LATEST_BYTES_MAX: usize = 4 << 20;
 /// The newest summaries whose order is known, for a gateway that copies them.
@@ -57,7 +56,8 @@ pub struct History {
     summaries: FairCache<u64, Arc<Summary>>,
     /// The latest summary that begins or ends with certain messages.
     latest: FairCache<u64, u64>,
-    /// The latest summary that has a certain piece of text anywhere.
+    /// The latest summary that has a certain piece of text anywhere. Under a mark's hash, the summary that brought the anchors of
+    /// the text before that mark.
     anchors: FairCache<u64, u64>,
     /// By model.
     curves: BTreeMap<String, Curve>,
@@ -66,7 +66,7 @@ pub struct History {
     clock: u64,
     /// The keys of the newest summaries, oldest first.
     order: VecDeque<u64>,
-    /// The summaries up to this value of `clock` were copied from another gateway, without their anchors.
+    /// The summaries up to this value of `clock` were copied from another gateway.
     copied_through: u64,
     /// When the history began, if the cluster had served requests before.
     restarted_at_ms: Option<u64>,
@@ -117,15 +117,13 @@ impl History {
         for conversation in summary.conversation_keys() {
             self.latest.insert(owner, conversation, key, 0);
         }
-        for anchor in summary.anchors.keys(owner) {
-            self.anchors.insert(owner, anchor, key, 0);
-        }
+        self.add_anchors(&summary);
         if self.order.len() == ORDER_MAX {
             self.order.pop_front();
         }
         self.order.push_back(key);
         let mut kept = Arc::unwrap_or_clone(summary);
-        kept.anchors = Anchors::default();
+        kept.anchors.drop_positions();
         self.remember(Arc::new(kept));
     }
 

@@ -115,7 +115,9 @@ fn change_sentence(miss: &Explanation, change: Change, count: &str) -> String {
     let would_hit = miss.reusable_tokens_without_change();
     let has_lost_prefix = miss.spans.first().is_some_and(|span| span.tokens.start < miss.reusable_tokens);
     let condition = if has_lost_prefix { "Without that, and with the tokens before it cached" } else { "Without that" };
-    format!("{count} missed because {what}, {place}. {condition}, {would_hit} tokens would hit.")
+    let may_be_more = miss.spans.iter().any(|span| span.reason.cause == Cause::Unknown && span.tokens.end > miss.reusable_tokens);
+    let bound = if may_be_more { "at least " } else { "" };
+    format!("{count} missed because {what}, {place}. {condition}, {bound}{would_hit} tokens would hit.")
 }
 
 /// Where a prompt leaves an earlier one, with which it shares `same_tokens`.

@@ -3,6 +3,9 @@
 //! An *anchor* is the hash of a few consecutive tokens. Of each stretch of a prompt, only the one with the lowest hash is kept
 //! (winnowing; Schleimer et al., 2003), so equal text has equal anchors wherever it stands. The hashes depend on the tenant's key, the
 //! model and the salt.
+//!
+//! A turn brings only the anchors that the history lacks. Knowing a prefix does not mean having its anchors: they may have been evicted, or
+//! their summary may never have arrived. So the history notes for each mark which summary brought them.
 
 use std::ops::Range;
 
@@ -38,6 +41,16 @@ impl Anchors {
         self.hashes.iter().take(ANCHORS_MAX).map(move |hash| mix(owner ^ u64::from(*hash)))
     }
 
+    pub const fn count(&self) -> usize {
+        self.hashes.len()
+    }
+
+    /// Keeps only what another gateway needs to copy them.
+    pub fn drop_positions(&mut self) {
+        self.ends = Vec::new();
+        self.hashes.shrink_to_fit();
+    }
+
     /// `hashes` are those of consecutive windows, of which the first ends at `first_end`.
     fn winnow(hashes: &[u32], first_end: u32) -> Self {
         let mut anchors = Self::default();
@@ -70,12 +83,12 @@ pub(super) struct SharedText {
 }
 
 impl Summary {
-    /// Finds the anchors after the prefix that the history knows. O(those tokens), so call it without the history's lock.
+    /// Finds the anchors that the history lacks. O(their tokens), so call it without the history's lock.
     pub fn find_anchors(&mut self, spec: &RequestSpec, start: Start) {
         let Some(key) = spec.tenant_key else { return };
         let model: Vec<u32> = self.model.bytes().map(u32::from).collect();
         let secret = short(&Chain::new(key, &Fingerprint::default(), &spec.cache_salt).tail(&model));
-        let from = (start.known_tokens.saturating_sub(WINDOW_TOKENS) as usize).min(spec.tokens.len());
+        let from = (start.anchored_tokens.saturating_sub(WINDOW_TOKENS) as usize).min(spec.tokens.len());
         let mut words: Vec<u64> = spec.tokens[from..].iter().map(|token| u64::from(*token) ^ secret).collect();
         // All images have the same placeholder tokens.
         for (span, image) in spec.options.images.spans() {
@@ -94,21 +107,51 @@ impl Summary {
         }
         let whole_windows = hashes.get(WINDOW_TOKENS as usize - 1..).unwrap_or_default();
         self.anchors = Anchors::winnow(whole_windows, from as u32 + WINDOW_TOKENS);
+        self.anchored_from = Some(start.anchored_tokens);
     }
 }
 
 impl History {
-    /// What earlier prompts had of this one after so many tokens.
-    pub(super) fn shared_text(&mut self, prompt: &Summary, from: u32) -> SharedText {
-        let mut shared = SharedText::default();
+    pub(super) fn add_anchors(&mut self, summary: &Summary) {
+        let source = summary.key();
+        let from = summary.anchored_from.unwrap_or(u32::MAX);
+        // The marks go first, so that they are evicted before the anchors that they stand for.
+        let marks = summary.marks().filter(|(_, tokens)| *tokens > from).map(|(hash, _)| hash);
+        for key in marks.chain(summary.anchors.keys(summary.owner)) {
+            self.anchors.insert(summary.owner, key, source, 0);
+        }
+    }
+
+    /// The leading tokens of a prompt whose anchors the history has, up to a mark.
+    pub(super) fn anchored_tokens(&mut self, prompt: &Summary) -> u32 {
+        prompt.marks().take_while(|(hash, _)| self.is_anchored(*hash)).last().map_or(0, |(_, tokens)| tokens)
+    }
+
+    /// Whether some text of an earlier prompt, after so many tokens, can no longer be recognised.
+    pub(super) fn lacks_anchors(&mut self, earlier: &Summary, from: u32) -> bool {
+        earlier.marks().any(|(hash, tokens)| tokens > from && !self.is_anchored(hash))
+    }
+
+    fn is_anchored(&mut self, mark: u64) -> bool {
+        self.anchors.peek(&mark).is_some_and(|source| self.summaries.peek(source).is_some())
+    }
+
+    /// What earlier prompts had of this one after so many tokens. `edited` is the turn of which it is an edit.
+    pub(super) fn shared_text(&mut self, prompt: &Summary, from: u32, edited: Option<&Summary>) -> SharedText {
+        let mut ends = Vec::new();
         let mut sources = Vec::new();
-        for (key, end) in prompt.anchors.keys(prompt.owner).zip(prompt.anchors.ends.iter().copied()).filter(|(_, end)| *end > from)
-        {
-            let Some(source) = self.anchors.peek(&key) else { continue };
-            sources.push(*source);
+        for (key, &end) in prompt.anchors.keys(prompt.owner).zip(&prompt.anchors.ends).filter(|(_, end)| **end > from) {
+            if let Some(source) = self.anchors.peek(&key) {
+                ends.push(end);
+                sources.push(*source);
+            }
+        }
+        let removed_tokens = edited.zip(ends.last()).map_or(0, |(turn, last)| turn.tokens.saturating_sub(*last));
+        let mut shared = SharedText::default();
+        for end in ends {
             let start = (end - WINDOW_TOKENS).max(from);
-            // The earlier prompt may have had the text further on, where anchors are twice as far apart.
-            let gap_max = 2 * spacing(end) - SPACING_MIN;
+            // The earlier prompt may have had the text further on, where anchors are further apart.
+            let gap_max = 2 * spacing(end.saturating_add(removed_tokens)) - SPACING_MIN;
             match shared.ranges.last_mut() {
                 Some(last) if start <= last.end + gap_max => last.end = last.end.max(end),
                 _ => shared.ranges.push(start..end),

@@ -114,18 +114,20 @@ impl History {
                 return comparison;
             }
             if prompt.is_edit_of(turn, change.part) {
-                let shared = self.shared_text(prompt, seen.max(cached)).ranges;
+                let shared = self.shared_text(prompt, seen.max(cached), Some(turn)).ranges;
                 let needed_tokens = if cached > change.same_tokens { AFTER_HIT_TOKENS_MIN } else { OPENING_TOKENS_MAX };
                 if tokens_after(&shared, prefix_end) >= needed_tokens {
-                    comparison.shared = shared;
+                    // New messages may repeat earlier text, but would be computed without the change too.
+                    comparison.shared = first_tokens(shared, turn.whole_tokens().saturating_sub(change.same_tokens));
                     comparison.change = Some(change);
-                } else if self.marks.peek(&turn.end).is_some_and(|mark| mark.clock <= self.copied_through) {
+                }
+                if self.lacks_anchors(turn, change.same_tokens) {
                     comparison.doubtful_tokens = turn.tokens;
                 }
                 return comparison;
             }
         }
-        let text = self.shared_text(prompt, seen.max(cached));
+        let text = self.shared_text(prompt, seen.max(cached), None);
         let source = text.source.and_then(|key| self.summaries.peek(&key).cloned());
         // A hit that a loss has ended says nothing of the prefix, so only text after the next mark proves a change.
         let proof_start = prefix_end.max(prompt.next_mark(seen));
@@ -231,6 +233,16 @@ impl Summary {
 
 fn tokens_after(ranges: &[Range<u32>], position: u32) -> u32 {
     ranges.iter().map(|range| range.end.saturating_sub(range.start.max(position))).sum()
+}
+
+/// Cuts ranges off after so many of their tokens.
+fn first_tokens(mut ranges: Vec<Range<u32>>, mut tokens: u32) -> Vec<Range<u32>> {
+    for range in &mut ranges {
+        range.end = range.end.min(range.start.saturating_add(tokens));
+        tokens -= range.len() as u32;
+    }
+    ranges.retain(|range| !range.is_empty());
+    ranges
 }
 
 /// The leading ranges that are at least as long as what differs before them. The prompt differs from `from` on, or at the latest from

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::losses::Losses;
 use super::{History, Summary};
 
-/// The marks in one page. Each summary counts for [`SUMMARY_MARKS`] more.
+/// The marks in one page. Each summary counts for [`SUMMARY_MARKS`] more, and an anchor for half of one.
 const PAGE_MARKS: usize = 8192;
 const SUMMARY_MARKS: usize = 32;
 
@@ -60,7 +60,7 @@ impl History {
                 let mark = self.marks.peek(hash).filter(|mark| mark.summary == key && !mark.losses.is_empty());
                 losses.extend(mark.map(|mark| (*hash, mark.losses)));
             }
-            marks += SUMMARY_MARKS + summary.marks.len() + summary.messages.len() + 4 * losses.len();
+            marks += SUMMARY_MARKS + summary.marks.len() + summary.messages.len() + summary.anchors.count() / 2 + 4 * losses.len();
             page.entries.push(Entry { summary: Summary::clone(summary), losses });
         }
         page.remaining = self.clock - page.cursor;

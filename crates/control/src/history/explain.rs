@@ -37,8 +37,8 @@ pub struct Found {
 pub struct Start {
     pub(super) clock: Option<u64>,
     pub(super) at_ms: u64,
-    /// The leading tokens that earlier prompts had, up to a mark.
-    pub(super) known_tokens: u32,
+    /// The leading tokens whose anchors the history has, up to a mark.
+    pub(super) anchored_tokens: u32,
 }
 
 /// The kinds of claims, weakest first.
@@ -112,11 +112,9 @@ struct Case<'a> {
 }
 
 impl History {
-    /// Call it when a prompt is placed. O(its new marks).
+    /// Call it when a prompt is placed. O(marks).
     pub fn start(&mut self, now_ms: u64, prompt: &Summary) -> Start {
-        let marks = prompt.marks.iter().rposition(|hash| self.marks.peek(hash).is_some());
-        let known_tokens = marks.and_then(|last| prompt.marks().nth(last)).map_or(0, |(_, tokens)| tokens);
-        Start { clock: Some(self.clock), at_ms: now_ms, known_tokens }
+        Start { clock: Some(self.clock), at_ms: now_ms, anchored_tokens: self.anchored_tokens(prompt) }
     }
 
     /// Call it before the prompt is added. `short_loads` are those of its first token. O(marks + messages + anchors).

@@ -128,8 +128,10 @@ pub struct Summary {
     pub(super) settings: u64,
     /// Empty unless it is a chat.
     pub(super) messages: Vec<u32>,
-    /// Those of the text that the history did not know. A summary in the history has none.
+    /// Those of the text that the history did not know.
     pub(super) anchors: Anchors,
+    /// The token at which that text begins. Gateways before 0.6 do not send it.
+    pub(super) anchored_from: Option<u32>,
 }
 
 impl Summary {
@@ -216,7 +218,8 @@ impl Summary {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        size_of::<Self>() + self.model.len() + size_of_val(&self.marks[..]) + size_of_val(&self.messages[..])
+        let hashes_bytes = size_of_val(&self.marks[..]) + size_of_val(&self.messages[..]) + self.anchors.count() * size_of::<u32>();
+        size_of::<Self>() + self.model.len() + hashes_bytes
     }
 }
 

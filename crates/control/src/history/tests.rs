@@ -2,6 +2,7 @@
 
 mod advice;
 mod changes;
+mod reruns;
 
 use std::collections::BTreeMap;
 

@@ -37,6 +37,8 @@ const TURN_TOKENS: u32 = 60;
 const LONG_TOKENS: u32 = 120;
 /// After so many tokens of it the leader dies.
 const KILL_AT: u32 = 20;
+/// The explained count of a miss may differ from a real hit by the block that changed, the inserted tokens, and 8 tokens at each end.
+const EXPLAINED_TOKENS_SLACK: u64 = 48;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  millctl demo --model model.gguf")]
@@ -158,14 +160,31 @@ async fn restart_nodes(local: &mut Local, talk: &Talk, screen: &Screen, mut mess
 async fn miss(talk: &Talk, screen: &Screen, mut messages: Vec<Value>) -> Result<()> {
     screen.section("A cache miss");
     screen.aside("The same question, but the system prompt now begins with the time");
-    messages[0]["content"] = json!(format!("It is 12:00. {}", script::SYSTEM));
     messages.push(json!({"role": "user", "content": script::LAST_QUESTION}));
+    let unchanged = json!({"messages": messages, "max_tokens": 1});
+    messages[0]["content"] = json!(format!("It is 12:00. {}", script::SYSTEM));
     let answer = spoken(talk, screen, json!({"messages": messages, "max_tokens": TURN_TOKENS})).await?;
     screen.figures(&answer);
     let miss = &answer.timings["cache_miss"];
     ensure!(miss["changed"]["part"] == "system", "the miss was not traced to the system prompt: {miss}");
     screen.note(miss["explanation"].as_str().unwrap_or_default());
+    let rerun = timeout(ANSWER_WAIT_MAX, talk.ask_whole(unchanged)).await.context("asking without the time")??;
+    let cached = check_explained_count(miss, &rerun)?;
+    screen.note(&format!("Asked again without the time, {cached} tokens are cached."));
     Ok(())
+}
+
+/// Checks the tokens that would hit against a rerun without the change. Returns the tokens that were cached for the rerun.
+fn check_explained_count(miss: &Value, rerun: &Answer) -> Result<u64> {
+    let explained = miss["changed"]["would_hit_tokens"].as_u64().context("the explanation has no count")?;
+    let hit = rerun.usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or_default();
+    // The router may choose a node that computes the tokens sooner than it could fetch them.
+    let cached = hit + rerun.timings["cache_miss"]["tokens"]["passed_over"].as_u64().unwrap_or_default();
+    ensure!(
+        explained.abs_diff(cached) <= EXPLAINED_TOKENS_SLACK,
+        "the cluster said that {explained} tokens would hit without the change, but {cached} are cached"
+    );
+    Ok(cached)
 }
 
 /// That neither the folder nor a process is there any more.
@@ -279,6 +298,14 @@ async fn new_leader(mut view: watch::Receiver<View>, dead: String, screen: Scree
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_explained_count_that_a_rerun_contradicts_is_a_failure() {
+        let rerun = Answer { usage: json!({"prompt_tokens_details": {"cached_tokens": 576}}), ..Answer::default() };
+        let check = |tokens: u64| check_explained_count(&json!({"changed": {"would_hit_tokens": tokens}}), &rerun);
+        assert_eq!(check(572).unwrap(), 576);
+        assert!(check(70).unwrap_err().to_string().contains("70 tokens would hit"));
+    }
 
     #[test]
     fn a_different_answer_is_a_failure_that_says_where() {

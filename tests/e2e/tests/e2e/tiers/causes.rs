@@ -236,6 +236,8 @@ async fn a_restarted_gateway_explains_and_predicts_as_the_others_do() {
     let miss = scene.ask(&histories[1]).await;
     assert_cause(&miss, "evicted", FIRST, 3072);
     assert_eq!(miss["evicted"]["tier"], "memory");
+    let changed = scene.ask(&[&[7; 5], &histories[2][..]].concat()).await;
+    assert!(changed["changed"]["would_hit_tokens"].as_u64().is_some_and(|tokens| tokens.abs_diff(3072) <= 64), "{changed}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
