@@ -5,6 +5,7 @@
 //! modification time is its last use, or the end of its retention.
 
 mod claim;
+mod legacy;
 mod links;
 mod listing;
 mod mark;
@@ -54,6 +55,8 @@ pub(crate) struct Directory {
     writer: String,
     /// Whether another weight format has the model's usual directories.
     has_own_directories: AtomicBool,
+    /// Records in the usual directories from before this time are read too ([`legacy`]).
+    legacy_before: OnceLock<SystemTime>,
     /// Whether the file system can bypass the page cache.
     is_direct: AtomicBool,
     /// Numbers the files of probes, which may run concurrently.
@@ -82,6 +85,7 @@ impl Directory {
             mount_point: OnceLock::new(),
             writer: format!("{:016x}", config.writer_id),
             has_own_directories: AtomicBool::new(false),
+            legacy_before: OnceLock::new(),
             is_direct: AtomicBool::new(true),
             probes: AtomicU64::new(0),
             truncated: Mutex::default(),
@@ -99,7 +103,7 @@ impl Directory {
 
     /// The path of the file that is named after `key`.
     pub fn file(&self, kind: &Kind, key: &Key) -> PathBuf {
-        names::record_path(&self.model(kind), key)
+        self.own_or_legacy(kind, |model| names::record_path(model, key))
     }
 
     /// The directory of a kind's records.
@@ -151,7 +155,7 @@ impl Directory {
     pub fn touch(&self, key: &Key, keep_us: u64) -> io::Result<()> {
         let until = self.time_in(keep_us);
         for kind in self.formats.head_and_models() {
-            self.fs.stamp(&self.file(kind, key), until)?;
+            self.stamp(kind, key, until)?;
         }
         Ok(())
     }

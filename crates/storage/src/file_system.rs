@@ -14,6 +14,10 @@ pub trait FileSystem: Send + Sync {
     fn open(&self, path: &Path, access: Access, is_direct: bool) -> io::Result<Box<dyn File>>;
     /// The metadata of a file. Symbolic links are followed.
     fn metadata(&self, path: &Path) -> io::Result<Metadata>;
+    /// When a file was created, if the file system records that. Symbolic links are followed.
+    fn created(&self, _path: &Path) -> Option<SystemTime> {
+        None
+    }
     /// The entries of a directory, in any order. Entries that come or go meanwhile may be shown or not.
     fn list(&self, directory: &Path) -> io::Result<Listing>;
     /// Makes a directory and its parents, unless they exist.

@@ -202,11 +202,16 @@ impl Directory {
     ///
     /// Releases up to 0.4.0 did not note these flags. So the first weight format that opens a directory adopts the model's records
     /// there, and is noted as `weights/MODEL/FORMAT`. Every other format has directories of its own, which look like another model's.
+    /// On shared storage, it still reads the [adopted records](super::legacy).
     fn choose_model_directories(&self) -> io::Result<()> {
         let Some(own) = &self.formats.weight_format else { return Ok(()) };
         let notes = self.root().join("weights");
         let note = notes.join(&self.formats.models[0].directory);
         let staged = notes.join(format!("new-{}", self.writer));
+        let is_shared = self.medium == Medium::Shared;
+        if is_shared {
+            self.note_if_fresh(&note)?;
+        }
         let first = match self.fs.make_directory(&notes).and_then(|()| self.fs.name_once(&note, own, &staged)) {
             Ok(names) => names,
             // A full file system must not cost the records. The next opening writes the note.
@@ -217,6 +222,9 @@ impl Directory {
         if has_own_directories {
             let tier = self.medium.as_str();
             tracing::info!(tier, own, other = first.join(","), "KV that was stored with another --dtype or --weights is not used");
+        }
+        if is_shared && let Some(first) = first.first().filter(|_| has_own_directories) {
+            self.use_legacy_records(&note, first)?;
         }
         self.has_own_directories.store(has_own_directories, Relaxed);
         Ok(())

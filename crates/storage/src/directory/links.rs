@@ -24,21 +24,24 @@ impl Directory {
 
     /// The blocks of the run that a block's link leads to.
     pub fn linked(&self, owner: Owner, hash: &BlockHash) -> Option<Vec<BlockHash>> {
-        blocks_of(&*self.fs, &self.link_path(owner, hash))
+        blocks_of(&*self.fs, &self.own_or_legacy(&self.formats.run, |model| link_path(model, owner, hash)))
     }
 
     /// Points the link of the block `hash` at a run. Without its link, a run is still found by a prompt that has all of it.
     pub fn link(&self, hash: &BlockHash, run: &Key) {
-        let link = self.link_path(run.owner, hash);
+        let link = link_path(&self.model(&self.formats.run), run.owner, hash);
         if self.fs.remove(&link).is_ok() {
             let _ = self.fs.symlink(&names::record_name(run), &link);
         }
     }
 
-    /// Deletes the leading single records of a group, and returns their number.
+    /// Deletes the leading single records of a group, and returns their number. Legacy records stay for the other formats.
     pub fn remove_singles(&self, group: &Group) -> io::Result<usize> {
         let mut removed = 0;
-        while removed < group.names.len() && self.remove_run(&group.key(removed))? {
+        for key in (0..group.names.len()).map(|at| group.key(at)).filter(|key| !self.is_legacy(&self.formats.run, key)) {
+            if !self.remove_run(&key)? {
+                break;
+            }
             removed += 1;
         }
         Ok(removed)
@@ -56,7 +59,7 @@ impl Directory {
     pub fn touch_run(&self, file: &Key, keep_us: u64) -> io::Result<()> {
         let until = self.time_in(keep_us);
         for kind in self.formats.runs() {
-            self.fs.stamp(&self.file(kind, file), until)?;
+            self.stamp(kind, file, until)?;
         }
         Ok(())
     }
@@ -66,7 +69,7 @@ impl Directory {
         let Some(kind) = &self.formats.window else { return Ok(()) };
         let until = self.time_in(keep_us);
         for key in keys {
-            self.fs.stamp(&self.file(kind, &window_file(key)), until)?;
+            self.stamp(kind, &window_file(key), until)?;
         }
         Ok(())
     }
@@ -103,10 +106,10 @@ impl Directory {
         }
         Ok(())
     }
+}
 
-    fn link_path(&self, owner: Owner, hash: &BlockHash) -> PathBuf {
-        names::tenant_path(&self.model(&self.formats.run), owner).join(format!("{hash}.run"))
-    }
+fn link_path(model: &Path, owner: Owner, hash: &BlockHash) -> PathBuf {
+    names::tenant_path(model, owner).join(format!("{hash}.run"))
 }
 
 /// Deletes a file of any model, and returns the blocks that it had.

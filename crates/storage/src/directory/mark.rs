@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use millrace_core::tier::Medium;
+
 use super::Directory;
 use crate::Access;
 use crate::file_system::{unless_full, unless_gone};
@@ -15,12 +17,18 @@ use crate::file_system::{unless_full, unless_gone};
 const TRUNCATED_MAX: usize = 1024;
 /// A mark has at most 20 digits and a line feed.
 const MARK_BYTES_MAX: usize = 32;
+const MARK_FILE: &str = "evicted";
 
 impl Directory {
     /// The index in the mark, or 0 if that cannot be read.
     pub fn read_mark(&self) -> u64 {
+        let mut path = self.mark_path();
+        if self.medium == Medium::Shared && !self.fs.exists(&path) {
+            // A sweep evicts from all directories. Repeating old evictions for a new weight format would cost every format its records.
+            path = self.usual_model(&self.formats.models[0]).join(MARK_FILE);
+        }
         let mut text = [0; MARK_BYTES_MAX];
-        let read = self.fs.open(&self.mark_path(), Access::Read, false).and_then(|file| file.read_at(&mut text, 0));
+        let read = self.fs.open(&path, Access::Read, false).and_then(|file| file.read_at(&mut text, 0));
         String::from_utf8_lossy(&text[..read.unwrap_or(0)]).trim().parse().unwrap_or(0)
     }
 
@@ -76,6 +84,6 @@ impl Directory {
 
     /// The mark is in the directory of unpacked records, which all releases know.
     fn mark_path(&self) -> PathBuf {
-        self.model(&self.formats.models[0]).join("evicted")
+        self.model(&self.formats.models[0]).join(MARK_FILE)
     }
 }

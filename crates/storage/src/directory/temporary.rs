@@ -85,7 +85,7 @@ impl Directory {
 
     /// Names a finished file after `key`, in place of whatever has that name.
     pub fn commit(&self, mut temporary: Temporary, kind: &Kind, key: &Key) -> io::Result<()> {
-        let path = self.file(kind, key);
+        let path = self.own_file(kind, key);
         if let Err(error) = self.fs.rename(&temporary.path, &path) {
             self.make_way(&path, &names::tenant_path(&self.model(kind), key.owner), error)?;
             self.fs.rename(&temporary.path, &path)?;

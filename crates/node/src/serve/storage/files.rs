@@ -40,6 +40,11 @@ impl FileSystem for SystemFiles {
         metadata_of(&fs::metadata(path)?)
     }
 
+    fn created(&self, path: &Path) -> Option<SystemTime> {
+        // Some file systems report 0 for a time that they do not have.
+        fs::metadata(path).ok()?.created().ok().filter(|time| *time > SystemTime::UNIX_EPOCH)
+    }
+
     fn list(&self, directory: &Path) -> io::Result<Listing> {
         Ok(Box::new(fs::read_dir(directory)?.map(|entry| Ok(entry_of(&entry?)))))
     }

@@ -399,7 +399,7 @@ fn a_size_below_one_block_names_its_flag() {
 }
 
 #[test]
-fn the_first_weight_format_adopts_released_records_and_no_other_reads_them() {
+fn the_first_weight_format_adopts_released_records_and_no_other_reads_what_it_writes() {
     for medium in [Medium::Disk, Medium::Shared] {
         let scratch = tempfile::tempdir().unwrap();
         let open = |weight_format: Option<&str>| {
@@ -413,10 +413,20 @@ fn the_first_weight_format_adopts_released_records_and_no_other_reads_them() {
         let first = open(Some("bf16-q8_0")).write(2, 1, 0)[0];
         assert!(open(None).has(&first), "{medium:?}: a release reads what the first format writes");
 
-        assert!(!has("bf16-file", &released) && !has("bf16-file", &first), "{medium:?}");
+        assert!(!has("bf16-file", &first), "{medium:?}");
         let second = open(Some("bf16-file")).write(3, 1, 0)[0];
         assert!(has("bf16-file", &second), "{medium:?}");
         assert!(!has("f32-file", &second) && !has("bf16-q8_0", &second), "{medium:?}");
         assert_eq!(has("bf16-q8_0", &first), medium == Medium::Shared, "a disk keeps only one format");
     }
+}
+
+#[test]
+fn a_new_weight_format_repeats_no_eviction_on_shared_storage() {
+    let scratch = tempfile::tempdir().unwrap();
+    let mut config = config(Medium::Shared, scratch.path(), format(1));
+    config.weight_format = Some("f32-file".into());
+    Tier::opened(config.clone()).run(Job::Mark(7));
+    config.weight_format = Some("bf16-q8_0".into());
+    assert_eq!(Tier::start(config).open().mark, 7);
 }

@@ -7,6 +7,11 @@ use super::*;
 
 /// Starts the cluster in `bed` with these flags, sends one prompt, and stops it. Returns the cached tokens.
 async fn cached_with(bed: &Testbed, storage: &[&str], flags: &str) -> u64 {
+    cached_of(bed, storage, flags, 1).await
+}
+
+/// The same for the prompt with this number.
+async fn cached_of(bed: &Testbed, storage: &[&str], flags: &str, number: usize) -> u64 {
     let launch = Launch::new("millctl")
         .words("local up --http 127.0.0.1:0 --coordinators 1 --prefill 0 --decode 1 --threads 1 --kv-blocks 64 --kv-dtype bf16")
         .flag("--model", crate::fixtures::data("tiny-qwen3"))
@@ -23,7 +28,7 @@ async fn cached_with(bed: &Testbed, storage: &[&str], flags: &str) -> u64 {
         if is_up { Ok(()) } else { Err(stat.to_string()) }
     })
     .await;
-    let body = json!({"model": "tiny-qwen3", "prompt": prompt(1, 300), "max_tokens": 1});
+    let body = json!({"model": "tiny-qwen3", "prompt": prompt(number, 300), "max_tokens": 1});
     let answer = http::send(at, "POST", "/v1/completions", body.to_string()).await.unwrap().ok();
     up.stop("TERM").await;
     answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap()
@@ -45,4 +50,20 @@ async fn shared_storage_keeps_the_kv_of_each_weights_format_apart() {
     for (flags, cached) in [("--weights q8_0", 0), ("", 0), ("--weights q8_0", 288), ("", 288)] {
         assert_eq!(cached_with(&bed, &["--kv-shared", shared.to_str().unwrap()], flags).await, cached, "{flags:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unchanged_node_keeps_its_hits_when_another_format_opens_the_storage_of_0_4_0_first() {
+    let bed = Testbed::new().await;
+    let shared = bed.path("shared");
+    let storage = ["--kv-shared", shared.to_str().unwrap()];
+    let cached = async |flags, number| cached_of(&bed, &storage, flags, number).await;
+    assert_eq!(cached("--dtype f32", 1).await, 0);
+    // That release wrote the same records, and no note.
+    std::fs::remove_dir_all(shared.join("shared-v1/weights")).unwrap();
+    assert_eq!(cached("--weights q8_0", 2).await, 0);
+    for _ in 0..2 {
+        assert_eq!(cached("--dtype f32", 1).await, 288);
+    }
+    assert_eq!(cached("--dtype f32", 2).await, 0, "the other format computed this prompt");
 }
