@@ -600,9 +600,9 @@ OBSERVE = {
 
 
 @contextlib.contextmanager
-def scratch(case):
+def scratch(in_memory):
     """The folder is also the home directory, so the default places of state and caches are in it."""
-    tempfile.tempdir = TMPFS if case in KV_CASES or case in STATE_CASES else None
+    tempfile.tempdir = TMPFS if in_memory else None
     with old.scratch():
         os.environ["HOME"] = os.getcwd()
         # The ids are those of a CPU without this feature. With it, attention over bf16 KV rounds its queries.
@@ -613,7 +613,7 @@ def scratch(case):
 
 
 def observe(case):
-    with scratch(case):
+    with scratch(in_memory=case in KV_CASES or case in STATE_CASES):
         return OBSERVE[case](case)
 
 
@@ -637,7 +637,7 @@ def record(cases):
     known = {name for case in json.loads((EARLIER / "released.json").read_text()).values() for name in case["names"]}
     for case in cases:
         if case in STORE:
-            with scratch(case):
+            with scratch(in_memory=case in KV_CASES or case in STATE_CASES):
                 STORE[case](case)
         found, names = observe(case)
         released[case] = {"found": found, "names": sorted(names - known)}

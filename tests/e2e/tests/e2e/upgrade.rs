@@ -32,8 +32,8 @@ mod quick {
     }
 
     #[tokio::test]
-    async fn state_kv_runs_traces_and_names_of_f74ae7f_still_work() {
-        check_release("f74ae7f", &["--skip", "digests"]).await;
+    async fn threads_weight_formats_port_records_and_names_of_45970d4_still_work() {
+        check_release("45970d4", &[]).await;
     }
 }
 
@@ -52,7 +52,12 @@ async fn state_kv_records_vectors_and_names_of_4dc7b19_still_work() {
     check_release("4dc7b19", &[]).await;
 }
 
-/// This case is not a quick one, because it waits until its files are old enough to have their digests cached.
+#[tokio::test]
+async fn state_kv_runs_traces_and_names_of_f74ae7f_still_work() {
+    check_release("f74ae7f", &["--skip", "digests"]).await;
+}
+
+/// This case is a test of its own, because it waits until its files are old enough to have their digests cached.
 #[tokio::test]
 async fn cached_digests_of_f74ae7f_change_no_fingerprint() {
     check_release("f74ae7f", &["--only", "digests"]).await;
@@ -81,10 +86,8 @@ async fn one_shared_store_rolls_from_the_previous_release() {
     const NODES: [&str; 2] = ["decode-1", "decode-2"];
     /// Two runs, and some blocks that shared storage keeps as single files.
     const TOKENS: usize = 4400;
-    let version = released("decode-node").arg("--version").output().await.unwrap();
-    let version = String::from_utf8(version.stdout).unwrap();
-    if [" 0.1.", " 0.2.", " 0.3."].iter().any(|older| version.contains(older)) {
-        return eprintln!("left out: {} reads no runs on shared storage", version.trim());
+    if released_version().await < [0, 4] {
+        return eprintln!("left out: releases before 0.4.0 read no runs on shared storage");
     }
     let flags = |node| format!("--checksum-engine 100 --kv-blocks 2000 --kv-write-delay 30 --kv-disk {node} --kv-shared shared");
     let mut rig = Rig::mock_with(released).await;
@@ -118,13 +121,17 @@ async fn one_shared_store_rolls_from_the_previous_release() {
 
     rig.launcher = current;
     rig.restart_coordinator().await;
+    // Both stop before one starts, or a draining node would copy its prefixes into the new one's pool.
     for node in NODES {
         rig.stop(node).await;
         std::fs::remove_dir_all(rig.path(node)).unwrap();
+    }
+    for node in NODES {
         rig.start(node).await;
     }
-    for tokens in &histories {
-        assert_eq!(hits(&rig.ask_on(NODES[0], tokens).await, "shared"), TOKENS as u64);
+    for (number, tokens) in histories.iter().enumerate() {
+        let answer = rig.ask_on(NODES[0], tokens).await;
+        assert_eq!(hits(&answer, "shared"), TOKENS as u64, "history {number}: {}", answer.timings);
     }
 }
 
@@ -134,6 +141,14 @@ pub fn released(program: &str) -> Command {
     // A release is built without optimisation, and its AVX-512 kernels then overflow the default stack.
     command.env("RUST_MIN_STACK", (64 << 20).to_string());
     command
+}
+
+/// The major and minor version of the release.
+pub async fn released_version() -> [u32; 2] {
+    let output = released("decode-node").arg("--version").output().await.unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let mut numbers = text.split_whitespace().nth(1).unwrap().split('.');
+    std::array::from_fn(|_| numbers.next().unwrap().parse().unwrap())
 }
 
 fn limited(program: &str, protocol_max: &str) -> Command {

@@ -6,6 +6,7 @@ use millrace_e2e::launch::Launch;
 
 use super::chats::{Turn, text};
 use super::*;
+use crate::e2e::upgrade::released_version;
 
 const SENT: (&str, &str) = ("millrace_cache_pause_prefills_total", "sent");
 
@@ -248,7 +249,7 @@ async fn a_history_is_computed_with_its_images() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the binaries of a release: make test-upgrade PREVIOUS=directory"]
-async fn a_node_of_the_previous_release_gets_none() {
+async fn a_node_of_the_previous_release_gets_one_only_if_it_supports_them() {
     let setup = Setup { model: "tiny-qwen3", ..Setup::new(0) };
     let directory = setup.directory();
     let plan = parts::Plan { model: directory.path().into(), checksum_us: None, kv_blocks: 384, step_tokens: 256 };
@@ -263,7 +264,13 @@ async fn a_node_of_the_previous_release_gets_none() {
     let status = Launch::new("millctl").words("cluster status -o json").flag("--dir", parts.dir()).run().await.json();
     let http = status["members"][0]["http"].as_str().unwrap().parse().unwrap();
     let client = Client { http, setup, fillers: 0, _directory: directory };
-    client.post(Api::Chat.path(), &tool_loop(Api::Chat, "released", false, &client.letters().await)).await;
+    let body = tool_loop(Api::Chat, "released", false, &client.letters().await);
+    if released_version().await >= [0, 5] {
+        client.answer_and_pause(Api::Chat, &body).await;
+        assert_eq!(client.metric((SENT.0, "no_node")).await, 0.0);
+        return;
+    }
+    client.post(Api::Chat.path(), &body).await;
     eventually("the gateway finds no node for it", WAIT_MAX, async || {
         let found = client.metric((SENT.0, "no_node")).await;
         if found == 1.0 { Ok(()) } else { Err(found.to_string()) }
