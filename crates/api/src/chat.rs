@@ -13,15 +13,19 @@ mod gemma;
 mod grammar;
 mod harmony;
 mod json;
+mod markdown;
 mod parameters;
 mod parser;
 mod prompt;
 mod python;
+mod quoted;
 mod scan;
 mod schema;
 mod tagged;
 mod tools;
 mod typed;
+mod unescaped;
+mod validate;
 
 pub use constraint::Constraint;
 pub use format::{ReasoningFormat, ToolFormat};
@@ -31,7 +35,7 @@ pub(crate) use tools::{BARRED, UNLISTED, is_name, shown as shown_tools};
 
 use crate::error::ApiError;
 use calls::{Calls, Expected};
-use format::Dialect;
+use format::{Dialect, Thinking};
 use millrace_checkpoint::{TextCodec, message_text, normalize_with_parts};
 use serde_json::{Map, Value};
 use std::borrow::Cow;
@@ -124,7 +128,11 @@ impl Chat {
         }
         let grammar = grammar::Builder::new(&dialect, &markers).strict(is_strict).build(self, tools, thinking, answer)?;
         let calls_max = if self.allows_several_calls() { usize::MAX } else { 1 };
-        let calls = Calls::new(dialect.syntaxes, all, calls_max, self.expected());
+        let mut calls = Calls::new(dialect.syntaxes, all, calls_max, self.expected());
+        calls.has_grammar = grammar.is_some();
+        if matches!(thinking, Thinking::Off | Thinking::Harmony { .. }) {
+            calls.markdown.push_str(continued.as_deref().unwrap_or_default());
+        }
         let parser = Parser::new(calls, thinking);
         Ok(Plan { prompt, grammar, parser, markers: markers.into_iter().map(|(_, id)| id).collect() })
     }

@@ -6,12 +6,15 @@
 
 use super::format::{Body, CALL_ID, Syntax};
 use super::json::{JsonObject, repaired};
+use super::markdown::Markdown;
 use super::parser::{Delta, Ending, emit};
 use super::python::{self, PythonCall};
-use super::scan::{Cursor, Miss, Trimmer};
+use super::scan::{Cursor, Miss, Rereads, Trimmer};
 use super::tagged::{Tagged, stray_text};
 use super::tools::{Tools, is_name, is_name_char};
 use super::typed::Typed;
+use super::unescaped::Context;
+use super::validate::satisfies;
 use serde_json::{Map, Value};
 use std::sync::Arc;
 
@@ -33,8 +36,33 @@ pub(super) struct Calls {
     /// The place of the present call's tool, if it is declared.
     tool: Option<usize>,
     typed: Typed,
+    /// The answer has a grammar, so the calls of strict tools must satisfy their schemas.
+    pub has_grammar: bool,
+    /// The arguments so far, if they are to be checked against the schema.
+    unchecked: Option<String>,
     content: Trimmer,
+    /// The code that is open in the text outside calls.
+    pub markdown: Markdown,
+    pub quoting: Quoting,
+    /// Counts the text outside calls, for `quoted.rs`.
+    pub text_bytes: usize,
+    pub rereads: Rereads,
     state: State,
+}
+
+/// What becomes of a call in a code span or block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Quoting {
+    /// It may be quoted.
+    Possible,
+    /// The text begins with one, and the parser must find out whether it is quoted.
+    Suspected,
+    /// It counts.
+    Impossible,
+    /// It counts, because this is the copy that reads ahead.
+    Probing,
+    /// One could not be decided, so the rest of the answer is text.
+    Undecided,
 }
 
 /// What the request lets the answer be.
@@ -43,7 +71,7 @@ pub(super) enum Expected {
     TextAndCalls,
     /// Structured output, whose strings may hold anything, or else calls.
     Structured,
-    /// Other text can only be a call's header that was cut off.
+    /// Other text is dropped.
     Calls,
 }
 
@@ -92,7 +120,13 @@ impl Calls {
             is_cut_off: false,
             tool: None,
             typed: Typed::default(),
+            has_grammar: false,
+            unchecked: None,
             content,
+            markdown: Markdown::default(),
+            quoting: if expected == Expected::Structured { Quoting::Impossible } else { Quoting::Possible },
+            text_bytes: 0,
+            rereads: Rereads::default(),
             state,
         }
     }
@@ -121,9 +155,43 @@ impl Calls {
         Ok(self.any_header(Place::Middle, text, ended)?.is_some())
     }
 
+    /// Whether the markup that comes next is in open code. The step must then take nothing, so that the parser can look ahead.
+    pub fn suspects_quote(&mut self) -> bool {
+        self.markdown.skip_call();
+        if self.quoting == Quoting::Possible && self.markdown.is_in_code() && !self.tools.callable.is_empty() {
+            self.quoting = Quoting::Suspected;
+        }
+        self.quoting == Quoting::Suspected
+    }
+
+    /// Makes this the copy that reads ahead, for which only a call's syntax matters.
+    pub fn begin_probing(&mut self) {
+        self.quoting = Quoting::Probing;
+        self.calls_max = usize::MAX;
+        self.has_grammar = false;
+        self.broken = false;
+    }
+
+    /// Gives text as content, whatever markup it holds.
+    pub fn quote(&mut self, text: &str, out: &mut Vec<Delta>) {
+        self.state = State::Text(Place::Middle);
+        self.give_content(text, out);
+    }
+
+    /// Takes note of text outside calls.
+    pub fn note_text(&mut self, text: &str) {
+        self.text_bytes += text.len();
+        self.markdown.push_str(text);
+    }
+
+    fn is_strict(&self) -> bool {
+        self.has_grammar && self.tool.is_some_and(|tool| self.tools.callable[tool].strict)
+    }
+
     pub fn begin(&mut self, name: &str, out: &mut Vec<Delta>) {
         self.content.held.clear();
         (self.tool, self.typed) = (self.tool(name), Typed::default());
+        self.unchecked = self.is_strict().then(String::new);
         if self.count < self.calls_max {
             out.push(Delta::ToolCall { index: self.count, name: name.to_owned() });
         }
@@ -134,7 +202,16 @@ impl Calls {
     pub fn arguments(&mut self, json: String, valid: Option<bool>, out: &mut Vec<Delta>) {
         if self.count <= self.calls_max {
             self.broken |= valid == Some(false);
-            let json = self.typed.push(json, valid.is_some(), self.tools.parameters(self.tool));
+            let parameters = self.tools.parameters(self.tool);
+            let mut json = self.typed.push(json, valid.is_some(), parameters);
+            if let Some(arguments) = &mut self.unchecked {
+                arguments.push_str(&json);
+                if valid == Some(true) && !satisfies(parameters, arguments) {
+                    // Some agents run any call whose arguments parse, so the last brace is left out.
+                    json.truncate(json.rfind('}').unwrap_or(json.len()));
+                    self.broken = true;
+                }
+            }
             emit(out, Delta::Arguments { index: self.count - 1, json });
         }
     }
@@ -146,6 +223,14 @@ impl Calls {
             return Some(text.len());
         }
         let mut json = String::new();
+        let mut context = Context {
+            parameters: self.tools.parameters(self.tool),
+            is_strict: self.is_strict(),
+            ending: self.ending(ended),
+            follows_call: self.count > 1,
+            is_eager: self.quoting == Quoting::Probing,
+            rereads: &mut self.rereads,
+        };
         let taken = match &mut self.state {
             &mut State::Text(place) => return self.text(place, text, ended, out),
             &mut State::Tail(syntax) => {
@@ -153,15 +238,21 @@ impl Calls {
                 self.state = State::Text(Place::AfterCall);
                 return Some(taken);
             }
+            State::Json(_, object) if object.is_in_verbatim_value() => object.verbatim_value(text, &mut context, &mut json),
             State::Json(_, object) => object.step(text, ended, &self.markers, &mut json),
             State::Python(_, call) => call.step(text, ended, &self.markers, &mut json),
-            State::Tagged(_, tagged) => tagged.step(text, ended, self.tools.parameters(self.tool), &mut json),
+            State::Tagged(_, tagged) => tagged.step(text, &mut context, &mut json),
             State::Held(held) => {
                 held.object.step(text, ended, &self.markers, &mut held.json).inspect(|&taken| held.text.push_str(&text[..taken]))
             }
         };
         self.pass_on(json, out);
         taken
+    }
+
+    /// Why the text ends, if it has `ended`.
+    pub fn ending(&self, ended: bool) -> Option<Ending> {
+        ended.then_some(if self.is_cut_off { Ending::CutOff } else { Ending::ByModel })
     }
 
     /// Gives what the state holds.
@@ -187,7 +278,11 @@ impl Calls {
     fn pass_on(&mut self, json: String, out: &mut Vec<Delta>) {
         let (syntax, valid) = match &self.state {
             State::Json(syntax, object) => (*syntax, object.ended()),
-            State::Python(syntax, call) => (*syntax, call.ended()),
+            State::Python(syntax, call) => {
+                // A quoted call that breaks off in a string would otherwise reach to the end of the next call.
+                let is_doubtful = call.has_bare_quote && self.quoting == Quoting::Probing && self.markdown.has_prose;
+                (*syntax, call.ended().map(|valid| valid && !is_doubtful))
+            }
             State::Tagged(syntax, tagged) => (*syntax, tagged.ended()),
             State::Held(held) if held.object.ended().is_some() => return self.release(held.clone(), out),
             _ => return,
@@ -199,9 +294,23 @@ impl Calls {
     }
 
     fn say(&mut self, text: &str, out: &mut Vec<Delta>) {
-        if self.expected != Expected::Calls {
+        self.note_text(text);
+        if self.may_be_fenced_calls() {
+            self.content.held.push_str(text);
+        } else {
+            self.give_content(text, out);
+        }
+    }
+
+    fn give_content(&mut self, text: &str, out: &mut Vec<Delta>) {
+        if self.expected == Expected::TextAndCalls || self.expected == Expected::Structured && self.count == 0 {
             emit(out, Delta::Content(self.content.pass(text, self.count > 0)));
         }
+    }
+
+    /// Whether the text so far could be the fences around an answer of calls alone, which are no content.
+    fn may_be_fenced_calls(&self) -> bool {
+        self.expected == Expected::TextAndCalls && !self.markdown.has_prose
     }
 
     fn text(&mut self, place: Place, text: &str, ended: bool, out: &mut Vec<Delta>) -> Option<usize> {
@@ -210,16 +319,28 @@ impl Calls {
             Place::Middle => self.triggers().any(|trigger| trigger.starts_with(c)),
             _ => !c.is_whitespace(),
         };
-        let mut plain = text.find(may_begin).unwrap_or(text.len());
-        if plain == 0 {
-            if let Some((syntax, name, taken)) = self.any_header(place, text, ended).ok()? {
+        let plain = text.find(may_begin).unwrap_or(text.len());
+        if plain > 0 {
+            self.say(&text[..plain], out);
+            return Some(plain);
+        }
+        if let Some((syntax, name, taken)) = self.any_header(place, text, ended).ok()? {
+            // Code is full of JSON and Python that call no tool.
+            let is_code = !syntax.is_marked() && self.markdown.is_in_code() && name.and_then(|name| self.tool(name)).is_none();
+            if !is_code {
+                if self.suspects_quote() {
+                    return Some(0);
+                }
                 self.state = self.enter(syntax, name, &text[..taken], out);
                 return Some(taken);
             }
-            (self.state, plain) = (State::Text(Place::Middle), text.ceil_char_boundary(1));
         }
-        self.say(&text[..plain], out);
-        Some(plain)
+        let first = &text[..text.ceil_char_boundary(1)];
+        self.say(first, out);
+        if !self.may_be_fenced_calls() {
+            self.state = State::Text(Place::Middle);
+        }
+        Some(first.len())
     }
 
     /// The syntax of the header that `text` begins with, the result of [`Self::header`], and its bytes.
@@ -304,7 +425,7 @@ impl Calls {
         self.begin(name, out);
         self.typed = Typed::new(syntax);
         match &syntax.body {
-            Body::Tags(tags) => State::Tagged(syntax, Tagged::new(syntax, tags)),
+            Body::Tags(tags) => State::Tagged(syntax, Tagged::new(self.syntaxes, tags)),
             Body::Python => State::Python(syntax, PythonCall::default()),
             Body::Gemma => State::Json(syntax, JsonObject::gemma()),
             _ => State::Json(syntax, JsonObject::default()),
@@ -352,10 +473,7 @@ fn unpack(mut envelope: Map<String, Value>, marked: bool) -> Option<(String, Str
 
 /// As `Cursor::expect`, but a syntax of tags has some freedom in writing them.
 fn expect(syntax: &Syntax, pieces: &[&str], cursor: &mut Cursor<'_>) -> Result<(), Miss> {
-    if !matches!(syntax.body, Body::Tags(_)) {
-        return cursor.expect(pieces);
-    }
-    pieces.iter().try_for_each(|piece| cursor.accept_tag(piece)?.then_some(()).ok_or(Miss::No))
+    if matches!(syntax.body, Body::Tags(_)) { cursor.expect_tags(pieces) } else { cursor.expect(pieces) }
 }
 
 /// Whether arguments come next. If it `is_certain` that this is a call, text may stand between the name's tag and theirs.

@@ -474,7 +474,7 @@ impl ToolFormat {
 
 /// From the example with which Llama's templates ask for Python calls.
 const PYTHON_SIGN: &str = "[func_name1(";
-const GEMMA_SIGN: &str = "<|tool_call>";
+const GEMMA_SIGN: &str = gemma::CALL_BEGIN;
 const NEMOTRON_SIGN: &str = "<TOOLCALL>";
 /// Older templates write only the list of tools.
 const LFM2_SIGNS: Pieces = &["<|tool_call_start|>", "<|tool_list_start|>", "List of tools: ["];

@@ -6,6 +6,7 @@ use super::scan::LOOKAHEAD_BYTES_MAX;
 use serde_json::Value;
 
 pub(super) const QUOTE: &str = "<|\"|>";
+pub(super) const CALL_BEGIN: &str = "<|tool_call>";
 pub(super) const CALL_END: &str = "<tool_call|>";
 /// The markers of reasoning.
 pub(super) const THOUGHT: (&str, &str) = ("<|channel>thought", "<channel|>");

@@ -4,6 +4,7 @@
 //! cut into the same lexemes as `%json` uses: then a call and a JSON answer can begin alike.
 
 mod arguments;
+mod free;
 mod gemma;
 
 use super::Chat;
@@ -11,6 +12,7 @@ use super::constraint::{escaped, literal};
 use super::format::{Body, CALL_ID, Dialect, INNER_TOKENS, Syntax, Thinking, ToolFormat};
 use super::tools::Tool;
 use crate::error::ApiError;
+use millrace_checkpoint::GRAMMAR_BYTES_MAX;
 use std::collections::HashMap;
 
 /// Any text, the empty one too.
@@ -43,6 +45,7 @@ pub(super) fn check_expansion(dialect: &Dialect, tools: &[Tool]) -> Result<(), A
     Err(ApiError::invalid("tools", problem))
 }
 
+#[derive(Clone)]
 pub(super) struct Builder<'a> {
     dialect: &'a Dialect,
     syntax: &'static Syntax,
@@ -61,6 +64,11 @@ pub(super) struct Builder<'a> {
     refusal: Option<String>,
     /// Calls are constrained even where the model chooses whether to make one.
     is_strict: bool,
+    allows_several: bool,
+    /// The answer may end in a string that holds markup.
+    has_free_strings: bool,
+    /// The rules for such strings are left out, because the grammar would be too large with them.
+    is_compact: bool,
 }
 
 impl<'a> Builder<'a> {
@@ -76,6 +84,9 @@ impl<'a> Builder<'a> {
             properties_squared: 0,
             refusal: None,
             is_strict: false,
+            allows_several: false,
+            has_free_strings: false,
+            is_compact: false,
         }
     }
 
@@ -91,13 +102,18 @@ impl<'a> Builder<'a> {
         thinking: Thinking,
         answer: Option<String>,
     ) -> Result<Option<String>, ApiError> {
-        let grammar = self.start(chat, tools, thinking, answer).map(|start| format!("start: {start}\n{}\n", self.rules.join("\n")));
+        let compact = Self { is_compact: true, ..self.clone() };
+        let start = self.start(chat, tools, thinking, answer.clone());
+        let grammar = start.map(|start| format!("start: {start}\n{}\n", self.rules.join("\n")));
+        if self.has_free_strings && grammar.as_ref().is_some_and(|grammar| grammar.len() > GRAMMAR_BYTES_MAX) {
+            return compact.build(chat, tools, thinking, answer);
+        }
         self.refusal.map_or(Ok(grammar), |refusal| Err(ApiError::invalid("tools", refusal)))
     }
 
     fn start(&mut self, chat: &Chat, tools: &[Tool], thinking: Thinking, answer: Option<String>) -> Option<String> {
         let forced = chat.forces_a_call();
-        let several = chat.allows_several_calls() && self.dialect.tools != ToolFormat::Harmony;
+        self.allows_several = chat.allows_several_calls() && self.dialect.tools != ToolFormat::Harmony;
         let strict = self.is_strict;
         let answer = answer.map(|answer| self.rule(&answer));
         let body = match (thinking, answer) {
@@ -105,10 +121,10 @@ impl<'a> Builder<'a> {
                 let answer = (!forced).then(|| answer.unwrap_or_else(|| TEXT.into()));
                 self.harmony(tools, answer, in_message)
             }
-            _ if forced => self.calls(tools, several, 0),
+            _ if forced => self.calls(tools, 0),
             (_, Some(answer)) if tools.is_empty() => answer,
-            (_, Some(answer)) => format!("{answer} | {}", self.calls(tools, several, 0)),
-            (_, None) if strict => self.text_then_calls(tools, several)?,
+            (_, Some(answer)) => format!("{answer} | {}", self.calls(tools, 0)),
+            (_, None) if strict => self.text_then_calls(tools)?,
             (_, None) => return None,
         };
         let (open, close) = match thinking {
@@ -118,36 +134,37 @@ impl<'a> Builder<'a> {
         };
         let body = self.rule(&body);
         let mut reasoned = format!("{} {BREAK} {body}", self.text_through(close));
-        reasoned.extend(self.calls_in_reasoning(tools, several, close).map(|calls| format!(" | {calls}")));
+        reasoned.extend(self.calls_in_reasoning(tools).map(|calls| format!(" | {calls}")));
         Some(open.map_or_else(|| reasoned.clone(), |open| format!("{open} ({reasoned}) | {body}")))
     }
 
     /// Reasoning that the model leaves open when it begins a call. Without this the model could not end its turn after that call.
-    fn calls_in_reasoning(&mut self, tools: &[Tool], several: bool, close: &str) -> Option<String> {
+    fn calls_in_reasoning(&mut self, tools: &[Tool]) -> Option<String> {
         let trigger = self.syntax.trigger().filter(|trigger| !tools.is_empty() && trigger.starts_with(['<', '[']))?;
         let opening = [self.syntax.open, self.syntax.head].concat();
-        if let Some(text) = self.through_token(&format!("{TEXT} & {} & {}", without(close), without(trigger)), trigger) {
-            return Some(format!("{text} {}", self.calls(tools, several, 1)));
+        let outside = self.outside_code();
+        if let Some(text) = self.through_token(&outside, trigger) {
+            return Some(format!("{text} {}", self.calls(tools, 1)));
         }
         // As much of the opening as is text, so that reasoning can mention the first tag.
         let spelled = opening.iter().take_while(|piece| self.special(piece).is_none()).count();
-        Some(format!("{} {}", self.text_through(&opening[..spelled].concat()), self.calls(tools, several, spelled)))
+        Some(format!("{} {}", self.through(&outside, &opening[..spelled].concat()), self.calls(tools, spelled)))
     }
 
-    /// Free text, with calls that are constrained from their first marker on. Llama's calls have none.
-    fn text_then_calls(&mut self, tools: &[Tool], several: bool) -> Option<String> {
+    /// Free text, with calls that are constrained from their first marker on, unless that is in code. Llama's calls have none.
+    fn text_then_calls(&mut self, tools: &[Tool]) -> Option<String> {
         let trigger = self.syntax.trigger().filter(|trigger| trigger.starts_with(['<', '[']))?;
-        let calls = self.calls(tools, several, 1);
-        Some(match self.special(trigger) {
-            Some(token) => format!("{TEXT} ({token} {calls})?"),
-            None => format!("{TEXT} | {} {calls}", self.text_through(trigger)),
-        })
+        let calls = self.calls(tools, 1);
+        let outside = self.outside_code();
+        let quoted = self.token_in_code().map(|quoted| format!(" | {quoted}")).unwrap_or_default();
+        let opening = self.through(&outside, trigger);
+        Some(format!("{TEXT} | {opening} {calls}{quoted}"))
     }
 
     /// `answer` is the final message's text, if the model may give one.
     fn harmony(&mut self, tools: &[Tool], answer: Option<String>, in_message: bool) -> String {
         let next = self.pieces(&["<|start|>", "assistant"]);
-        let call = (!tools.is_empty()).then(|| self.calls(tools, false, 0));
+        let call = (!tools.is_empty()).then(|| self.calls(tools, 0));
         if in_message {
             return answer.unwrap_or_else(|| format!("{} {next} {}", self.pieces(&["<|end|>"]), call.unwrap_or_default()));
         }
@@ -158,8 +175,8 @@ impl<'a> Builder<'a> {
     }
 
     /// One call or several, without the first `skipped` pieces.
-    fn calls(&mut self, tools: &[Tool], several: bool, skipped: usize) -> String {
-        let rest = self.calls.clone().unwrap_or_else(|| self.calls_after_opening(tools, several));
+    fn calls(&mut self, tools: &[Tool], skipped: usize) -> String {
+        let rest = self.calls.clone().unwrap_or_else(|| self.calls_after_opening(tools));
         self.calls = Some(rest.clone());
         let opening = [self.syntax.open, self.syntax.head].concat();
         if skipped > 0 || !self.syntax.is_typed() {
@@ -171,19 +188,22 @@ impl<'a> Builder<'a> {
         format!("{first} {} {rest}", self.pieces(&opening[1..]))
     }
 
-    fn calls_after_opening(&mut self, tools: &[Tool], several: bool) -> String {
+    fn calls_after_opening(&mut self, tools: &[Tool]) -> String {
         let Syntax { head, tail, separator, close, .. } = self.syntax;
         let each: Vec<String> = tools.iter().map(|tool| self.call(tool)).collect();
-        let tail = if matches!(self.syntax.body, Body::Tags(_)) { String::new() } else { self.pieces(tail) };
+        let tail = if matches!(self.syntax.body, Body::Tags(_) | Body::Gemma) { String::new() } else { self.pieces(tail) };
         let call = self.rule(&format!("({}) {tail}", each.join(" | ")));
         let mut more = String::new();
-        if several {
+        if self.allows_several {
             let times = if self.dialect.native { "*".into() } else { format!("{{0,{}}}", GENERIC_CALLS_MAX - 1) };
             // A model that only meant to end its line must not be forced into another call, again and again.
             let line_ends = if *separator == ["\n"] && close.is_empty() { r#""\n"{0,2}"# } else { "" };
             more = format!("({} {} {call}){times} {line_ends}", self.pieces(separator), self.pieces(head));
         }
-        self.rule(&format!("{call} {more} {}", self.pieces(close)))
+        // A free string takes the rest of the answer, with the tags that close the list.
+        let is_optional = self.has_free_strings && !close.is_empty();
+        let close = if is_optional { format!("({})?", self.pieces(close)) } else { self.pieces(close) };
+        self.rule(&format!("{call} {more} {close}"))
     }
 
     fn call(&mut self, tool: &Tool) -> String {
@@ -204,7 +224,12 @@ impl<'a> Builder<'a> {
     fn text_through(&mut self, marker: &str) -> String {
         // The parser sees text, so the marker must not be spelled out before its token.
         let text = self.through_token(&format!("{TEXT} & {}", without(marker)), marker);
-        text.unwrap_or_else(|| self.lazy(&format!("{TEXT} {}", literal(marker))))
+        text.unwrap_or_else(|| self.through(TEXT, marker))
+    }
+
+    /// The terminal `text` up to the first `marker` that can follow it, and the marker.
+    fn through(&mut self, text: &str, marker: &str) -> String {
+        self.through_token(text, marker).unwrap_or_else(|| self.lazy(&format!("{text} {}", literal(marker))))
     }
 
     /// The terminal `text` and then `marker`, if that is or holds a special token. What stands before the token joins the terminal.

@@ -61,15 +61,29 @@ impl Harmony {
         let ends: &[&str] = if kind == Kind::Content && calls.expected == Expected::Structured { &[] } else { &ENDS };
         let (body, end) = before(text, ends, ended);
         if !body.is_empty() {
-            let gap = if !self.begun && self.last == Some(kind) { "\n" } else { "" };
-            emit(out, if kind == Kind::Reasoning { Delta::Reasoning } else { Delta::Content }([gap, body].concat()));
-            (self.begun, self.last) = (true, Some(kind));
+            calls.note_text(body);
+            self.say(body, out);
+            return Some(body.len());
         }
-        if end.is_some() {
-            (self.message, self.begun) = (None, false);
+        let end = end?;
+        // Code that reasoning leaves open must not swallow the final message.
+        let may_be_quoted = kind == Kind::Content || calls.markdown.is_in_code() && sees_call(text, ended).ok()?;
+        if may_be_quoted && calls.suspects_quote() {
+            return Some(0);
         }
-        let taken = body.len() + end.filter(|end| *end != CHANNEL).map_or(0, str::len);
-        (taken > 0 || end.is_some()).then_some(taken)
+        if kind == Kind::Reasoning {
+            calls.markdown = Default::default();
+        }
+        (self.message, self.begun) = (None, false);
+        Some(if end == CHANNEL { 0 } else { end.len() })
+    }
+
+    /// Gives text as part of the present message.
+    pub fn say(&mut self, text: &str, out: &mut Vec<Delta>) {
+        let gap = if !self.begun && self.last == self.message { "\n" } else { "" };
+        emit(out, if self.message == Some(Kind::Reasoning) { Delta::Reasoning } else { Delta::Content }([gap, text].concat()));
+        self.begun = true;
+        self.last = self.message;
     }
 
     /// Ends the arguments of an open call.
@@ -115,4 +129,9 @@ fn header<'a>(cursor: &mut Cursor<'a>) -> Result<&'a str, Miss> {
     cursor.accept(&["<|start|>"])?;
     cursor.accept(&["assistant"])?;
     if cursor.sees("<|")? || cursor.sees("to=")? { cursor.until("<|message|>") } else { Err(Miss::No) }
+}
+
+/// Whether `text` begins with the header of a message that has a recipient.
+fn sees_call(text: &str, ended: bool) -> Result<bool, Miss> {
+    Ok(Cursor::new(text, ended).attempt(header)?.is_some_and(|header| header.contains("to=")))
 }

@@ -5,10 +5,12 @@
 //! fault the text passes as it is and the object counts as broken, because a guess could make a tool run with other arguments.
 
 mod lenient;
+mod verbatim;
 
 use self::lenient::Bare;
 use super::gemma::{self, QUOTE};
 use super::scan::{Cursor, Miss, before};
+use super::unescaped::{Keys, Unescaped};
 use serde_json::Value;
 
 /// Deepest nesting. JSON readers, serde_json among them, refuse more than 128 levels.
@@ -29,6 +31,9 @@ pub(super) struct JsonObject {
     /// Keys may be any bare text, and strings may stand between Gemma's quotes.
     gemma: bool,
     bare: Bare,
+    verbatim: Box<Unescaped>,
+    /// The arguments of a call in Gemma's notation.
+    keys: Keys,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,7 +80,7 @@ impl JsonObject {
         match self.at {
             At::Ended { .. } => None,
             At::String { quote, is_key } => self.string(text, ended, (quote, is_key), out),
-            At::Verbatim { is_key } => self.verbatim(text, ended, is_key, out),
+            At::Verbatim { .. } => self.verbatim_key(text, ended, out),
             At::Bare => self.bare(text, ended, markers, out).ok(),
             At::Closed if self.gemma => {
                 self.close(out);
@@ -103,6 +108,7 @@ impl JsonObject {
         }
         let rest = match self.at {
             At::Ended { .. } => return,
+            _ if self.keys.may_have_lost_one() => None,
             At::Start => Some("{}".to_owned()),
             At::Closed => Some("}".to_owned()),
             At::AfterValue | At::Key | At::Element if self.gemma || !self.held.contains(',') => {
@@ -179,6 +185,8 @@ impl JsonObject {
 
     /// A key without quotes, a number or a literal.
     fn word(&mut self, word: &str, out: &mut String) -> usize {
+        let is_argument = self.gemma && self.at == At::Key && self.open.len() == 1;
+        self.keys.given.extend(is_argument.then(|| word.to_owned()));
         match json_literal(word) {
             _ if self.at == At::Key => self.give(&Value::from(word).to_string(), At::Colon, out),
             json if serde_json::from_str::<Value>(json).is_ok() => self.give(json, At::AfterValue, out),

@@ -22,6 +22,8 @@ pub(super) struct Types {
     object: bool,
     /// A string is written in JSON, as one is that has a keyword which only a JSON grammar enforces.
     restricted: bool,
+    /// A grammar writes an optional string of this schema in JSON, since it may not be just any text.
+    bounded: bool,
 }
 
 /// From a value to one inside it.
@@ -43,7 +45,9 @@ pub(super) enum Form<'a> {
 impl Types {
     /// Of the argument `key` of a tool with these parameters. One that is not declared may have any type.
     pub fn of(parameters: &Value, key: &str) -> Self {
-        Self::at(parameters, &[Step::Key(key.to_owned())])
+        let types = Self::at(parameters, &[Step::Key(key.to_owned())]);
+        let is_optional = types.null && !types.other();
+        Self { bounded: is_optional && !takes_any_string(&types, resolve(parameters, &parameters["properties"][key])), ..types }
     }
 
     /// Of a value within the arguments. Where the schema is silent or too involved, it may have any type.
@@ -130,6 +134,13 @@ impl Types {
             parsed => self.read_loosely(json).or(parsed.ok().map(|_| json.to_owned())),
         };
         read.unwrap_or_else(|| Value::from(text).to_string())
+    }
+
+    /// As [`Self::read`], for a format that writes strings without quotes: the quotes around an optional string are its own.
+    pub fn read_unquoted(&self, text: &str) -> String {
+        let read = self.read(text);
+        let is_optional_text = self.string && !(self.other() || self.restricted || self.bounded);
+        if is_optional_text && read.starts_with('"') { Value::from(text).to_string() } else { read }
     }
 
     /// Other spellings of a value, for a schema that takes no string. An array or object may have the slips that [`repaired`] knows.

@@ -4,9 +4,11 @@
 //! `tool-parser` are maintained crates for this job. They are not used because each brings a Python parser and its own OpenAI types,
 //! and because the grammars of forced calls must be made from the same description of a syntax as its parser (`format.rs`).
 
-use super::calls::{Calls, Expected};
+use super::calls::{Calls, Expected, Quoting};
 use super::format::Thinking;
 use super::harmony::Harmony;
+use super::markdown::Markdown;
+use super::quoted::{QuoteProbe, Verdict};
 use super::scan::{Cursor, Trimmer, before};
 use std::sync::Arc;
 
@@ -51,8 +53,10 @@ pub struct Parser {
     /// Text that is not decided yet.
     pending: String,
     stage: Stage,
-    calls: Calls,
+    pub(super) calls: Calls,
     thinking: Thinking,
+    /// Reads ahead while the pending text begins with a call that may be quoted.
+    probe: Option<Box<QuoteProbe>>,
 }
 
 #[derive(Clone, Debug)]
@@ -70,11 +74,21 @@ struct Reasoning {
     trimmer: Trimmer,
     /// The text from a call's header on. It was a draft if the reasoning is closed after it, and the answer if the model stops first.
     held: Option<String>,
+    /// The code that is open before the held text.
+    markdown: Markdown,
+    /// Where the held text has a closing marker inside a call. It is part of an argument if that call is finished after it.
+    doubtful_close: Option<usize>,
 }
 
 impl Stage {
     fn reasoning(close: &'static str) -> Self {
-        Self::Reasoning(Reasoning { close, trimmer: Trimmer::default(), held: None })
+        Self::Reasoning(Reasoning {
+            close,
+            trimmer: Trimmer::default(),
+            held: None,
+            markdown: Markdown::default(),
+            doubtful_close: None,
+        })
     }
 }
 
@@ -91,7 +105,7 @@ impl Parser {
             Thinking::Open { close } => Stage::reasoning(close),
             Thinking::Harmony { in_message } => Stage::Harmony(Harmony::new(in_message)),
         };
-        Self { pending: String::new(), stage, calls, thinking }
+        Self { pending: String::new(), stage, calls, thinking, probe: None }
     }
 
     /// Takes the next text and gives what is now certain.
@@ -108,14 +122,26 @@ impl Parser {
     pub(crate) fn end(&mut self, ending: Ending) -> Vec<Delta> {
         self.calls.is_cut_off = ending == Ending::CutOff;
         let mut out = self.run(true);
+        if let Stage::Reasoning(reasoning) = &mut self.stage
+            && let Some(answer) = reasoning.close_abandoned_draft(&self.calls, &mut out)
+        {
+            self.pending = answer;
+            self.stage = Stage::AfterReasoning;
+            out.extend(self.run(true));
+        }
         match &mut self.stage {
             Stage::Harmony(harmony) => harmony.finish(ending, &mut self.calls, &mut out),
-            Stage::Reasoning(Reasoning { held: Some(held), trimmer, .. }) => {
+            Stage::Reasoning(Reasoning { held: Some(held), trimmer, markdown, .. }) => {
                 let mut answer = Self::new(self.calls.clone(), Thinking::Off);
+                answer.calls.markdown = markdown.clone();
                 let mut deltas = answer.push(held);
                 deltas.extend(answer.finish());
                 if ending == Ending::ByModel && deltas.iter().any(|delta| matches!(delta, Delta::ToolCall { .. })) {
                     self.calls = answer.calls;
+                    let mut deltas = deltas.into_iter().peekable();
+                    while let Some(Delta::Content(text)) = deltas.next_if(|delta| matches!(delta, Delta::Content(_))) {
+                        emit(&mut out, Delta::Reasoning(trimmer.pass(&text, true)));
+                    }
                     out.extend(deltas);
                 } else {
                     emit(&mut out, Delta::Reasoning(trimmer.pass(held, true)));
@@ -127,7 +153,8 @@ impl Parser {
         out
     }
 
-    /// Whether a call was given out whose arguments are not valid JSON. Such an answer must not be reported as complete.
+    /// Whether a call was given out whose arguments are not valid JSON, or markup was left undecided. Such an answer must not be
+    /// reported as complete.
     pub fn has_broken_call(&self) -> bool {
         self.calls.broken
     }
@@ -167,8 +194,10 @@ impl Parser {
     }
 
     /// Takes some bytes of a text that is not empty, or changes the state; `None` if more text is needed.
-    fn step(&mut self, text: &str, ended: bool, out: &mut Vec<Delta>) -> Option<usize> {
+    pub(super) fn step(&mut self, text: &str, ended: bool, out: &mut Vec<Delta>) -> Option<usize> {
         match &mut self.stage {
+            _ if self.calls.quoting == Quoting::Suspected => self.decide_quote(text, ended, out),
+            _ if self.calls.quoting == Quoting::Undecided => Some(self.quote(text, out)),
             Stage::Answer => self.calls.step(text, ended, out),
             Stage::Harmony(harmony) => harmony.step(text, ended, &mut self.calls, out),
             Stage::BeforeReasoning { open, close } => {
@@ -193,11 +222,56 @@ impl Parser {
             }
         }
     }
+
+    /// As [`Self::step`], where the text begins with a call in open code.
+    fn decide_quote(&mut self, text: &str, ended: bool, out: &mut Vec<Delta>) -> Option<usize> {
+        let mut probe = self.probe.take().unwrap_or_else(|| Box::new(QuoteProbe::new(self.clone())));
+        let verdict =
+            if self.calls.rereads.is_spent() { Some(Verdict::Undecided) } else { probe.verdict(text, self.calls.ending(ended)) };
+        let Some(verdict) = verdict else {
+            self.probe = Some(probe);
+            return None;
+        };
+        self.calls.rereads = probe.rereads;
+        self.calls.quoting = Quoting::Possible;
+        match verdict {
+            Verdict::Quoted(bytes, markdown) => {
+                self.calls.markdown = markdown;
+                self.calls.markdown.has_prose = true;
+                return Some(self.quote(&text[..bytes], out));
+            }
+            Verdict::Unclosed => self.calls.markdown.leave_code(),
+            Verdict::WholeAnswer => self.calls.quoting = Quoting::Impossible,
+            Verdict::Undecided => {
+                self.calls.quoting = Quoting::Undecided;
+                self.calls.broken = true;
+            }
+        }
+        Some(0)
+    }
+
+    /// Gives `text` without reading its markup, and returns its bytes.
+    fn quote(&mut self, text: &str, out: &mut Vec<Delta>) -> usize {
+        match &mut self.stage {
+            Stage::Harmony(harmony) => harmony.say(text, out),
+            _ => self.calls.quote(text, out),
+        }
+        text.len()
+    }
 }
 
 impl Reasoning {
     /// As `Parser::step`, and whether the reasoning is closed.
     fn step(&mut self, text: &str, ended: bool, calls: &Calls, out: &mut Vec<Delta>) -> Option<(usize, bool)> {
+        if let Some(held) = &mut self.held {
+            if self.doubtful_close.is_none() && text.starts_with(self.close) && text_around_calls(held, calls).is_none() {
+                self.doubtful_close = Some(held.len());
+            }
+            if self.doubtful_close.is_some() {
+                held.push_str(text);
+                return Some((text.len(), false));
+            }
+        }
         if text.starts_with(self.close) {
             emit(out, Delta::Reasoning(self.trimmer.pass(&self.held.take().unwrap_or_default(), true)));
             return Some((self.close.len(), true));
@@ -212,10 +286,32 @@ impl Reasoning {
         }
         match &mut self.held {
             Some(held) => held.push_str(plain),
-            None => emit(out, Delta::Reasoning(self.trimmer.pass(plain, true))),
+            None => {
+                self.markdown.push_str(plain);
+                emit(out, Delta::Reasoning(self.trimmer.pass(plain, true)));
+            }
         }
         Some((plain.len(), false))
     }
+
+    /// At the end of the text: closes the reasoning at the doubtful marker unless that is in an argument, and gives the answer after it.
+    fn close_abandoned_draft(&mut self, calls: &Calls, out: &mut Vec<Delta>) -> Option<String> {
+        let at = self.doubtful_close?;
+        let held = self.held.take_if(|held| text_around_calls(held, calls).is_none_or(|text| text.contains(self.close)))?;
+        emit(out, Delta::Reasoning(self.trimmer.pass(&held[..at], true)));
+        Some(held[at + self.close.len()..].to_owned())
+    }
+}
+
+/// What `text` has beside its calls. `None` unless all of them are valid and finished.
+fn text_around_calls(text: &str, calls: &Calls) -> Option<String> {
+    let mut parser = Parser::new(calls.clone(), Thinking::Off);
+    parser.calls.begin_probing();
+    parser.calls.expected = Expected::TextAndCalls;
+    parser.calls.markdown.has_prose = true;
+    let deltas = [parser.push(text), parser.end(Ending::CutOff)].concat();
+    let content = deltas.into_iter().filter_map(|delta| if let Delta::Content(text) = delta { Some(text) } else { None });
+    (!parser.has_broken_call()).then(|| content.collect())
 }
 
 #[cfg(test)]

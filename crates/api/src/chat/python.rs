@@ -14,6 +14,8 @@ pub(super) struct PythonCall {
     open: Vec<Bracket>,
     /// JSON that is not given out yet, because a bracket before it is [`Kind::Undecided`].
     json: String,
+    /// A quote that was not escaped has been taken for part of its string.
+    pub has_bare_quote: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -234,7 +236,10 @@ impl PythonCall {
                 self.at = At::AfterString;
                 return Some(quote.marks.len());
             }
-            _ => (&text[..1], 1),
+            _ => {
+                self.has_bare_quote |= quote.marks.len() == 1;
+                (&text[..1], 1)
+            }
         };
         self.json.push_str(&string_contents(meant));
         Some(taken)

@@ -3,6 +3,25 @@
 /// Furthest that a parser looks ahead. What is not decided within it is no marker, which keeps parsing linear.
 pub(super) const LOOKAHEAD_BYTES_MAX: usize = 1024;
 
+/// Most text that waits for later text to show whether its markup is meant. Beyond it, the answer is reported as cut off.
+pub(super) const HELD_BYTES_MAX: usize = 4 << 20;
+/// Once an answer has had so much work repeated, doubtful markup cuts it off. This keeps parsing linear.
+const REREAD_STEPS_MAX: usize = 1 << 20;
+
+/// Counts the work on text that was read ahead and must be read again. A step is at most one attempt to match markup.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Rereads(usize);
+
+impl Rereads {
+    pub fn add(&mut self, steps: usize) {
+        self.0 += steps;
+    }
+
+    pub fn is_spent(self) -> bool {
+        self.0 > REREAD_STEPS_MAX
+    }
+}
+
 /// Why something did not match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Miss {
@@ -59,6 +78,11 @@ impl<'a> Cursor<'a> {
             Ok(())
         };
         Ok(self.attempt(read)?.is_some())
+    }
+
+    /// Takes the [tags](Self::accept_tag) in order.
+    pub fn expect_tags(&mut self, tags: &[&str]) -> Result<(), Miss> {
+        tags.iter().try_for_each(|tag| self.accept_tag(tag)?.then_some(()).ok_or(Miss::No))
     }
 
     /// Whether any of the [tags](Self::accept_tag) comes next.

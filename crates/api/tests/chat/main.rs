@@ -11,6 +11,7 @@ mod embeddings;
 mod families;
 mod fitting;
 mod limits;
+mod meant;
 mod openai_fields;
 mod prefixes;
 mod prompts;

@@ -323,7 +323,8 @@ fn a_forced_call_can_end_although_a_parameter_is_not_closed() {
         for body in bodies {
             let answer = accepted(model, &plan, &format!("<tool_call>\n<function=read>\n{body}\n</function>\n</tool_call>"));
             let arguments = answer.map(|answer| serde_json::from_str::<Value>(&answer.calls[0].1).unwrap());
-            assert_eq!(arguments, (!strict).then(|| json!({"path": "a", "count": 5})), "{body}");
+            // An opening tag sets a strict call free too, and the parser checks it.
+            assert_eq!(arguments, (!strict || body == bodies[0]).then(|| json!({"path": "a", "count": 5})), "{body}");
         }
     }
 }

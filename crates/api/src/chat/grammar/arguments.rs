@@ -8,6 +8,7 @@ use super::super::format::{Tags, keyword};
 use super::super::parameters::{self, Form};
 use super::super::schema;
 use super::super::tools::Tool;
+use super::free::Continuations;
 use super::{Builder, TEXT, without};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -23,6 +24,7 @@ const COMMA: &str = "/, ?/";
 const COLON: &str = "/: ?/";
 
 /// What arguments in any order may add to a grammar in a JSON format. Later objects fall back to `%json`, which is more compact.
+#[derive(Clone)]
 pub(super) struct Budget {
     properties: usize,
     expanded_bytes: usize,
@@ -39,6 +41,8 @@ pub(super) struct Member {
     pub required: bool,
     /// Another way to write it, which ends the arguments.
     pub last: Option<String>,
+    /// It may be an unescaped string whose closing delimiter turns out to be part of it.
+    pub may_continue: bool,
 }
 
 /// Where each argument has a grammar of its own, every `$ref` may copy its tool's schema. The bytes that this may come to.
@@ -58,11 +62,19 @@ impl Builder<'_> {
             } else {
                 vec![parameters::form(&tool.parameters, key)]
             };
+            let text_max = forms.iter().find_map(|form| if let Form::Text(_, max) = form { Some(*max) } else { None });
+            let may_continue = text_max.is_some_and(|max| self.may_continue(max));
             let values: Vec<String> = forms.into_iter().map(|form| self.tagged_value(tool, key, tags, form)).collect();
-            let rule = format!("{opening} ({}) {}", values.join(" | "), self.pieces(&[tags.end]));
-            let last =
-                self.unclosed_value(tool, key, tags).map(|value| format!("{opening} {} {value}", self.after_key(tags, true)));
-            Member { rule, required: required.contains(key), last }
+            let value = format!("({}) {}", values.join(" | "), self.pieces(&[tags.end]));
+            let rule = format!("{opening} {}", self.shared_rule(&value));
+            let open_ended = [self.unclosed_value(tool, key, tags), text_max.and_then(|max| self.string_with_markup(tool, max))];
+            let before = self.after_key(tags, true);
+            let mut last: Vec<String> = open_ended.iter().flatten().map(|value| format!("{before} {value}")).collect();
+            if may_continue && !tags.end.is_empty() {
+                last.push(format!("{} {}", values[0], self.instead_of(&[tags.end])));
+            }
+            let last = (!last.is_empty()).then(|| format!("{opening} {}", self.shared_rule(&last.join(" | "))));
+            Member { rule, required: required.contains(key), last, may_continue }
         };
         let members: Vec<Member> = keys(&tool.parameters).map(member).collect();
         // DeepSeek's calls without arguments have an empty line.
@@ -78,7 +90,12 @@ impl Builder<'_> {
         let required = required(&tool.parameters);
         let member = |key: &str| {
             let value = self.json_value(tool, tool.parameters["properties"].get(key).unwrap_or(&Value::Bool(true)), 1);
-            Member { rule: format!("{} \"=\" {value}", literal(&keyword(key))), required: required.contains(key), last: None }
+            Member {
+                rule: format!("{} \"=\" {value}", literal(&keyword(key))),
+                required: required.contains(key),
+                last: None,
+                may_continue: false,
+            }
         };
         let members: Vec<Member> = keys(&tool.parameters).map(member).collect();
         if (1..=ANY_ORDER_MAX).contains(&members.len()) {
@@ -122,7 +139,7 @@ impl Builder<'_> {
             }
         };
         let value = self.through_token(&format!("({text}) {}", literal(tags.padding)), tags.value_close);
-        format!("{before} {}", value.unwrap_or_else(|| self.terminal(&format!("({text}) {close}"))))
+        format!("{before} {}", value.unwrap_or_else(|| self.shared_terminal(&format!("({text}) {close}"))))
     }
 
     pub(super) fn json_arguments(&mut self, tool: &Tool) -> String {
@@ -173,6 +190,7 @@ impl Builder<'_> {
             rule: format!("{quoted} {COLON} {}", self.json_value(tool, schema, depth + 1)),
             required: required.contains(key.as_str()),
             last: None,
+            may_continue: false,
         };
         let members = properties.iter().zip(&keys).map(member).collect();
         let other = schema.get("additionalProperties").filter(|other| **other != false).map(|other| {
@@ -189,10 +207,12 @@ impl Builder<'_> {
         let required = members.iter().filter(|member| member.required).count();
         let rules: Vec<String> = members.iter().map(|member| self.rule(&member.rule)).collect();
         let rest = format!("rest_{}", self.rules.len());
+        let after_string = format!("text_{}", self.rules.len());
+        let after = |bit: usize| if members[bit].may_continue { &after_string } else { &rest };
         let each = rules.iter().enumerate();
-        let mut first: Vec<String> = each.clone().map(|(bit, rule)| format!("{rule} {rest}::{:#x}", 1u64 << bit)).collect();
+        let mut first: Vec<String> = each.clone().map(|(bit, rule)| format!("{rule} {}::{:#x}", after(bit), 1u64 << bit)).collect();
         let mut next: Vec<String> =
-            each.map(|(bit, rule)| format!("{separator} {rule} {rest}::set_bit({bit}) %if bit_clear({bit})")).collect();
+            each.map(|(bit, rule)| format!("{separator} {rule} {}::set_bit({bit}) %if bit_clear({bit})", after(bit))).collect();
         first.extend(other.iter().map(|other| format!("{other} {rest}::0x0")));
         next.extend(other.iter().map(|other| format!("{separator} {other} {rest}::_")));
         for (bit, last) in members.iter().enumerate().filter_map(|(bit, member)| Some((bit, member.last.as_ref()?))) {
@@ -200,8 +220,14 @@ impl Builder<'_> {
             next.push(format!("{separator} {last} %if bit_clear({bit})"));
         }
         first.extend((required == 0).then(|| end.to_owned()));
-        next.push(if required == 0 { end.into() } else { format!("{end} %if is_ones([0:{required}])") });
+        let if_complete = if required == 0 { String::new() } else { format!(" %if is_ones([0:{required}])") };
+        next.push(format!("{end}{if_complete}"));
         self.rules.push(format!("{rest}::_ : {}", next.join(" | ")));
+        if members.iter().any(|member| member.may_continue) {
+            let Continuations { always, when_complete, when_full } = self.continuations();
+            let full = if other.is_none() { format!(" | {when_full} %if is_ones([0:{}])", members.len()) } else { String::new() };
+            self.rules.push(format!("{after_string}::_ : {rest}::_ | {always} | {when_complete}{if_complete}{full}"));
+        }
         format!("({})", first.join(" | "))
     }
 }

@@ -5,7 +5,7 @@
 
 use super::super::constraint::{self, literal};
 use super::super::gemma::{self, QUOTE};
-use super::super::parameters::{resolve, values};
+use super::super::parameters::{Form, marked_forms, resolve, values};
 use super::super::schema;
 use super::super::tools::Tool;
 use super::arguments::{ANY_ORDER_MAX, Member, keys, required};
@@ -49,12 +49,13 @@ struct Rules<'b, 'a, 't> {
 }
 
 impl Builder<'_> {
+    /// The arguments and the marker that ends the call.
     pub(super) fn gemma_arguments(&mut self, tool: &Tool) -> String {
         let mut rules = Rules { builder: self, tool, references: HashMap::new(), pending: Vec::new() };
         let root = resolve(&tool.parameters, &tool.parameters);
         rules.ignore_unsupported(root);
         rules.ignore(root, COMBINERS.into_iter().chain(["enum", "const"]));
-        let arguments = rules.object(root);
+        let arguments = rules.object(root, true);
         while let Some((name, target)) = rules.pending.pop() {
             let body = rules.value(target);
             rules.builder.rules.push(format!("{name}: {body}"));
@@ -122,7 +123,7 @@ impl<'t> Rules<'_, '_, 't> {
         let each = [
             allows("string").then(|| self.string(schema)),
             allows("array").then(|| self.array(schema)),
-            allows("object").then(|| self.object(schema)),
+            allows("object").then(|| self.object(schema, false)),
             (!scalars.is_empty()).then(|| self.scalar(schema, &scalars)),
         ];
         each.into_iter().flatten().collect()
@@ -166,7 +167,9 @@ impl<'t> Rules<'_, '_, 't> {
         format!("\"[\" ({item} {more}){} \"]\"", if min == 0 { "?" } else { "" })
     }
 
-    fn object(&mut self, schema: &'t Value) -> String {
+    /// The object that `is_root` holds the arguments, and its end is that of the call.
+    fn object(&mut self, schema: &'t Value, is_root: bool) -> String {
+        let end = self.builder.pieces(if is_root { &["}", gemma::CALL_END] } else { &["}"] });
         let required = required(schema);
         let names: Vec<&str> = keys(schema).filter(|name| schema["properties"][name] != false).collect();
         self.builder.properties_squared += names.len().pow(2);
@@ -176,21 +179,30 @@ impl<'t> Rules<'_, '_, 't> {
         }
         let member = |name: &&str| {
             let value = self.value(schema["properties"].get(name).unwrap_or(&schema["additionalProperties"]));
-            let rule = format!("{} {value}", self.builder.pieces(&[&gemma::key(name)]));
-            Member { rule, required: required.contains(name), last: None }
+            let key = self.builder.pieces(&[&gemma::key(name)]);
+            let forms = if is_root { marked_forms(&self.tool.parameters, name) } else { Vec::new() };
+            let text_max =
+                if let Some(Form::Text(_, max)) = forms.first() { Some(max.filter(|max| *max <= COUNT_MAX)) } else { None };
+            let markup = text_max.and_then(|max| self.builder.string_with_markup(self.tool, max));
+            Member {
+                rule: format!("{key} {value}"),
+                required: required.contains(name),
+                last: markup.map(|markup| format!("{key} {} {markup}", self.builder.special(QUOTE).unwrap_or_default())),
+                may_continue: text_max.is_some_and(|max| self.builder.may_continue(max)),
+            }
         };
         let members: Vec<Member> = names.iter().map(member).collect();
         if members.len() > ANY_ORDER_MAX {
             // The parser drops the last comma.
             let each = members.iter().map(|member| format!("({} \",\"){} ", member.rule, if member.required { "" } else { "?" }));
-            return format!("\"{{\" {}\"}}\"", each.collect::<String>());
+            return format!("\"{{\" {}{end}", each.collect::<String>());
         }
         // As in `schema::expression`, an object that names its properties and is silent about others gets no others.
         let other = schema.get("additionalProperties").or(names.is_empty().then_some(&Value::Null));
         match other.filter(|other| **other != false).map(|other| self.other_member(other, &names)) {
-            None if members.is_empty() => r#""{" "}""#.into(),
-            Some(other) if members.is_empty() => format!("\"{{\" ({other} (\",\" {other})*)? \"}}\""),
-            other => format!("\"{{\" {}", self.builder.any_order(members, other, ("\",\"", "\"}\""))),
+            None if members.is_empty() => format!("\"{{\" {end}"),
+            Some(other) if members.is_empty() => format!("\"{{\" ({other} (\",\" {other})*)? {end}"),
+            other => format!("\"{{\" {}", self.builder.any_order(members, other, ("\",\"", &end))),
         }
     }
 

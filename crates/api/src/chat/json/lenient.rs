@@ -1,8 +1,8 @@
-//! Gemma 4's strings that lack one or both of their delimiters, and its values without any.
+//! Gemma 4's strings that lack their opening delimiter, and its values without any.
 
-use super::super::gemma::{CALL_END, QUOTE};
-use super::super::scan::{Cursor, Miss, before};
-use super::{At, JsonObject, json_literal, string_contents};
+use super::super::gemma::QUOTE;
+use super::super::scan::{Cursor, Miss};
+use super::{At, JsonObject, json_literal};
 use serde_json::Value;
 
 /// A value that began without a delimiter.
@@ -14,25 +14,6 @@ pub(super) struct Bare {
 }
 
 impl JsonObject {
-    pub(super) fn verbatim(&mut self, text: &str, ended: bool, is_key: bool, out: &mut String) -> Option<usize> {
-        let closers =
-            self.open.iter().enumerate().rev().map(|(depth, close)| if depth == 0 && self.keywords { ')' } else { *close });
-        let closed = closers.chain(CALL_END.chars()).collect::<String>();
-        let (mut plain, marker) = before(text, &[QUOTE, &closed, CALL_END], ended);
-        if plain.is_empty() {
-            // The end of the call ends a string only if it is the end of the answer too, since a string may quote calls.
-            let marker = marker?;
-            let mut cursor = Cursor::new(text, ended);
-            if marker == QUOTE || cursor.accept_here(marker).ok()? && cursor.is_blank().ok()? {
-                self.give("\"", if is_key { At::Colon } else { At::AfterValue }, out);
-                return Some(if marker == QUOTE { QUOTE.len() } else { 0 });
-            }
-            plain = &text[..1];
-        }
-        out.push_str(&string_contents(plain));
-        Some(plain.len())
-    }
-
     pub(super) fn bare(&mut self, text: &str, ended: bool, markers: &[&str], out: &mut String) -> Result<usize, Miss> {
         let (cursor, first) = (Cursor::new(text, ended), text.chars().next().ok_or(Miss::More)?);
         if cursor.starts_with(QUOTE)? {
