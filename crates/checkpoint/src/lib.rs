@@ -54,6 +54,7 @@ mod stream;
 mod strftime;
 mod template;
 mod template_deepseek;
+mod template_effort;
 mod template_file;
 mod template_fit;
 mod template_kimi;

@@ -1,20 +1,25 @@
 //! Chat templates: OpenAI messages in, one prompt out, as transformers' `apply_chat_template` renders it.
 //!
 //! A template is a program that came with the model, so it runs with a budget of steps and of output. It sees the request, the special
-//! tokens and the date; no files, no environment. Memory between steps has no budget (the engine offers none): a template written to
-//! double a string for ever ends the process, so a template is trusted as far as that. Settings: transformers `chat_template_utils.py`.
+//! tokens and the date; no files, no environment. The text and lists that it builds count as steps too.
+//! Settings: transformers `chat_template_utils.py`.
 
+use crate::template_effort::Efforts;
 use crate::template_fit::{Fit, Misfit, last_text};
 use crate::template_python::{self, value_of};
 use crate::{TextError, call_arguments, normalize_with_parts, python_json, strftime, template_file, template_kimi};
+use minijinja::syntax::SyntaxConfig;
 use minijinja::{Environment, Error, ErrorKind, Value};
 use serde_json::{Map, Value as Json, json};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::OnceLock;
 
-/// Steps that one rendering may take; a message takes some 30.
+/// Steps that rendering a short chat may take; a message takes some 30.
 pub const CHAT_FUEL: u64 = 4_000_000;
+/// Some templates, such as Gemma 4's, scan the chat for each message. A long chat gets so many steps a message, up to a limit.
+const MESSAGE_FUEL: u64 = 32_000;
+const LONG_CHAT_FUEL_MAX: u64 = 8 * CHAT_FUEL;
 /// Longest rendered prompt, in bytes.
 pub const CHAT_TEXT_BYTES_MAX: usize = crate::TEXT_BYTES_MAX;
 const NAME: &str = "chat_template";
@@ -60,6 +65,16 @@ pub struct TemplateTraits {
     pub renders_text: bool,
     calls: CallShape,
     fit: Fit,
+    efforts: Efforts,
+}
+
+impl TemplateTraits {
+    /// The template's reasoning effort that is nearest to `asked`. `None` if the template has no fixed levels, or if `asked` is
+    /// not a standard level.
+    #[doc(hidden)]
+    pub fn nearest_effort(&self, asked: &str) -> Option<&'static str> {
+        self.efforts.nearest(asked)
+    }
 }
 
 /// How a template wants an assistant's message with tool calls. The default is what vLLM gives.
@@ -109,9 +124,7 @@ impl ChatTemplate {
     /// Compiles `source`, or says why it cannot be.
     fn compile(source: &str, tokens: SpecialTokens) -> Result<Self, String> {
         let mut environment = Environment::new();
-        environment.set_trim_blocks(true);
-        environment.set_lstrip_blocks(true);
-        environment.set_fuel(Some(CHAT_FUEL));
+        environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build().map_err(|e| describe(&e))?);
         environment.set_auto_escape_callback(|_| minijinja::AutoEscape::None);
         template_python::install(&mut environment);
         environment.add_function("strftime_now", |format: &str| strftime::now(format));
@@ -185,7 +198,12 @@ impl ChatTemplate {
         let (calls, renders_calls) = working.min_by_key(|&(_, shown)| !shown).unwrap_or_default();
         let source = self.source.clone();
         let renders_tools = plain(&with_tools) != plain(&ChatOptions::default());
-        TemplateTraits { source, renders_tools, renders_calls, renders_text: !fit.drops_the_question(&render), calls, fit }
+        let efforts = Efforts::probe(|effort| {
+            let kwargs = json!({"reasoning_effort": effort, "enable_thinking": true});
+            let with_effort = |options| plain(&ChatOptions { kwargs: kwargs.as_object(), ..options });
+            with_effort(ChatOptions::default()).or_else(|| with_effort(with_tools))
+        });
+        TemplateTraits { source, renders_tools, renders_calls, renders_text: !fit.drops_the_question(&render), calls, fit, efforts }
     }
 
     fn tool_variables(&self, tools: &[Json]) -> Vec<(&'static str, Value)> {
@@ -202,6 +220,10 @@ impl ChatTemplate {
 
     fn run(&self, mut messages: Vec<Json>, shape: CallShape, options: &ChatOptions<'_>) -> Result<String, TextError> {
         messages.iter_mut().for_each(|message| shape.apply(message));
+        let fuel = (messages.len() as u64 * MESSAGE_FUEL).clamp(CHAT_FUEL, LONG_CHAT_FUEL_MAX);
+        // A copy shares the compiled template and the filters.
+        let mut environment = self.environment.clone();
+        environment.set_fuel(Some(fuel));
         let none = Value::from(());
         let mut values = BTreeMap::from([("tools", none.clone()), ("documents", none)]);
         values.extend(self.tokens.iter().map(|(name, token)| (name.as_str(), Value::from(token))));
@@ -211,9 +233,9 @@ impl ChatTemplate {
         values.insert("messages", value_of(&messages.into()));
         values.insert("add_generation_prompt", options.add_generation_prompt.into());
         let failed = |e: &Error| TextError::Template { reason: describe(e) };
-        let template = self.environment.get_template(NAME).map_err(|e| failed(&e))?;
+        let template = environment.get_template(NAME).map_err(|e| failed(&e))?;
         let mut out = Bounded(Vec::new());
-        template.render_captured_to(Value::from_iter(values), &mut out).map_err(|e| failed(&e))?;
+        template.render_captured_to(Value::from_pairs(values), &mut out).map_err(|e| failed(&e))?;
         String::from_utf8(out.0).map_err(|e| TextError::Template { reason: e.to_string() })
     }
 }
@@ -264,7 +286,7 @@ fn without_generation_tags(source: &str) -> String {
 /// The message with its line; a message of `raise_exception` comes through whole.
 fn describe(error: &Error) -> String {
     let what = match (error.kind(), error.detail()) {
-        (ErrorKind::OutOfFuel, _) => format!("takes more than {CHAT_FUEL} steps"),
+        (ErrorKind::OutOfFuel, _) => "takes too many steps".into(),
         (kind, Some(detail)) => format!("{kind}: {detail}"),
         (kind, None) => kind.to_string(),
     };
@@ -380,6 +402,8 @@ mod tests {
             ),
             ("{{ '{\n' | indent(4, first=true) }}|{{ 'a\n\nb\n' | indent(2) }}|", "    {\n|a\n\n  b\n|"),
             ("{{ 'a\n\nb' | indent('>', blank=true) }}|{{ '' | indent(1, true) }}|{{ 'a\nb' | indent }}", "a\n>\n>b| |a\n    b"),
+            ("{{ [][::-1] }} {{ messages[1:][::-1] }} '{{ ''[::-1] }}'{% for m in [][::-2] %}x{% endfor %}", "[] [] ''"),
+            ("{{ [1, 2, 3][:0:-1] }} {{ [1, 2, 3][0:2:-1] }} {{ [1, 2, 3][-9::-1] }} {{ 'abc'[9:-9:-2] }}", "[3, 2] [] [] ca"),
             ("a\r\n{% if true %}\r\nb{% endif %}\r\n", "a\nb"),
         ] {
             assert_eq!(render(&format!("{{% set x = messages[0].x %}}{source}"), &messages).unwrap(), want, "{source}");
@@ -411,6 +435,14 @@ mod tests {
 
     mod slow {
         use super::*;
+
+        #[test]
+        fn a_template_may_scan_a_long_session_for_each_message() {
+            let source =
+                "{% for m in messages %}{% for n in messages if n.role == 'tool' %}{% endfor %}{{ m.content }}{% endfor %}";
+            let session = json!(vec![json!({"role": "user", "content": "a"}); 1000]);
+            assert_eq!(render(source, &session).unwrap().len(), 1000);
+        }
 
         #[test]
         fn failures_are_typed() {

@@ -1,7 +1,7 @@
 //! Where minijinja differs from Python's Jinja in ways that chat templates meet: how values print, `tojson`, type tests, methods.
 
 use crate::control_tokens::BREAK;
-use minijinja::value::{Enumerator, Kwargs, Object, ObjectRepr, Rest, ValueKind, from_args};
+use minijinja::value::{Enumerator, Kwargs, Object, ObjectRepr, Rest, Serde, ValueKind, ValueOrKwargs, from_args};
 use minijinja::{Environment, Error, ErrorKind, State, Value};
 use serde_json::Value as Json;
 use std::fmt::{self, Write};
@@ -20,11 +20,6 @@ pub(crate) fn install(environment: &mut Environment<'_>) {
     environment.add_filter("tojson", to_json);
     environment.add_filter("string", text_of);
     environment.add_filter("indent", indent);
-    environment.add_filter("length", length);
-    environment.add_filter("count", length);
-    environment.add_filter("items", |value: &Value| {
-        if value.is_undefined() { Ok(Value::from(Vec::<Value>::new())) } else { minijinja::filters::items(value) }
-    });
     environment.add_test("iterable", |value: &Value| is_container(value) || value.is_undefined());
     environment.add_test("sequence", |value: &Value| is_container(value) || value.is_undefined());
     environment
@@ -36,12 +31,12 @@ pub(crate) fn install(environment: &mut Environment<'_>) {
 pub(crate) fn value_of(json: &Json) -> Value {
     let inner: Value = match json {
         Json::Array(items) => items.iter().map(value_of).collect(),
-        Json::Object(fields) => fields.iter().map(|(key, value)| (key.as_str(), value_of(value))).collect(),
+        Json::Object(fields) => Value::from_pairs(fields.iter().map(|(key, value)| (key.as_str(), value_of(value)))),
         Json::Number(number) if number.is_f64() => {
             let number = number.as_f64().unwrap_or_default();
             return if float_text(number).contains('e') { Value::from_object(Exponent(number)) } else { number.into() };
         }
-        scalar => return Value::from_serialize(scalar),
+        scalar => return Serde(scalar).into(),
     };
     Value::from_object(Container(inner))
 }
@@ -63,7 +58,7 @@ impl Object for Container {
         self.0.as_object().map_or(Enumerator::Empty, |object| object.enumerate())
     }
 
-    fn call_method(self: &Arc<Self>, _: &State<'_, '_>, _: &str, _: &[Value]) -> Result<Value, Error> {
+    fn call_method(self: &Arc<Self>, _: &mut State<'_, '_>, _: &str, _: &[Value]) -> Result<Value, Error> {
         Err(ErrorKind::UnknownMethod.into())
     }
 
@@ -92,7 +87,8 @@ fn float(value: &Value) -> Option<f64> {
 }
 
 /// Jinja's `indent(s, width=4, first=False, blank=False)`, which keeps a final line feed.
-fn indent(text: &str, args: Rest<Value>) -> Result<String, Error> {
+fn indent(text: &str, args: Rest<ValueOrKwargs>) -> Result<String, Error> {
+    let args = args.into_values();
     let (positional, named): (&[Value], Kwargs) = from_args(&args)?;
     let argument = |place: usize, name: &str| positional.get(place).cloned().or_else(|| named.get::<Value>(name).ok());
     let flag = |place: usize, name: &str| argument(place, name).is_some_and(|value| value.is_true());
@@ -114,16 +110,12 @@ fn is_container(value: &Value) -> bool {
     matches!(value.kind(), ValueKind::String | ValueKind::Seq | ValueKind::Map | ValueKind::Iterable)
 }
 
-fn length(value: &Value) -> Result<usize, Error> {
-    if value.is_undefined() { Ok(0) } else { minijinja::filters::length(value) }
-}
-
 fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidOperation, message.into())
 }
 
 /// The string methods that minijinja-contrib lacks, then those that it has.
-fn call_method(state: &State<'_, '_>, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
+fn call_method(state: &mut State<'_, '_>, value: &Value, method: &str, args: &[Value]) -> Result<Value, Error> {
     let argument = || from_args::<(&str,)>(args).map(|(text,)| text);
     Ok(match (value.as_str(), method) {
         (Some(text), "removeprefix") => text.strip_prefix(argument()?).unwrap_or(text).into(),
@@ -154,7 +146,8 @@ fn text_of(value: &Value) -> Result<String, Error> {
 }
 
 /// transformers' `tojson(x, ensure_ascii=False, indent=None, separators=None, sort_keys=False)`, which is `json.dumps`.
-fn to_json(value: &Value, args: Rest<Value>) -> Result<String, Error> {
+fn to_json(value: &Value, args: Rest<ValueOrKwargs>) -> Result<String, Error> {
+    let args = args.into_values();
     let (positional, named): (&[Value], Kwargs) = from_args(&args)?;
     let argument = |place: usize, name: &str| {
         let found = positional.get(place).cloned().or_else(|| named.get::<Value>(name).ok());
