@@ -127,7 +127,7 @@ impl Task {
             let id = self.request.state().id();
             tracing::info!(request = %id, "request cancelled: {DOES_NOT_READ}");
             let failure = Output::Failed { kind: FailureKind::SlowClient, detail: DOES_NOT_READ.into() };
-            self.inner.record(|call| call.delivered(Instant::now(), id, &failure));
+            self.inner.record(|call| call.slow_client(Instant::now(), id));
             place.send(failure);
         }
         RequestInput::Cancel(FailureKind::SlowClient, DOES_NOT_READ)

@@ -1,6 +1,6 @@
 //! One running choice: waits for the dispatcher's events and passes them through its transcript. Knows nothing of HTTP.
 
-use millrace_api::transcript::{End, Token, Transcript};
+use millrace_api::transcript::{Counts, End, Token, Transcript};
 use millrace_control::types::{Output, RequestSpec, RequestStats};
 
 use super::error::ApiError;
@@ -71,6 +71,10 @@ impl Choice {
         }
         self.ended = !matches!(piece, Piece::Token(_));
         Some(piece)
+    }
+
+    pub(super) fn counts(&self) -> Counts {
+        self.transcript.counts()
     }
 
     /// Counts it as failed for a reason of its response.

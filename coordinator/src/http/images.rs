@@ -95,12 +95,15 @@ impl Gateway {
         Ok(Images(images))
     }
 
-    /// The body without its images, and those. `None` if it has none, or if its model is one for text, whose adapter refuses them.
+    /// The body without its images, and those. `None` if it has none, or if its model is one for text, whose adapter handles them.
     fn split(&self, api: Api, caller: &Caller, bytes: &[u8]) -> Result<Option<Split>, ApiError> {
         let mut body = self.parse(bytes)?;
         let target = adapters::model(&body)?.map(|name| self.target(caller, name)).transpose()?;
         let served = target.as_ref().map_or(self.models().first(), |target| &target.served);
         let vision = self.checkpoints[served.name()].vision();
+        if vision.is_err() {
+            images::clear_tool_results(api, &mut body);
+        }
         let attachments = if vision == Ok(None) { Vec::new() } else { images::take(api, &mut body, self.images.images_max)? };
         let Some(first) = attachments.first() else {
             return if bytes.len() > BODY_BYTES_MAX { Err(body::too_large(BODY_BYTES_MAX)) } else { Ok(None) };

@@ -16,6 +16,8 @@ use crate::tenant::{Client, TenantId};
 
 /// Tenants that are remembered while nothing of theirs runs; at more, those whose bucket is full again are forgotten.
 const IDLE_TENANTS_MAX: usize = 1024;
+/// Marks the refusal of a tenant that runs as many requests as it may.
+const RUN_ALREADY: &str = " run already; the limit is ";
 
 #[derive(Default)]
 struct Used {
@@ -105,7 +107,7 @@ impl Limiter {
             let tenant = &caller.tenant;
             return Err(match requests > running_max {
                 true => limited(format!("{requests} prompts at a time are over the limit of {tenant}, {running_max}"), None),
-                false => limited(format!("{} requests of {tenant} run already; the limit is {running_max}", used.running), Some(1)),
+                false => limited(format!("{} requests of {tenant}{RUN_ALREADY}{running_max}", used.running), Some(1)),
             });
         }
         used.per_minute = per_minute;
@@ -118,6 +120,11 @@ impl Limiter {
         used.running += requests;
         Ok(Permit { limiter: self.clone(), tenant: caller.id.clone(), requests, unspent, tokens })
     }
+}
+
+/// Whether a retry can succeed once one of the tenant's requests has ended.
+pub(super) fn is_concurrency_limit(error: &ApiError) -> bool {
+    error.message.contains(RUN_ALREADY)
 }
 
 fn out_of_tokens(caller: &Client, tokens: u64, short: Short) -> ApiError {

@@ -2,7 +2,7 @@
 //!
 //! `millrace_api` has what needs no cluster: authentication, each API's adapter, errors. Here `limits` bounds what a tenant runs,
 //! `parsing` shares CPU and memory between tenants, `begin` starts or resumes the choices of a request, `answer` waits for their tokens,
-//! `respond` sends them, `clock` times, `metrics` counts and `scrape` decides who sees the counts. Where a request runs is the
+//! `respond` and `streaming` send them, `clock` times, `metrics` counts and `scrape` decides who sees the counts. Where a request runs is the
 //! dispatcher's decision.
 
 mod answer;
@@ -18,11 +18,13 @@ mod parsing;
 mod pause;
 mod places;
 mod respond;
+mod retry;
 mod scores;
 mod scrape;
 mod session;
 mod standby;
 mod stored;
+mod streaming;
 mod usage;
 
 use std::sync::Arc;
@@ -92,6 +94,7 @@ struct Gateway {
     scorers: scores::Scorers,
     responses: Option<Arc<ResponseStore>>,
     limiter: Arc<Limiter>,
+    backoffs: Arc<parking_lot::Mutex<retry::Backoffs>>,
     parsing: Parsing,
     renderer: Arc<pause::Renderer>,
     overrides: Overrides,
@@ -140,6 +143,7 @@ pub(crate) fn serve(
         checkpoints,
         metrics,
         limiter: Arc::default(),
+        backoffs: Arc::default(),
         parsing: Parsing::new(processors, millrace_memory::Budget::default()),
         renderer: Arc::new(pause::Renderer::new(processors)),
         overrides: port.api.overrides(),
@@ -281,7 +285,10 @@ impl Gateway {
         handler: impl Future<Output = Result<Response, ApiError>>,
     ) -> Response {
         let respond = async {
-            let answered = handler.await;
+            let answered = handler.await.map_err(|error| self.advise_retry(headers, error));
+            if answered.as_ref().is_ok_and(|response| response.status().is_success()) {
+                self.reset_backoff(headers);
+            }
             call.responded(answered.as_ref().err().map(|error| error.code));
             if answered.as_ref().is_err_and(|error| front::is_counted_elsewhere(headers, error)) {
                 call.unlist();
@@ -422,10 +429,14 @@ impl Gateway {
         memory.grow(begin.held_bytes())?;
         let count = Count { meter: self.metrics.of_tenant(&caller.id, served.name(), begin.api), permit, clock, turns, memory };
         let context = Context { client: caller, ttft_max, session: session::id(headers), call, count, keeper };
-        let (reply, choices) = begin.start(&dispatcher, context).await?;
+        let (mut reply, choices) = begin.start(&dispatcher, context).await?;
+        if reply.resumed {
+            let events: Option<u32> = headers.get(front::EVENTS_HEADER).and_then(|count| count.to_str().ok()?.parse().ok());
+            reply.writer.resume(events.unwrap_or(0).into());
+        }
         let (api, id) = (reply.api, reply.api.response_id(reply.head.id));
         // What has run is counted, also where it failed.
-        let answered = reply.send(choices).await.unwrap_or_else(|error| api.error_response(error));
+        let answered = reply.send(choices).await.unwrap_or_else(|error| api.error_response(self.advise_retry(headers, error)));
         let anthropic = (api == Api::Messages).then(|| [("request-id", id.clone())]);
         let mut response = ([(ID_HEADER, id), (FINGERPRINT_HEADER, fingerprint)], anthropic, answered).into_response();
         if let Some(left) = tokens_left {

@@ -23,9 +23,9 @@ use super::front::{ADAPTER_CHANGED, ADAPTER_HEADER, FINGERPRINT_HEADER};
 pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     let caller = gateway.caller(&headers)?;
     let names = gateway.models().iter().flat_map(|served| served.listed_names().map(move |name| (served, name)));
-    let mut data: Vec<Value> = names.map(|(served, name)| gateway.model_json(served, name)).collect();
+    let mut data: Vec<Value> = names.map(|(served, name)| gateway.model_json(&caller, served, name)).collect();
     let adapters = gateway.app.dispatcher.gateway().adapters(&caller.tenant);
-    data.extend(adapters.iter().map(|offered| gateway.adapter_json(&offered.served, &offered.adapter)));
+    data.extend(adapters.iter().map(|offered| gateway.adapter_json(&caller, &offered.served, &offered.adapter)));
     let (first, last) = (data.first().map(|model| model["id"].clone()), data.last().map(|model| model["id"].clone()));
     Ok(Json(json!({"object": "list", "data": data, "has_more": false, "first_id": first, "last_id": last})))
 }
@@ -38,9 +38,9 @@ pub(super) async fn get(
     let caller = gateway.caller(&headers)?;
     let Target { served, adapter, .. } = &gateway.target(&caller, &id)?;
     if let Some(adapter) = adapter {
-        return Ok(Json(gateway.adapter_json(served, adapter)));
+        return Ok(Json(gateway.adapter_json(&caller, served, adapter)));
     }
-    Ok(Json(gateway.model_json(served, served.listed_names().find(|name| *name == id).unwrap_or(served.name()))))
+    Ok(Json(gateway.model_json(&caller, served, served.listed_names().find(|name| *name == id).unwrap_or(served.name()))))
 }
 
 /// The first model's tokenizer.
@@ -141,8 +141,8 @@ impl Gateway {
         Err(ApiError { param: Some("model".into()), ..ApiError::new(StatusCode::SERVICE_UNAVAILABLE, ADAPTER_CHANGED, message) })
     }
 
-    fn adapter_json(&self, served: &Arc<Served>, adapter: &Adapter) -> Value {
-        let mut json = self.model_json(served, &adapter.name);
+    fn adapter_json(&self, caller: &Caller, served: &Arc<Served>, adapter: &Adapter) -> Value {
+        let mut json = self.model_json(caller, served, &adapter.name);
         json["parent"] = served.name().into();
         json
     }
@@ -154,10 +154,13 @@ impl Gateway {
         self.checkpoints[served.name()].config.max_positions.min(dispatcher.tokens_max()).min(pool)
     }
 
-    fn model_json(&self, served: &Arc<Served>, name: &str) -> Value {
+    fn model_json(&self, caller: &Caller, served: &Arc<Served>, name: &str) -> Value {
+        let takes_images = matches!(self.checkpoints[served.name()].vision(), Ok(Some(_)));
+        let modalities: &[&str] = if takes_images { &["text", "image"] } else { &["text"] };
         json!({
             "id": name, "object": "model", "created": 0, "owned_by": "millrace",
-            "max_model_len": self.max_model_len(served),
+            "max_model_len": self.max_model_len(served), "input_modalities": modalities,
+            "max_tokens": Some(caller.limits.answer_tokens_max).filter(|tokens| *tokens > 0),
             // Anthropic's clients read these.
             "type": "model", "display_name": name, "created_at": "1970-01-01T00:00:00Z", "lifecycle": "active",
         })

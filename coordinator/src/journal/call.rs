@@ -286,6 +286,15 @@ impl Call {
         }
     }
 
+    /// The client is still connected but does not read. It has lost output, even if the choice has finished.
+    pub(crate) fn slow_client(&self, now: Instant, id: RequestId) {
+        let record = &mut *self.record.lock();
+        record.error.get_or_insert("slow_client");
+        if let Some(choice) = record.choice(id) {
+            record.end_choice(now, choice, "cancelled");
+        }
+    }
+
     /// A choice has produced a stop string.
     pub(crate) fn stopped(&self, id: RequestId) {
         let record = &mut *self.record.lock();

@@ -74,6 +74,7 @@ fn an_outcome_tells_a_stop_string_from_a_client_that_left_and_from_a_failure() {
     assert_eq!(outcome(&|call, id| call.delivered(Instant::now(), id, &finished)), ("ok", json!("ok")));
     assert_eq!(outcome(&|call, id| call.stopped(id)), ("ok", json!("ok")));
     assert_eq!(outcome(&|_, _| {}), ("cancelled", json!("cancelled")));
+    assert_eq!(outcome(&|call, id| call.slow_client(Instant::now(), id)), ("slow_client", json!("cancelled")));
     assert_eq!(outcome(&|call, id| call.delivered(Instant::now(), id, &failed)), ("no_nodes", json!("no_nodes")));
 }
 

@@ -12,6 +12,7 @@ mod messages;
 mod parts;
 mod responses;
 mod tokenize;
+mod tool_media;
 
 use axum::response::Response;
 use millrace_control::history::Diagnosis;
@@ -123,14 +124,25 @@ impl Api {
         error.response_with(self.error_body(&error))
     }
 
-    /// An [error body](Self::error_body) as the last event of a stream that has had `events` events.
+    /// An [error body](Self::error_body) as an event of a stream that has had `events` events.
     #[must_use]
     pub fn error_event(self, body: Value, events: u64) -> Event {
         match self {
             Self::Completions | Self::Chat => Event::data(&body),
-            Self::Responses => responses::error_event(body, events),
+            Self::Responses => responses::failure::error_event(body, events),
             Self::Messages => Event::typed(&body),
         }
+    }
+
+    /// The events that end a failed stream, for a failover proxy, which has no [`Writer`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn failure_events(self, head: &Head, body: &Value, events: u64) -> Vec<Event> {
+        let mut last = vec![self.error_event(body.clone(), events)];
+        if self == Self::Responses {
+            last.push(responses::failure::failed_event(responses::failure::bare_response(head), body, events + 1));
+        }
+        last
     }
 }
 
@@ -204,6 +216,23 @@ pub trait Writer: Send {
     /// The events that precede the first token.
     fn open(&mut self, _head: &Head) -> Vec<Event> {
         Vec::new()
+    }
+
+    /// Events without content, for clients whose idle timeout ignores comments. `choice` has not ended, and `counts` are its own.
+    #[doc(hidden)]
+    fn keep_alive(&mut self, _head: &Head, _choice: usize, _counts: Counts) -> Vec<Event> {
+        Vec::new()
+    }
+
+    /// Says that another gateway began the stream, and how many numbered events the client has, or 0 if that is not known.
+    /// Keep-alives are among them, and a replay of the tokens does not repeat those.
+    #[doc(hidden)]
+    fn resume(&mut self, _events: u64) {}
+
+    /// The event that follows the [error event](Api::error_event) with this `body`, if the format has one.
+    #[doc(hidden)]
+    fn failed(&self, _head: &Head, _body: &Value) -> Option<Event> {
+        None
     }
 
     /// The events of one token; there may be none.

@@ -9,7 +9,7 @@ use millrace_memory::{SHORTAGE_PREFIX, Shortage};
 use serde_json::{Value, json};
 
 use millrace_control::models::Unbound;
-use millrace_control::types::{FailureKind, SubmitError};
+use millrace_control::types::{FailureKind, RETRY_ADVICE, SubmitError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
@@ -81,8 +81,18 @@ impl ApiError {
             FailureKind::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
             FailureKind::TenantGone => (StatusCode::UNAUTHORIZED, "tenant_deleted"),
         };
-        let retry_after_s = matches!(kind, FailureKind::NoCapacity | FailureKind::NoNodes | FailureKind::Stopping).then_some(1);
+        let is_temporary = matches!(kind, FailureKind::NoCapacity | FailureKind::NoNodes | FailureKind::Stopping);
+        let retry_after_s = is_temporary.then(|| split_advice(detail).map_or(1, |(_, seconds)| seconds));
         Self { retry_after_s, ..Self::new(status, code, detail) }
+    }
+
+    /// Sets the wait before a retry, and states it in the message too, because an error in a stream has no headers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_retry_after(self, seconds: u32) -> Self {
+        let cause = split_advice(&self.message).map_or(&self.message[..], |(cause, _)| cause);
+        let message = format!("{cause}{RETRY_ADVICE}{seconds} s");
+        Self { message, retry_after_s: Some(seconds), ..self }
     }
 
     pub fn body(&self) -> Value {
@@ -93,6 +103,12 @@ impl ApiError {
         };
         json!({"error": {"message": self.message, "type": kind, "param": self.param, "code": self.code}})
     }
+}
+
+/// The cause and the seconds of a message that ends with [`RETRY_ADVICE`].
+fn split_advice(message: &str) -> Option<(&str, u32)> {
+    let (cause, wait) = message.rsplit_once(RETRY_ADVICE)?;
+    Some((cause, wait.strip_suffix(" s")?.parse().ok()?))
 }
 
 impl From<SubmitError> for ApiError {

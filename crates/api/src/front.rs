@@ -29,6 +29,9 @@ pub const ADAPTER_CHANGED: &str = "adapter_changed";
 /// In a request: if this gateway answers 404 or 503, the proxy asks another, which counts and lists the request.
 #[doc(hidden)]
 pub const TENTATIVE_HEADER: HeaderName = HeaderName::from_static("x-millrace-tentative");
+/// In a request that is resumed: how many named events the client has.
+#[doc(hidden)]
+pub const EVENTS_HEADER: HeaderName = HeaderName::from_static("x-millrace-events");
 /// Ends each but the last of the events that one note covers. It is an empty line to any reader of server-sent events, but a front
 /// splits only at `\n\n`, so it passes on all of a token's events or none.
 #[doc(hidden)]

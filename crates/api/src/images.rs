@@ -144,6 +144,21 @@ pub fn take(api: Api, body: &mut Object, images_max: usize) -> Result<Vec<Attach
     parts.into_iter().enumerate().map(take).collect()
 }
 
+/// Removes the results of tools from a body, so that [`take`] finds only the images that a user has attached.
+#[doc(hidden)]
+pub fn clear_tool_results(api: Api, body: &mut Object) {
+    let param = if api == Api::Responses { "input" } else { "messages" };
+    for item in body.get_mut(param).and_then(Value::as_array_mut).into_iter().flatten() {
+        if item["role"] == "tool" || item["role"] == "function" || item.get("output").is_some() {
+            *item = Value::Null;
+        }
+        let blocks = item.get_mut("content").and_then(Value::as_array_mut).into_iter().flatten();
+        for result in blocks.filter(|block| block["type"] == "tool_result") {
+            *result = Value::Null;
+        }
+    }
+}
+
 /// Tells the prompt which images the marks in `body` stand for. Call it on every body that a client sends.
 pub fn describe(body: &mut Object, images: &[Description]) {
     body.shift_remove(FIELD);

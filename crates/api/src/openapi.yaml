@@ -313,7 +313,15 @@ components:
     Model:
       type: object
       required: [id, object, created, owned_by, max_model_len]
-      properties: {id: {type: string}, object: {const: model}, created: {type: integer}, owned_by: {type: string}, max_model_len: {type: integer}, parent: {type: string}}
+      properties:
+        id: {type: string}
+        object: {const: model}
+        created: {type: integer}
+        owned_by: {type: string}
+        max_model_len: {type: integer}
+        max_tokens: {type: [integer, "null"], description: The output limit of the caller's tenant}
+        input_modalities: {type: array, items: {enum: [text, image]}}
+        parent: {type: string}
 
     Texts: {anyOf: [{type: string}, {type: array, minItems: 1, maxItems: 2048, items: {type: string}}]}
     ScoreFields:

@@ -18,7 +18,7 @@ use crate::place::NotPlaced;
 use crate::request::moving::Stage;
 use crate::request::{RequestState, Running};
 use crate::standby::Availability;
-use crate::types::{FailureKind, SLO_MISSED_PREFIX};
+use crate::types::{FailureKind, RETRY_ADVICE, SLO_MISSED_PREFIX};
 
 /// The log target that operators filter by.
 pub(crate) const LOG: &str = "coordinator::dispatch::run";
@@ -34,8 +34,9 @@ pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotP
         }
         Err(_) if request.is_queued() => {}
         Err(NotPlaced::NoTenant(name)) => request.cancel(FailureKind::TenantGone, &tenant_gone(&name)),
-        Err(NotPlaced::NoPlace(error @ NoPlace::Overloaded { .. })) if request.was_just_released() => {
-            request.cancel(FailureKind::NoCapacity, &format!("{SLO_MISSED_PREFIX}{error}"));
+        Err(NotPlaced::NoPlace(error @ NoPlace::Overloaded { retry_after_us, .. })) if request.was_just_released() => {
+            let seconds = retry_after_us.div_ceil(1_000_000).max(1);
+            request.cancel(FailureKind::NoCapacity, &format!("{SLO_MISSED_PREFIX}{error}{RETRY_ADVICE}{seconds} s"));
         }
         Err(NotPlaced::NoPlace(error @ NoPlace::TooBig { .. })) if request.was_just_released() => {
             request.cancel(FailureKind::TooLarge, &error.to_string());

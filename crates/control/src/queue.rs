@@ -113,6 +113,13 @@ impl Gateway {
         self.routing.queues.by_model.lock().iter().map(|(model, queue)| (model.clone(), queue.stats(now))).collect()
     }
 
+    /// The predicted time until the first request of `tenant` ends at this gateway, or without one, of any tenant.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn first_end(&self, now: Instant, tenant: Option<&str>) -> Option<Duration> {
+        self.routing.queues.by_model.lock().values_mut().filter_map(|queue| queue.first_end(now, tenant)).min()
+    }
+
     /// Enters a request that has just arrived, whose full blocks are `names`. Returns whether it must not be placed now.
     pub(crate) fn must_wait(&self, now: Instant, request: &mut RequestState, key: TenantKey, names: &[BlockHash]) -> bool {
         let queues = &self.routing.queues;

@@ -35,6 +35,9 @@ pub const SESSIONS_FULL_PREFIX: &str = "the cluster cannot take another session:
 /// `Retry-After` of that refusal, in seconds. Capacity comes free only as sessions end.
 #[doc(hidden)]
 pub const SESSION_RETRY_AFTER_S: u32 = 15;
+/// Precedes the predicted wait at the end of a refusal's text, as in `; try again in 12 s`. Codex reads the wait from these words.
+#[doc(hidden)]
+pub const RETRY_ADVICE: &str = "; try again in ";
 /// Bytes of a request's cache salt.
 pub const CACHE_SALT_BYTES_MAX: usize = 256;
 /// The tenant that requests without a key belong to; it exists once a leader was elected.

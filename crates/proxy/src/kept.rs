@@ -35,10 +35,12 @@ impl Default for Room {
 #[derive(Debug)]
 pub struct Kept {
     room: Room,
-    taken: OwnedSemaphorePermit,
+    /// `None` once the answer cannot be resumed. Its notes are still taken out.
+    taken: Option<OwnedSemaphorePermit>,
     tokens_max: usize,
     given: Resume,
     stage: Stage,
+    is_within_event: bool,
     arrived: Instant,
     /// From then to the first token.
     first_us: Option<u128>,
@@ -67,11 +69,20 @@ pub enum Taken {
 }
 
 impl Kept {
-    /// Room for a request of so many bytes that `arrived` then; `None` when there is none.
-    pub fn new(room: &Room, bytes: usize, arrived: Instant) -> Option<Self> {
-        let taken = room.0.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()?;
+    /// For a request of so many bytes that `arrived` then. Without room for them, the answer cannot be resumed.
+    pub fn new(room: &Room, bytes: usize, arrived: Instant) -> Self {
+        let taken = u32::try_from(bytes).ok().and_then(|bytes| room.0.clone().try_acquire_many_owned(bytes).ok());
         let (given, stage) = (Resume::default(), Stage::Nothing);
-        Some(Self { room: room.clone(), taken, tokens_max: 0, given, stage, arrived, first_us: None })
+        Self { room: room.clone(), taken, tokens_max: 0, given, stage, is_within_event: false, arrived, first_us: None }
+    }
+
+    pub fn can_resume(&self) -> bool {
+        self.taken.is_some()
+    }
+
+    /// Whether the client has only the start of its last event.
+    pub fn is_within_event(&self) -> bool {
+        self.is_within_event
     }
 
     /// How far the client is.
@@ -84,29 +95,41 @@ impl Kept {
         (self.stage > Stage::Nothing).then_some(&self.given)
     }
 
-    /// Takes whole events: what is for the client, without the notes.
+    /// Takes whole events, or a piece of one that is too long to be held back: what is for the client, without the notes.
     pub fn take(&mut self, events: &[u8]) -> Taken {
-        if !events.ends_with(b"\n\n") {
-            return Taken::PassAndForget(Bytes::copy_from_slice(events));
-        }
-        let (mut out, mut kept) = (BytesMut::with_capacity(events.len()), true);
-        for event in whole_events(events) {
-            let mut lines = event.split(|byte| *byte == b'\n');
-            let first = lines.next().unwrap_or_default();
-            let note = std::str::from_utf8(first).ok().and_then(Note::parse);
-            self.stage = self.stage.max(Stage::after(note, event));
-            let noted = note.is_some() || first == OVER.as_bytes();
-            let data = if noted { event.get(first.len() + 1..).unwrap_or_default() } else { event };
-            match note {
-                Some(Note::Elsewhere) => return Taken::Elsewhere(out.freeze()),
-                Some(note) => kept &= self.note(note),
-                None => {}
+        let piece = (!events.ends_with(b"\n\n")).then_some(events);
+        let mut out = BytesMut::with_capacity(events.len());
+        for event in whole_events(events).chain(piece) {
+            let mut note = None;
+            let mut data = event;
+            if !std::mem::take(&mut self.is_within_event) {
+                (note, data) = split_note(event);
+                if note == Some(Note::Elsewhere) && self.can_resume() {
+                    return Taken::Elsewhere(out.freeze());
+                }
+                self.stage = self.stage.max(Stage::after(note, event));
+                if note.is_some_and(|note| !self.note(note)) {
+                    self.forget();
+                }
+                if data == NO_EVENT.as_bytes() {
+                    continue;
+                }
             }
-            if data != NO_EVENT.as_bytes() {
-                self.write(note, data, &mut out);
+            self.write(note.filter(|_| piece.is_none()), data, &mut out);
+            if piece.is_none() {
+                out.extend_from_slice(b"\n\n");
             }
         }
-        if kept { Taken::Pass(out.freeze()) } else { Taken::PassAndForget(out.freeze()) }
+        if piece.is_some() {
+            self.is_within_event = true;
+            self.forget();
+        }
+        if self.can_resume() { Taken::Pass(out.freeze()) } else { Taken::PassAndForget(out.freeze()) }
+    }
+
+    fn forget(&mut self) {
+        self.taken = None;
+        self.given = Resume::default();
     }
 
     /// The events that one note covers, and what the front took until the first token.
@@ -124,18 +147,18 @@ impl Kept {
             }
             _ => out.extend_from_slice(data),
         }
-        out.extend_from_slice(b"\n\n");
     }
 
     fn note(&mut self, note: Note) -> bool {
         self.first_us.get_or_insert_with(|| self.arrived.elapsed().as_micros());
-        self.given.note(note, CHOICES_MAX) && (self.given.tokens() <= self.tokens_max || self.grow())
+        self.can_resume() && self.given.note(note, CHOICES_MAX) && (self.given.tokens() <= self.tokens_max || self.grow())
     }
 
     fn grow(&mut self) -> bool {
         let more = (TOKENS_STEP * size_of::<u32>()) as u32;
         let Ok(more) = self.room.0.clone().try_acquire_many_owned(more) else { return false };
-        self.taken.merge(more);
+        let Some(taken) = &mut self.taken else { return false };
+        taken.merge(more);
         self.tokens_max += TOKENS_STEP;
         true
     }
@@ -147,13 +170,21 @@ impl Stage {
         // Gateways of the first release do not mark an error as the end.
         let last = event.starts_with(OVER.as_bytes()) || event == b"data: [DONE]" || event.starts_with(b"data: {\"error\":");
         match note {
-            Some(Note::Elsewhere) => Self::Nothing,
+            Some(Note::Elsewhere) => Self::Over,
             Some(Note::Close) => Self::Closed,
             None if last => Self::Over,
             None if event.starts_with(b":") && !event.contains(&b'\n') => Self::Nothing, // a sign of life, without data
             _ => Self::Begun,
         }
     }
+}
+
+/// An event's note, and its text without the line that is meant for the proxy.
+fn split_note(event: &[u8]) -> (Option<Note>, &[u8]) {
+    let first = event.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let note = std::str::from_utf8(first).ok().and_then(Note::parse);
+    let is_noted = note.is_some() || first == OVER.as_bytes();
+    (note, if is_noted { event.get(first.len() + 1..).unwrap_or_default() } else { event })
 }
 
 /// The events of a piece that ends with one, each without its empty line.
@@ -180,7 +211,11 @@ impl Boundary {
         self.0.extend_from_slice(data);
         match self.0[from..].windows(2).rposition(|pair| pair == b"\n\n") {
             Some(at) => self.0.split_to(from + at + 2).freeze(),
-            None if self.0.len() > EVENT_BYTES_MAX => self.rest(),
+            None if self.0.len() > EVENT_BYTES_MAX => {
+                // A line end may begin the separator of two events, which must not be cut.
+                let held = self.0.iter().rev().take(JOINT.len()).take_while(|byte| matches!(byte, b'\n' | b'\r')).count();
+                self.0.split_to(self.0.len() - held).freeze()
+            }
             None => Bytes::new(),
         }
     }
@@ -195,7 +230,7 @@ mod tests {
     use super::*;
 
     fn kept() -> Kept {
-        Kept::new(&Room::default(), 10, Instant::now()).unwrap()
+        Kept::new(&Room::default(), 10, Instant::now())
     }
 
     #[test]
@@ -262,14 +297,35 @@ mod tests {
     fn the_room_is_bounded_and_given_back() {
         let room = Room::default();
         let new = |bytes| Kept::new(&room, bytes, Instant::now());
-        let all = new(KEPT_BYTES_MAX - 5000).unwrap();
-        assert!(new(6000).is_none());
-        let mut small = new(1).unwrap();
+        let all = new(KEPT_BYTES_MAX - 5000);
+        assert!(!new(6000).can_resume());
+        let mut small = new(1);
         let event = b": t 0 1 0\ndata: x\n\n";
         assert!((0..TOKENS_STEP).all(|_| matches!(small.take(event), Taken::Pass(_))));
         assert_eq!(small.take(event), Taken::PassAndForget("data: x\n\n".into()), "there is no room for a second piece");
         drop((all, small));
         assert_eq!(room.0.available_permits(), KEPT_BYTES_MAX);
+    }
+
+    #[test]
+    fn notes_do_not_reach_the_client_of_a_stream_that_cannot_be_resumed() {
+        let large = "x".repeat(EVENT_BYTES_MAX);
+        let head = format!(": t 0 7 0\ndata: {large}");
+        let tail = "\n\r\ndata: b\n\n: t 0 8 0\n:\n\n: t 0 9 0\ndata: c\n\n: elsewhere\ndata: error\n\n";
+        let want = format!("data: {large}\n\ndata: b\n\ndata: c\n\ndata: error\n\n");
+        // The request finds no room, or its first event is passed on in pieces.
+        let cases = [(KEPT_BYTES_MAX + 1, tail.len()), (1, 0), (1, 1), (1, 2), (1, 3), (1, 10), (1, 11)];
+        for (request_bytes, cut) in cases {
+            let mut kept = Kept::new(&Room::default(), request_bytes, Instant::now());
+            let mut boundary = Boundary::default();
+            let mut passed = Vec::new();
+            for data in [&(head.clone() + &tail[..cut]), &tail[cut..]].into_iter().filter(|data| !data.is_empty()) {
+                let Taken::PassAndForget(out) = kept.take(&boundary.push(data.as_bytes())) else { panic!("it is resumed") };
+                passed.extend_from_slice(&out);
+            }
+            assert!(passed == want.as_bytes(), "cut at {cut}");
+            assert_eq!(kept.stage(), Stage::Over);
+        }
     }
 
     #[test]

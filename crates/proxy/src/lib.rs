@@ -320,8 +320,8 @@ impl Front {
         wanted.fingerprint = response.headers().get(FINGERPRINT_HEADER).cloned();
         wanted.adapter = response.headers().get(ADAPTER_HEADER).cloned();
         let noted = response.headers().get(&HEADER) == Some(&NOTED);
-        let kept = noted.then(|| Kept::new(&self.0.room, wanted.body.len(), wanted.arrived)).flatten();
-        if kept.is_none() {
+        let kept = noted.then(|| Kept::new(&self.0.room, wanted.body.len(), wanted.arrived));
+        if !kept.as_ref().is_some_and(Kept::can_resume) {
             wanted.body = Bytes::new();
         }
         let (parts, body) = end_to_end(response);

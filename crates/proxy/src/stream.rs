@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::kept::{Boundary, EVENT_BYTES_MAX, Kept, Stage, Taken};
 use super::{Front, Gateway, MOVES_MAX, PAUSE, Wanted, chain, end_to_end, is_stream};
-use millrace_api::adapters::Api;
+use millrace_api::adapters::{Api, Head};
 use millrace_api::error::ApiError;
-use millrace_api::front::{ADAPTER_CHANGED, HEADER, NOTED};
+use millrace_api::front::{ADAPTER_CHANGED, EVENTS_HEADER, HEADER, NOTED};
 
 /// How long what a gateway has lost waits for one that takes it: longer than gateways wait for nodes.
 pub const MOVE_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -31,7 +31,7 @@ const DONE: &[u8] = b"data: [DONE]\n\n";
 pub(super) struct Live {
     front: Front,
     wanted: Wanted,
-    /// `None` when it ends with its gateway.
+    /// `None` if its gateway writes no notes.
     kept: Option<Kept>,
     gateway: Gateway,
     body: Incoming,
@@ -114,7 +114,7 @@ impl Live {
         match kept.take(&whole) {
             Taken::Pass(out) => out,
             Taken::PassAndForget(out) => {
-                self.forget();
+                self.wanted.body = Bytes::new();
                 out
             }
             Taken::Elsewhere(out) => {
@@ -125,12 +125,13 @@ impl Live {
     }
 
     fn error(&self, body: Value) -> Bytes {
-        (self.wanted.api().error_event(body, self.events).0 + "\n\n").into()
-    }
-
-    fn forget(&mut self) {
-        self.kept = None;
-        self.wanted.body = Bytes::new();
+        let head = Head { id: self.wanted.order.id, created: self.wanted.order.created_s, model: String::new() };
+        let is_within_event = self.kept.as_ref().is_some_and(Kept::is_within_event);
+        let mut text = String::from(if is_within_event { "\n\n" } else { "" });
+        for event in self.wanted.api().failure_events(&head, &body, self.events) {
+            text.extend([&event.0, "\n\n"]);
+        }
+        text.into()
     }
 
     /// Finds a gateway that goes on where this one stopped; the last event when there is none, or nothing is left to say.
@@ -141,7 +142,8 @@ impl Live {
         self.wanted.span.lost(&self.gateway.name, why);
         let api = self.wanted.api();
         let kept = match &self.kept {
-            Some(kept) if self.moves <= MOVES_MAX => kept,
+            Some(kept) if kept.can_resume() && self.moves <= MOVES_MAX => kept,
+            Some(kept) if kept.stage() >= Stage::Closed && !kept.is_within_event() => kept,
             _ => return Some(self.error(lost(api, &self.gateway.name, why))),
         };
         let resume = match kept.stage() {
@@ -149,6 +151,7 @@ impl Live {
             Stage::Closed => return Some(Bytes::from_static(DONE)),
             Stage::Nothing | Stage::Begun => kept.given().map(|given| json!(given).to_string()),
         };
+        self.wanted.headers.insert(EVENTS_HEADER, self.events.into());
         let (until, mut changed_since) = (Instant::now() + MOVE_WAIT_MAX, None);
         loop {
             let opened = self.front.open(&self.wanted, resume.as_ref().map(String::as_bytes), Some(self.gateway.address)).await;

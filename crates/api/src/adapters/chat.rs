@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::choices::Choices;
 use super::parts::content;
-use super::{Answer, Api, Event, Head, Writer, logprobs};
+use super::{Answer, Api, Event, Head, Writer, logprobs, tool_media};
 use crate::chat::{BARRED, Chat, Delta, ToolChoice};
 use crate::error::ApiError;
 use crate::fields::Fields;
@@ -34,7 +34,7 @@ pub(super) fn accept(context: &Context, fields: Fields, messages: Option<Value>,
     if fields.strings("modalities")?.is_some_and(|kinds| kinds.iter().any(|kind| kind != "text")) {
         return Err(ApiError::unsupported("modalities"));
     }
-    let chat = read_with(fields, messages)?;
+    let chat = read_with(context, fields, messages)?;
     let echo = if fields.flag("echo")? { last_text(&chat) } else { String::new() };
     let top = match (fields.flag("logprobs")?, logprobs::top(fields, "top_logprobs")?) {
         (false, Some(1..)) => return Err(fields.invalid("top_logprobs", "needs logprobs: true")),
@@ -60,19 +60,20 @@ pub(super) fn accept(context: &Context, fields: Fields, messages: Option<Value>,
 }
 
 /// The chat of a request in this API's format.
-pub(super) fn read(fields: Fields) -> Result<Chat, ApiError> {
-    read_with(fields, fields.get("messages").cloned())
+pub(super) fn read(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
+    read_with(context, fields, fields.get("messages").cloned())
 }
 
-fn read_with(fields: Fields, messages: Option<Value>) -> Result<Chat, ApiError> {
+fn read_with(context: &Context, fields: Fields, messages: Option<Value>) -> Result<Chat, ApiError> {
     refuse_unsupported(fields, messages.as_ref())?;
     let mut chat = with_template_fields(fields, messages.ok_or_else(|| fields.invalid("messages", "is required"))?)?;
+    tool_media::replace_in_chat(&mut chat.messages);
     chat.tools = fields.list("tools")?.to_vec();
     choose_tools(fields, &mut chat)?;
     let format = fields.object("response_format")?;
     chat.constraint = constraint(fields, format.map(|format| (format, "response_format")))?;
     guidance::add(&mut chat, fields, format)?;
-    set_effort(&mut chat, fields.string("reasoning_effort")?);
+    set_effort(context, &mut chat, fields.string("reasoning_effort")?);
     Ok(chat)
 }
 
@@ -126,12 +127,28 @@ pub(super) fn with_template_fields(fields: Fields, messages: Value) -> Result<Ch
     Ok(Chat { messages, add_generation_prompt, continue_final_message, template_kwargs, documents, ..Chat::default() })
 }
 
-/// Passes a reasoning effort to the template. `chat_template_kwargs` takes precedence.
-pub(super) fn set_effort(chat: &mut Chat, effort: Option<&str>) {
+/// Passes a reasoning effort to the template, as the nearest level that it has. `chat_template_kwargs` takes precedence.
+pub(super) fn set_effort(context: &Context, chat: &mut Chat, effort: Option<&str>) {
     if let Some(effort) = effort {
-        chat.template_kwargs.entry("reasoning_effort").or_insert(effort.into());
+        let level = nearest_effort(context, chat, effort).unwrap_or(effort);
+        chat.template_kwargs.entry("reasoning_effort").or_insert(level.into());
         chat.template_kwargs.entry("enable_thinking").or_insert((effort != "none").into());
     }
+}
+
+/// Turns reasoning on or off. Some templates have levels but no switch, so off also means the lowest level.
+pub(super) fn set_thinking(context: &Context, chat: &mut Chat, is_on: bool) {
+    let switch = chat.template_kwargs.entry("enable_thinking").or_insert(is_on.into());
+    if *switch == false
+        && let Some(lowest) = nearest_effort(context, chat, "none")
+    {
+        chat.template_kwargs.entry("reasoning_effort").or_insert(lowest.into());
+    }
+}
+
+fn nearest_effort(context: &Context, chat: &Chat, effort: &str) -> Option<&'static str> {
+    let codec = context.checkpoint().text.as_ref()?;
+    codec.template_traits(!chat.tools.is_empty()).ok()?.nearest_effort(effort)
 }
 
 /// Has the template keep or drop the reasoning of earlier turns, if it has a variable for that. `chat_template_kwargs` takes precedence.
@@ -300,6 +317,12 @@ impl Writer for ChatWriter {
             Event::data(&chunk)
         };
         samples.map(opening).collect()
+    }
+
+    fn keep_alive(&mut self, head: &Head, index: usize, counts: Counts) -> Vec<Event> {
+        let mut choice = self.choice(index, &[], None);
+        choice["delta"] = json!({});
+        vec![Event::data(&self.choices.chunk(head, index, choice, counts))]
     }
 
     fn token(&mut self, head: &Head, index: usize, token: Token) -> Vec<Event> {

@@ -9,7 +9,8 @@ mod tools;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-use super::chat::{can_keep_reasoning, keep_reasoning, set_effort, with_template_fields};
+use super::chat::{can_keep_reasoning, keep_reasoning, set_effort, set_thinking, with_template_fields};
+use super::tool_media;
 use crate::chat::{Chat, ToolChoice};
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
@@ -175,13 +176,13 @@ fn chat(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
     chat.tools = toolbox.into_tools(if let ToolChoice::Named(name) = &chat.tool_choice { Some(name) } else { None });
     if let Some(thinking) = fields.object("thinking")? {
         let is_off = matches!(thinking.required("type", Fields::string)?, "disabled" | "between_tools");
-        chat.template_kwargs.entry("enable_thinking").or_insert((!is_off).into());
+        set_thinking(context, &mut chat, !is_off);
     }
     let mut format = fields.object("output_format")?.map(|format| (format, "output_format"));
     if let Some(config) = fields.object("output_config")? {
         format = config.object("format")?.map(|format| (format, "output_config")).or(format);
     }
-    set_effort(&mut chat, effort(fields)?);
+    set_effort(context, &mut chat, effort(fields)?);
     chat.constraint = constraint(fields, format)?;
     Ok(chat)
 }
@@ -293,7 +294,7 @@ fn convert(message: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) ->
 
 fn tool_result(block: Fields, toolbox: &mut Toolbox) -> Result<Value, ApiError> {
     block.refuse(&["toolset_name"])?;
-    let mut parts = block.get("content").map(|content| text_parts("messages", content, toolbox)).transpose()?.unwrap_or_default();
+    let mut parts = block.get("content").map(|content| result_parts(content, toolbox)).transpose()?.unwrap_or_default();
     // Templates have no field for the state of a call.
     let state = match block.string("status")? {
         _ if block.flag("is_error")? => Some("Error:"),
@@ -310,6 +311,16 @@ fn tool_result(block: Fields, toolbox: &mut Toolbox) -> Result<Value, ApiError> 
     let (id, content) =
         (block.required("tool_use_id", Fields::string)?, if parts.is_empty() { "".into() } else { Value::Array(parts) });
     Ok(with_cache_control(json!({"role": "tool", "tool_call_id": id, "content": content}), block))
+}
+
+/// A block that holds no file is refused as Anthropic refuses it, so that the client takes it out of the history.
+fn result_parts(content: &Value, toolbox: &mut Toolbox) -> Result<Vec<Value>, ApiError> {
+    let Value::Array(blocks) = content else { return text_parts("messages", content, toolbox) };
+    let convert = |block: &Value| match tool_media::notice(block) {
+        Some(notice) if tool_media::has_file(block) => Ok(notice),
+        _ => text_part(Fields::within("messages", block)?, toolbox),
+    };
+    blocks.iter().map(convert).collect()
 }
 
 fn text_parts(param: &'static str, content: &Value, toolbox: &mut Toolbox) -> Result<Vec<Value>, ApiError> {

@@ -1,6 +1,7 @@
-//! OpenAI's `POST /v1/responses`: requests and errors. `output` writes the response. With a store, the gateway has replaced
-//! the ids of earlier responses and items by now (`stored`).
+//! OpenAI's `POST /v1/responses`: requests. `output` writes the response, and `failure` a stream's error.
+//! With a store, the gateway has replaced the ids of earlier responses and items by now (`stored`).
 
+pub(super) mod failure;
 mod output;
 mod reasoning;
 mod refusals;
@@ -10,9 +11,9 @@ mod tools;
 
 use serde_json::{Value, json};
 
-use super::Event;
 use super::chat::{choose_tools, guidance, joined_name, with_template_fields};
 use super::logprobs::{self, Names, TextLogprobs};
+use super::tool_media;
 use crate::chat::Chat;
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
@@ -27,7 +28,7 @@ use tools::{Targets, Toolbox};
 const STATELESS: &str = "this server stores no responses, so set `store: false` and send the whole history in `input`";
 
 pub(super) fn accept(context: &Context, fields: Fields, keeps_states: bool) -> Result<Accepted, ApiError> {
-    let (chat, targets) = chat(fields)?;
+    let (chat, targets) = chat(context, fields)?;
     let options = fields.object("prompt_cache_options")?;
     let prewarm = options.map_or(Ok(false), |options| options.flag("prewarm"))?;
     let limit = if prewarm { Some(1) } else { fields.integer("max_output_tokens")? };
@@ -56,7 +57,8 @@ pub(super) fn accept(context: &Context, fields: Fields, keeps_states: bool) -> R
 /// Names the field.
 pub fn count_input_tokens(context: &Context, body: &Object) -> Result<Value, ApiError> {
     let fields = Fields::new(body);
-    let prompts = prompts(context, fields, Encoding::read(context.checkpoint(), fields, "input")?.for_counting(), chat(fields)?.0)?;
+    let prompts =
+        prompts(context, fields, Encoding::read(context.checkpoint(), fields, "input")?.for_counting(), chat(context, fields)?.0)?;
     Ok(json!({"object": "response.input_tokens", "input_tokens": prompts.tokens[0].len()}))
 }
 
@@ -71,7 +73,7 @@ fn prompts(context: &Context, fields: Fields, encoding: Encoding, chat: Chat) ->
     }
 }
 
-fn chat(fields: Fields) -> Result<(Chat, Targets), ApiError> {
+fn chat(context: &Context, fields: Fields) -> Result<(Chat, Targets), ApiError> {
     fields.refuse(&["previous_response_id"]).map_err(stateless)?;
     refusals::check(fields)?;
     let mut toolbox = Toolbox::read(fields)?;
@@ -84,7 +86,7 @@ fn chat(fields: Fields) -> Result<(Chat, Targets), ApiError> {
     if let Some(text) = text {
         guidance::add(&mut chat, text, format)?;
     }
-    reasoning::apply(fields, &mut chat)?;
+    reasoning::apply(context, fields, &mut chat)?;
     Ok((chat, toolbox.targets))
 }
 
@@ -92,15 +94,6 @@ fn chat(fields: Fields) -> Result<(Chat, Targets), ApiError> {
 fn top_logprobs(fields: Fields) -> Result<Option<u8>, ApiError> {
     let included = fields.list("include")?.iter().any(|item| item == "message.output_text.logprobs");
     Ok(logprobs::top(fields, "top_logprobs")?.filter(|top| *top > 0).or(included.then_some(0)))
-}
-
-/// The API specifies flat fields. The nested `error` stays, because it is what makes OpenAI's SDKs raise.
-pub(super) fn error_event(mut body: Value, sequence_number: u64) -> Event {
-    for name in ["code", "message", "param"] {
-        body[name] = body["error"][name].clone();
-    }
-    (body["type"], body["sequence_number"]) = ("error".into(), sequence_number.into());
-    Event::typed(&body)
 }
 
 fn stateless(error: ApiError) -> ApiError {
@@ -195,6 +188,9 @@ fn parts(item: Fields, name: &'static str) -> Result<Vec<Value>, ApiError> {
         return Ok(vec![text_part(text)]);
     }
     let convert = |part: &Value| {
+        if let Some(notice) = tool_media::notice(part).filter(|_| name == "output") {
+            return Ok(notice);
+        }
         let part = Fields::within("input", part)?;
         let mut own = text_part(match part.required("type", Fields::string)? {
             "input_text" | "output_text" | "text" => part.required("text", Fields::string)?,

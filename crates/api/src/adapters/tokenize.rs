@@ -16,9 +16,11 @@ use crate::generation::prompt::{Encoding, Prompts, codec, token_ids};
 pub fn tokenize(context: &Context, body: &Object) -> Result<Value, ApiError> {
     let (fields, checkpoint) = (Fields::new(body), context.checkpoint());
     let tokens = match fields.get("messages") {
-        Some(_) => Prompts::chat(context, Encoding::read(checkpoint, fields, "messages")?.for_counting(), chat::read(fields)?)?
-            .tokens
-            .remove(0),
+        Some(_) => {
+            Prompts::chat(context, Encoding::read(checkpoint, fields, "messages")?.for_counting(), chat::read(context, fields)?)?
+                .tokens
+                .remove(0)
+        }
         None => Encoding::read(checkpoint, fields, "prompt")?.for_counting().text(fields.required("prompt", Fields::string)?)?,
     };
     let codec = codec(checkpoint, "model")?;

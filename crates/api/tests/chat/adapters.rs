@@ -1,6 +1,7 @@
 //! An output with reasoning, text and parallel calls in each API, and the histories and defaults that go in.
 
 mod agents;
+mod efforts;
 mod messages;
 mod scripts;
 

@@ -3,6 +3,7 @@
 //! Service is counted as in VTC (arXiv 2401.00588), without cached tokens as in DLPM (arXiv 2501.14312). Tenants share no blocks, so
 //! ordering by cached prefix only matters within a tenant, and DLPM's quantum can be a single request.
 
+mod ends;
 mod held;
 mod offers;
 mod refusals;
@@ -206,6 +207,7 @@ struct Entry {
     /// Output tokens that have come, and that are paid for.
     produced: u32,
     paid: u32,
+    pace: ends::Pace,
     turn: Option<Turn>,
     /// Set while it is held.
     hold: Option<held::Hold>,
@@ -233,6 +235,7 @@ pub(super) struct FairQueue {
     clock: i128,
     window: Window,
     round: offers::Round,
+    ends: ends::Ends,
     sessions: Sessions,
     arrivals: u64,
     next_update: Option<Instant>,
@@ -294,6 +297,7 @@ impl FairQueue {
             is_prefilled: false,
             produced: arrival.delivered,
             paid: arrival.max_new.min(arrival.delivered.saturating_add(ADVANCE_TOKENS)).max(arrival.delivered),
+            pace: ends::Pace::new(arrival.max_new),
             turn,
             hold: None,
             due: None,
@@ -327,6 +331,7 @@ impl FairQueue {
         let id = token.attempt.request;
         let Some(entry) = self.entries.get_mut(&id).filter(|entry| matches!(entry.stage, Stage::Released(_))) else { return };
         entry.produced = entry.produced.max(token.index.saturating_add(1));
+        entry.pace.token(now, entry.produced);
         let unpaid = entry.produced.saturating_sub(entry.paid);
         entry.paid += unpaid;
         let mut cost = if planted_queue(QueueBug::OutputFree) { 0 } else { OUTPUT_COST * i64::from(unpaid) };

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use millrace_core::identity::{Owner, TenantKey};
-use millrace_core::ids::RequestId;
+use millrace_core::ids::{AttemptId, RequestId};
+use millrace_core::message::TokenOut;
 
 use super::fair::{Arrival, FairQueue, Limit, Verdict};
 use super::window::Capacity;
@@ -160,4 +161,20 @@ fn one_node_with_a_queue_does_not_make_a_role_full() {
         capacity.waiting_each
     };
     assert_eq!([waiting_each([&[], &[50, 0]]), waiting_each([&[0, 0], &[4, 3]]), waiting_each([&[], &[5, 0, 5, 5, 5]])], [0, 3, 5]);
+}
+
+#[test]
+fn the_end_of_a_running_request_is_predicted_from_its_pace_and_its_limit() {
+    let mut desk = Desk::new();
+    assert!(desk.goes(Arrival { max_new: 111, ..arrival("short") }) && desk.goes(Arrival { max_new: 100_000, ..arrival("long") }));
+    // Both generate ten tokens a second.
+    for (index, pause) in [(0, SECOND), (10, Duration::ZERO)] {
+        for request in [RequestId(1), RequestId(2)] {
+            let attempt = AttemptId { request, attempt: 0 };
+            desk.queue.token(desk.now, &TokenOut { attempt, index, token: 1, logprob: 0.0, prefill: None, finish: None });
+        }
+        desk.after(pause);
+    }
+    let ends = [Some("short"), Some("long"), Some("idle"), None].map(|tenant| desk.queue.first_end(desk.now, tenant));
+    assert_eq!(ends.map(|end| end.map(|end| end.as_secs())), [Some(10), Some(25), None, Some(10)]);
 }

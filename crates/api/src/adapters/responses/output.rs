@@ -14,6 +14,9 @@ use crate::chat::Delta;
 use crate::generation::written::Marked;
 use crate::transcript::{Counts, End, Finish, Token};
 
+/// `response.created` and `response.in_progress`.
+const OPENING_EVENTS: u64 = 2;
+
 /// What the request says about its response.
 pub(super) struct Shape {
     /// The request's settings.
@@ -90,6 +93,17 @@ impl ResponseWriter {
         (fields["type"], fields["sequence_number"]) = (format!("response.{kind}").into(), self.sequence.into());
         self.sequence += 1;
         Event::typed(&fields)
+    }
+
+    /// `response.in_progress`, after `response.created` if the stream has not begun.
+    fn progress(&mut self, head: &Head) -> Vec<Event> {
+        let response = json!({"response": self.response(head, None)});
+        let mut events = Vec::new();
+        if self.sequence == 0 {
+            events.push(self.event("created", response.clone()));
+        }
+        events.push(self.event("in_progress", response));
+        events
     }
 
     /// An event about the contents of the last item.
@@ -179,6 +193,23 @@ impl Writer for ResponseWriter {
         self.sequence
     }
 
+    fn keep_alive(&mut self, head: &Head, _: usize, _: Counts) -> Vec<Event> {
+        self.progress(head)
+    }
+
+    fn resume(&mut self, events: u64) {
+        self.sequence = self.sequence.max(events).max(OPENING_EVENTS);
+    }
+
+    fn failed(&self, head: &Head, body: &Value) -> Option<Event> {
+        let mut response = self.response(head, None);
+        if let Some(open) = response["output"].as_array_mut().and_then(|items| items.last_mut()) {
+            open["status"] = "incomplete".into();
+        }
+        response["store"] = false.into();
+        Some(super::failure::failed_event(response, body, self.sequence + 1))
+    }
+
     fn whole(&mut self, head: &Head, mut answers: Vec<Answer>, _: Counts) -> Value {
         let Answer { tokens, mut end } = answers.remove(0);
         self.streams = false;
@@ -188,11 +219,7 @@ impl Writer for ResponseWriter {
     }
 
     fn token(&mut self, head: &Head, _: usize, token: Token) -> Vec<Event> {
-        let mut events = Vec::new();
-        if token.counts.output == 1 && self.streams {
-            let response = json!({"response": self.response(head, None)});
-            events.extend([self.event("created", response.clone()), self.event("in_progress", response)]);
-        }
+        let mut events = if self.sequence == 0 && self.streams { self.progress(head) } else { Vec::new() };
         self.shape.logprobs.iter_mut().for_each(|logprobs| logprobs.push(&token));
         self.deltas(head, token.deltas, &mut events);
         events

@@ -12,9 +12,9 @@ use crate::generation::prompt::add_default_kwargs;
 
 const PROBE: &str = "probe of earlier reasoning";
 
-pub(super) fn apply(fields: Fields, chat: &mut Chat) -> Result<(), ApiError> {
+pub(super) fn apply(context: &Context, fields: Fields, chat: &mut Chat) -> Result<(), ApiError> {
     let Some(reasoning) = fields.object("reasoning")? else { return Ok(()) };
-    set_effort(chat, reasoning.string("effort")?);
+    set_effort(context, chat, reasoning.string("effort")?);
     match reasoning.string("context")? {
         None | Some("auto") => {}
         Some("all_turns") => keep_reasoning(chat, true),

@@ -6,6 +6,7 @@ use millrace_api::generation::{Accepted, Context};
 use millrace_api::request::Rules;
 use millrace_api::transcript::Transcript;
 use millrace_checkpoint::Checkpoint;
+use millrace_control::types::FailureKind;
 use millrace_core::message::{Logprobs, Scores};
 use serde_json::{Value, json};
 use std::sync::LazyLock;
@@ -274,4 +275,56 @@ fn a_thinking_budget_reaches_the_nodes_only_if_it_can_be_spent() {
     }
     let anthropic = with(&in_each_api()[2].1, json!({"thinking": {"type": "enabled", "budget_tokens": 1024}}));
     assert_eq!(budget(Api::Messages, &anthropic), Some(1024));
+}
+
+#[test]
+fn a_text_model_is_told_of_a_tools_media_and_refuses_a_users() {
+    let base64 = |kind: &str, data: &str| json!({"type": kind, "source": {"type": "base64", "data": data}});
+    let cases = [
+        (Api::Responses, json!({"type": "input_image", "image_url": "data:image/png;base64,iVBORw0KGgo="}), "an image"),
+        (Api::Responses, json!({"type": "input_file", "file_id": "f"}), "a file"),
+        (Api::Chat, json!({"type": "image_url", "image_url": {"url": "https://a.example/b.png"}}), "an image"),
+        (Api::Chat, json!({"type": "input_audio", "input_audio": {}}), "audio"),
+        (Api::Messages, base64("image", "iVBORw0KGgo="), "an image"),
+        (Api::Messages, base64("document", "JVBERi0xLjc="), "a file"),
+    ];
+    for (api, part, what) in cases {
+        let parts = json!([{"type": "text", "text": "Here."}, part]);
+        let result = match api {
+            Api::Responses => json!({"type": "function_call_output", "call_id": "c", "output": parts}),
+            Api::Messages => json!({"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", "content": parts}]}),
+            _ => json!({"role": "tool", "tool_call_id": "c", "content": parts}),
+        };
+        let field = if api == Api::Responses { "input" } else { "messages" };
+        let mut body = json!({field: [result], "max_tokens": 8});
+        let prompt = prompt(api, &body);
+        assert!(prompt.contains(&format!("[tool]Here.\n[The tool returned {what}, which this model cannot")), "{prompt}");
+        millrace_api::images::clear_tool_results(api, body.as_object_mut().unwrap());
+        assert!(!body.to_string().contains("Here."));
+        let attached = json!({field: [{"role": "user", "content": parts}], "max_tokens": 8});
+        assert!(refusal(api, &attached).contains("only text"));
+    }
+}
+
+#[test]
+fn a_failed_response_has_the_code_and_the_wait_that_codex_reads() {
+    let failed = |error: &ApiError| {
+        let events = Api::Responses.failure_events(&Head { id: 7, created: 1, model: "m".into() }, &error.body(), 4);
+        assert!(events[0].0.starts_with("event: error\n"));
+        let last: Value = serde_json::from_str(events[1].0.strip_prefix("event: response.failed\ndata: ").unwrap()).unwrap();
+        assert_eq!((&last["sequence_number"], &last["response"]["status"]), (&json!(5), &json!("failed")));
+        last["response"]["error"].clone()
+    };
+    let full = ApiError::failed(FailureKind::NoCapacity, "full; try again in 42 s");
+    assert_eq!(full.retry_after_s, Some(42));
+    assert_eq!(failed(&full.with_retry_after(60)), json!({"code": "rate_limit_exceeded", "message": "full; try again in 60 s"}));
+    let codes = [
+        (FailureKind::TooLarge, "context_length_exceeded"),
+        (FailureKind::Rejected, "invalid_prompt"),
+        (FailureKind::Deadline, "server_error"),
+        (FailureKind::SlowClient, "server_error"),
+    ];
+    for (kind, code) in codes {
+        assert_eq!(failed(&ApiError::failed(kind, "why"))["code"], code);
+    }
 }

@@ -1,0 +1,213 @@
+//! Sends a response as server-sent events, with keep-alives while it has nothing to say.
+//!
+//! For a failover proxy, the events of each token follow a note (`front`), which clients never see.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{HeaderName, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::FutureExt;
+use futures_util::stream::{self, BoxStream, Peekable, SelectAll, Stream, StreamExt};
+use millrace_api::adapters::Event;
+use millrace_api::transcript::{Counts, End, Token};
+use millrace_control::types::{RequestStats, SessionHold};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::answer::{Choice, Piece};
+use super::error::ApiError;
+use super::front::{HEADER, JOINT, NO_EVENT, NOTED, Note, OVER};
+use super::respond::{INLINE_ITEMS_MAX, Reply, scores_of};
+
+/// The longest silence of a stream, from the request on. Many load balancers close a connection that is idle for a minute.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// The comment that begins each keep-alive.
+const PING: &str = ": ping\n\n";
+
+struct EventStream {
+    reply: Reply,
+    pieces: Peekable<SelectAll<BoxStream<'static, (usize, Piece)>>>,
+    /// The counts of each choice that has not ended.
+    open: BTreeMap<usize, Counts>,
+    /// Only events postpone the keep-alive. A token has none while the parser holds its text back.
+    keep_alive_at: Instant,
+    is_over: bool,
+}
+
+pub(super) async fn respond(reply: Reply, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
+    let noted = reply.noted.then_some((HEADER, NOTED));
+    let open = choices.iter().map(|(index, choice)| (*index, choice.counts())).collect();
+    let each = |(index, choice): (usize, Choice)| {
+        stream::unfold(choice, move |mut choice| async move { Some(((index, choice.next().await?), choice)) }).boxed()
+    };
+    let pieces = stream::select_all(choices.into_iter().map(each));
+    let pieces = if reply.resumed { pieces.peekable() } else { begun(pieces, SILENCE_MAX, &reply.hold).await? };
+    let mut events = Box::new(EventStream { reply, pieces, open, keep_alive_at: Instant::now() + SILENCE_MAX, is_over: false });
+    let opening = events.opening();
+    // The request's permit and record are released before the client has the last event.
+    let rest = stream::unfold(Some(events), |events| async move {
+        let (text, events) = events?.next_text().await?;
+        Some((text, (!events.is_over).then_some(events)))
+    });
+    let texts = stream::iter([opening]).chain(rest);
+    let body = Body::from_stream(texts.filter(|text| std::future::ready(!text.is_empty())).map(Ok::<_, Infallible>));
+    let headers = [
+        (header::CONTENT_TYPE, "text/event-stream; charset=utf-8"),
+        (header::CACHE_CONTROL, "no-cache"),
+        // nginx would collect events before it passes them on.
+        (HeaderName::from_static("x-accel-buffering"), "no"),
+    ];
+    let mut response = (headers, body).into_response();
+    response.headers_mut().extend(noted);
+    Ok(response)
+}
+
+impl EventStream {
+    /// A stream that begins without its first token begins with a keep-alive, unless it has opening events.
+    fn opening(&mut self) -> String {
+        self.reply.diagnose();
+        if self.reply.resumed {
+            return String::new();
+        }
+        let events = self.reply.writer.open(&self.reply.head);
+        let is_waiting = Pin::new(&mut self.pieces).peek().now_or_never().is_none();
+        if events.is_empty() && is_waiting { self.keep_alive() } else { self.group(None::<Note>, events) }
+    }
+
+    async fn next_text(mut self: Box<Self>) -> Option<(String, Box<Self>)> {
+        let text = match timeout_at(self.keep_alive_at, self.pieces.next()).await {
+            Err(_) => self.keep_alive(),
+            Ok(Some((index, Piece::Token(token)))) if scores_of(&token) > INLINE_ITEMS_MAX => {
+                return self.large_token(index, token).await;
+            }
+            Ok(Some((index, Piece::Token(token)))) => self.token(index, token),
+            Ok(Some((index, Piece::End(end, stats)))) => self.end(index, end, &stats).await,
+            Ok(Some((_, Piece::Failed(error)))) => self.failure(error),
+            Ok(None) => self.closing(),
+        };
+        Some((text, self))
+    }
+
+    fn keep_alive(&mut self) -> String {
+        self.keep_alive_at = Instant::now() + SILENCE_MAX;
+        let Some((&choice, &counts)) = self.open.first_key_value() else { return PING.into() };
+        let events = self.reply.writer.keep_alive(&self.reply.head, choice, counts);
+        PING.to_owned() + &self.group(None::<Note>, events)
+    }
+
+    /// Writes a token with many log probabilities in the tenant's turn.
+    async fn large_token(mut self: Box<Self>, choice: usize, token: Token) -> Option<(String, Box<Self>)> {
+        let turns = self.reply.count.turns.clone();
+        let work = self.reply.writing(scores_of(&token), 1);
+        let written = turns.run_or_refuse(work, move |memory| match memory {
+            Ok(()) => (self.token(choice, token), self),
+            Err(shortage) => (self.failure(shortage.into()), self),
+        });
+        written.await.ok()
+    }
+
+    fn token(&mut self, choice: usize, token: Token) -> String {
+        let reply = &mut self.reply;
+        // The first token of what is resumed was another gateway's.
+        if !reply.resumed {
+            reply.count.clock.token();
+        }
+        if let Some(pause) = &mut reply.pause {
+            pause.token(&token);
+        }
+        self.open.insert(choice, token.counts);
+        let note = Note::Token { choice, token: token.id, cached_tokens: token.counts.cached };
+        let events = reply.writer.token(&reply.head, choice, token);
+        self.group(Some(note), events)
+    }
+
+    async fn end(&mut self, choice: usize, end: End, stats: &RequestStats) -> String {
+        self.open.remove(&choice);
+        let reply = &mut self.reply;
+        let end = reply.ended(choice, end, stats);
+        let mut events = reply.writer.end(&reply.head, choice, end);
+        if let Some((keeper, last)) = reply.keeper.take().zip(events.last_mut()) {
+            keeper.keep_streamed(reply.head.id, reply.writer.as_mut(), last).await;
+        }
+        self.group(Some(Note::End { choice, timed: self.reply.timings }), events)
+    }
+
+    fn failure(&mut self, mut error: ApiError) -> String {
+        if let Some(seconds) = error.retry_after_s {
+            error = error.with_retry_after(seconds);
+        }
+        let Reply { api, writer, head, .. } = &self.reply;
+        let body = api.error_body(&error);
+        let mut events = vec![api.error_event(body.clone(), writer.events())];
+        events.extend(writer.failed(head, &body));
+        self.is_over = true;
+        // After a 503 this gateway cannot go on; the cluster may.
+        if error.status == StatusCode::SERVICE_UNAVAILABLE {
+            self.group(Some(Note::Elsewhere), events)
+        } else {
+            self.group(Some(OVER), events)
+        }
+    }
+
+    fn closing(&mut self) -> String {
+        self.is_over = true;
+        let (usage, end_mark) = self.reply.writer.close(&self.reply.head, self.reply.total);
+        let usage = usage.map(|usage| self.group(Some(Note::Close), vec![usage])).unwrap_or_default();
+        usage + &self.group(end_mark.is_none().then_some(OVER), Vec::from_iter(end_mark))
+    }
+
+    /// Events that a proxy passes on together, after the note that says what they mean.
+    fn group(&mut self, note: Option<impl std::fmt::Display>, events: Vec<Event>) -> String {
+        if !events.is_empty() {
+            self.keep_alive_at = Instant::now() + SILENCE_MAX;
+        }
+        let events: Vec<String> = events.into_iter().map(|event| event.0).collect();
+        let events = events.join(if self.reply.noted { JOINT } else { "\n\n" });
+        match (note.filter(|_| self.reply.noted), events.is_empty()) {
+            (Some(note), true) => format!("{note}\n{NO_EVENT}\n\n"),
+            (Some(note), false) => format!("{note}\n{events}\n\n"),
+            (None, true) => events,
+            (None, false) => events + "\n\n",
+        }
+    }
+}
+
+/// Waits a while for the first piece: clients try again by the status, and an error after it is too late for that. The wait goes
+/// on while the request's session is held.
+async fn begun<S>(pieces: S, wait_max: Duration, hold: &SessionHold) -> Result<Peekable<S>, ApiError>
+where
+    S: Stream<Item = (usize, Piece)> + Unpin,
+{
+    let mut pieces = pieces.peekable();
+    loop {
+        match timeout(wait_max, Pin::new(&mut pieces).peek()).await {
+            Ok(Some((_, Piece::Failed(error)))) => return Err(error.clone()),
+            Err(_) if hold.is_held() => {}
+            _ => return Ok(pieces),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dispatch::FailureKind;
+
+    #[tokio::test]
+    async fn an_answer_that_never_begins_has_the_status_of_its_error() {
+        let full = || (0, Piece::Failed(ApiError::failed(FailureKind::NoCapacity, "every pool is full")));
+        let hold = SessionHold::default();
+        let refused = begun(stream::iter([full()]), SILENCE_MAX, &hold).await.err().unwrap();
+        assert_eq!((refused.status, refused.retry_after_s), (StatusCode::TOO_MANY_REQUESTS, Some(1)));
+        let token = Token { id: 1, deltas: Vec::new(), offset: 0, counts: Counts::default(), scores: Default::default() };
+        let broken = begun(stream::iter([(0, Piece::Token(token)), full()]), SILENCE_MAX, &hold).await.unwrap();
+        assert_eq!(broken.count().await, 2, "what has begun fails in its events");
+        assert!(begun(stream::pending(), Duration::ZERO, &hold).await.is_ok(), "what takes long begins without its first piece");
+        hold.set(true);
+        let late = Box::pin(stream::once(tokio::time::sleep(Duration::from_millis(20))).map(|()| full()));
+        assert!(begun(late, Duration::from_millis(1), &hold).await.is_err(), "a held session keeps its status open");
+    }
+}
