@@ -7,43 +7,26 @@ pub mod sse;
 
 use std::future::pending;
 use std::io::{self, IsTerminal, Write};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use millrace_net::telemetry::tell;
-use reqwest::{Client, RequestBuilder, Response, StatusCode, Url};
+use reqwest::Response;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::editor::{Editor, Input};
-use self::sse::{Chunks, EVENT_BYTES_MAX};
-use crate::api_address::client_for;
-use crate::exit::Exit;
-use crate::local::{Endpoint, Secret};
+use self::sse::Chunks;
+use crate::api_client::{ApiArgs, Server};
 use crate::output::write_out;
-use crate::servers::{Access, LocalServer};
-
-const DEFAULT_URL: &str = "http://localhost:8000";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest wait for the next bytes. A long prompt on a CPU takes minutes.
-const READ_TIMEOUT: Duration = Duration::from_secs(900);
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  millctl chat\n  millctl chat --url http://10.0.0.1:8000/v1 -q 'Why is the sky blue?'")]
 pub struct ChatArgs {
-    /// The server, with or without /v1 [default: the newest local cluster, or http://localhost:8000]
-    #[arg(long, value_parser = parse_url, conflicts_with = "port")]
-    url: Option<Url>,
     #[command(flatten)]
-    server: LocalServer,
-    /// The model [default: the server's first]
-    #[arg(long, visible_alias = "model", value_name = "NAME")]
-    model_name: Option<String>,
-    /// The API key [default: the local cluster's --api-key, or else OPENAI_API_KEY]
-    #[arg(long, value_name = "KEY")]
-    api_key: Option<Secret>,
+    api: ApiArgs,
     /// A system message
     #[arg(long, value_name = "TEXT")]
     system_prompt: Option<String>,
@@ -61,15 +44,10 @@ pub struct ChatArgs {
     stats: bool,
 }
 
-fn parse_url(text: &str) -> Result<Url, String> {
-    let url = Url::parse(&if text.contains("://") { text.into() } else { format!("http://{text}") }).map_err(|e| e.to_string())?;
-    if ["http", "https"].contains(&url.scheme()) { Ok(url) } else { Err("expected an http or https URL".into()) }
-}
-
 /// Blocks, so it must run on a blocking thread of the async runtime.
 pub fn run(args: &ChatArgs) -> Result<()> {
-    let (server, runtime) = (Server::of(args)?, Handle::current());
-    let model = args.model_name.clone().map_or_else(|| runtime.block_on(server.first_model()), Ok)?;
+    let (server, runtime) = (Server::of(&args.api)?, Handle::current());
+    let model = args.api.model_name.clone().map_or_else(|| runtime.block_on(server.first_model()), Ok)?;
     let mut chat = Chat { args, server, model, messages: Vec::new() };
     match &args.quick {
         Some(message) => runtime.block_on(chat.turn(message, pending())),
@@ -106,57 +84,6 @@ fn in_terminal(chat: &mut Chat<'_>, runtime: &Handle) -> Result<()> {
                 }
             }
         }
-    }
-}
-
-struct Server {
-    client: Client,
-    /// Ends in `/v1`.
-    base: String,
-    key: Option<String>,
-}
-
-impl Server {
-    fn of(args: &ChatArgs) -> Result<Self> {
-        let dir = if args.url.is_none() { args.server.resolve(Access::Read)? } else { None };
-        let local = dir.map(|dir| Endpoint::of(&dir)).transpose()?;
-        let (url, client) = match (&args.url, &local) {
-            (Some(url), _) => (url.to_string(), client_for(url.as_str())?),
-            (None, Some(local)) => (local.api.local_url(), local.api.client()?),
-            (None, None) => (DEFAULT_URL.to_owned(), Client::builder().no_proxy()),
-        };
-        let base = format!("{}/v1", url.trim_end_matches('/').trim_end_matches("/v1"));
-        let client = client.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
-        let key = args.api_key.clone().map(|key| key.0).or(local.and_then(|local| local.key));
-        Ok(Self { client: client.build()?, base, key: key.or_else(|| std::env::var("OPENAI_API_KEY").ok()) })
-    }
-
-    async fn first_model(&self) -> Result<String> {
-        let response = self.send(self.client.get(format!("{}/models", self.base))).await?;
-        let models: Value = response.json().await.context("the list of models")?;
-        Ok(models["data"][0]["id"].as_str().context("the server lists no model")?.into())
-    }
-
-    async fn send(&self, request: RequestBuilder) -> Result<Response> {
-        let mut response = self.key.iter().fold(request, RequestBuilder::bearer_auth).send().await.map_err(|error| {
-            let message = format!("{:#}", anyhow::Error::from(error));
-            Exit::Unavailable.hinted(message, "start a server with `millctl serve MODEL`, or give its --url")
-        })?;
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response);
-        }
-        let mut body = Vec::new();
-        while let Some(bytes) = response.chunk().await.ok().flatten().filter(|_| body.len() < EVENT_BYTES_MAX) {
-            body.extend_from_slice(&bytes);
-        }
-        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let message = format!("{status}: {}", body["error"]["message"].as_str().unwrap_or(&self.base));
-        Err(match status {
-            StatusCode::UNAUTHORIZED => Exit::Denied.hinted(message, "give --api-key, or set OPENAI_API_KEY"),
-            StatusCode::NOT_FOUND => Exit::NotFound.error(message),
-            _ => Exit::Failed.error(message),
-        })
     }
 }
 

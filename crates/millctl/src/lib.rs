@@ -12,7 +12,9 @@
 #[macro_use(eprint, eprintln, print, println)]
 extern crate anstream;
 
+mod agent_config;
 mod api_address;
+mod api_client;
 pub mod ask;
 mod cache;
 mod certs;
@@ -112,6 +114,8 @@ enum Command {
     Serve(local::serve::ServeArgs),
     /// Chat with a model in the terminal
     Chat(chat::ChatArgs),
+    /// Print the settings that connect a coding agent to a running server
+    AgentConfig(agent_config::AgentConfigArgs),
     /// Add this machine to a cluster as a node, and stay in the foreground; prints `ready NAME` when it serves
     #[command(mut_args = with_summary(summaries::JOIN))]
     Join(local::join::JoinArgs),
@@ -210,6 +214,7 @@ fn run(cli: Cli) -> Result<()> {
         match cli.command {
             Command::Serve(args) => local::up(args.with_defaults()).await,
             Command::Chat(args) => tokio::task::spawn_blocking(move || chat::run(&args)).await?,
+            Command::AgentConfig(args) => agent_config::run(&args).await,
             Command::Join(args) => local::join::run(args).await,
             Command::Token(command) => local::join::token::run(command),
             Command::Certs(command) => certs::run(command).await,
