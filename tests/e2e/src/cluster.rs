@@ -15,6 +15,9 @@ use crate::process::{self, Ended};
 use crate::testbed::Testbed;
 use crate::{WAIT_MAX, eventually, turns};
 
+/// The largest weights of a tiny model. The smallest real model has 90 MB.
+const TINY_BYTES_MAX: u64 = 32 << 20;
+
 /// What to start.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -82,6 +85,16 @@ impl Plan {
     }
 }
 
+/// Whether a model file or directory is small enough to share the machine. Tests copy tiny models, so the location does not tell.
+fn is_tiny(model: &Path) -> bool {
+    let files = match std::fs::read_dir(model) {
+        Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
+        Err(_) => vec![model.to_owned()],
+    };
+    let bytes: std::io::Result<u64> = files.iter().map(|file| Ok(file.metadata()?.len())).sum();
+    bytes.is_ok_and(|bytes| bytes <= TINY_BYTES_MAX)
+}
+
 /// Where the own gateway of a replica listens.
 #[must_use]
 pub fn gateway(member: &Member) -> Option<SocketAddr> {
@@ -137,8 +150,7 @@ impl Cluster {
 
     /// [`Self::start`] with more flags for `millctl local up`.
     pub async fn start_with(plan: Plan, more: &[&str]) -> Self {
-        let is_tiny = plan.model.starts_with(crate::repository().join("tests/data"));
-        let _turn = if is_tiny { turns::shared().await } else { turns::busy().await };
+        let _turn = if is_tiny(&plan.model) { turns::shared().await } else { turns::busy().await };
         let (bed, more) = (Testbed::new().await, Vec::from_iter(more.iter().map(ToString::to_string)));
         let (up, http) = (Self::spawn(&plan, &more, &bed), SocketAddr::from(([127, 0, 0, 1], 0)));
         let mut cluster = Self { http, model: String::new(), plan, more, up, bed };
@@ -291,5 +303,20 @@ impl Drop for Cluster {
         while pids.iter().any(|pid| process::lives(*pid)) && started.elapsed() < WAIT_MAX {
             std::thread::sleep(Duration::from_millis(2));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_is_tiny_by_its_size_wherever_it_is() {
+        let copy = tempfile::tempdir().expect("a folder");
+        let weights = copy.path().join("model.safetensors");
+        std::fs::copy(crate::tiny_model().join("model.safetensors"), &weights).expect("the fixture exists");
+        assert!(is_tiny(copy.path()) && is_tiny(&weights));
+        std::os::unix::fs::symlink(crate::real_model(), copy.path().join("real.gguf")).expect("a link");
+        assert!(!is_tiny(copy.path()) && !is_tiny(&crate::real_model()));
     }
 }
