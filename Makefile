@@ -25,9 +25,8 @@ target_dir = $$(cargo metadata --format-version 1 --no-deps | python3 -c 'import
 
 # A clone with the project's history.
 GIT_CLONE ?= .
-commit_number := $(shell echo $$((16#$$(git -C '$(GIT_CLONE)' rev-parse --verify --quiet HEAD 2>/dev/null | cut -c1-6 | grep . || echo 0))))
 # Chooses the tiny models that sweeps add to the representative ones, and the cases of the failure matrix: a number, or `all`.
-SLICE ?= $(commit_number)
+SLICE ?= 0
 export MILLRACE_SLICE := $(SLICE)
 # Heavy suites that `test-all` leaves out, by their names in .ci/suites.py.
 SKIP ?=
@@ -41,6 +40,7 @@ cargo_test := cargo test --profile $(PROFILE) --workspace --no-fail-fast
 # A thread for each test: tests/e2e/src/turns.rs decides how many clusters run at once.
 e2e := OMP_WAIT_POLICY=passive $(cargo_test) --test e2e -- --test-threads 1024
 pool = MILLRACE_BIN="$(built)" python3 -B tests/run.py --profile $(PROFILE)
+queue = python3 -Bu .ci/main.py --profile $(PROFILE) --repository '$(GIT_CLONE)'
 unittest := python3 -B -m unittest
 # TESTS= selects a Python suite's tests by parts of their names.
 selected = $(addprefix -k ,$(TESTS))
@@ -70,10 +70,22 @@ other_mark := \#-
 help:
 	@$(call list,$(main_mark))
 
-demo: setup ## build, run a whole cluster on this machine and talk to it (DEMO_ARGS=)
-	cargo build --profile $(PROFILE) --bin millctl --bin coordinator --bin prefill-node --bin decode-node
+demo_programs := millctl coordinator prefill-node decode-node
+
+demo: $(if $(BIN),,setup) ## build, run a whole cluster on this machine and talk to it (DEMO_ARGS=; BIN=a folder of built programs)
+ifdef BIN
+	@for program in $(demo_programs); do \
+		test -x "$(BIN)/$$program" || { echo "demo: BIN=$(BIN) has no program $$program" >&2; exit 1; }; \
+	done
+	@# An archive or an install has its own LibTorch.
+	@root=$$(dirname "$$(realpath "$(BIN)/decode-node")")/..; \
+	if [ -e "$$root/lib/libtorch_cpu.so" ]; then export LIBTORCH="$$root"; fi; \
+	MILLRACE_MODEL='$(own_model)' python3 deploy/fetch.py
+else
+	cargo build --profile $(PROFILE) $(addprefix --bin ,$(demo_programs))
+endif
 	@# Nodes that measured for themselves whether LibTorch multiplies could round differently, and the demo compares two answers to the letter.
-	MILLRACE_LIBTORCH_ABOVE=never "$(built)/millctl" demo --model '$(demo_model)' $(DEMO_ARGS)
+	MILLRACE_LIBTORCH_ABOVE=never "$(tested)/millctl" demo --model '$(demo_model)' $(DEMO_ARGS)
 
 setup: ## fetch LibTorch and the demo's model (once; 820 MB)
 	@$(fetch)
@@ -131,28 +143,22 @@ ifndef BIN
 endif
 
 test: test-programs ## run the quick tests and a few real clusters
-	$(pool) quick '$(unittest) discover -s deploy -p test_fetch.py' '$(unittest) discover -s .ci' \
+	$(pool) '$(unittest) discover -s deploy -p test_fetch.py' '$(unittest) discover -s .ci' '$(unittest) discover -s tests/sim' \
 		'$(unittest) discover -s tests -p test_run.py' '$(unittest) discover -s tests/harness' 'python3 -B docs/generate_cli.py --check'
 
-# The commit chooses 20 simulator seeds beyond the fixed ones of the tests. Each job's name is the command that replays it.
-commit_seeds = --seed $$((1000 + 20 * $(commit_number))) --seeds 20
-long_jobs = '$(unittest) discover -s tests/agents -p test_cases.py' \
-	"$(built)/millrace-sim $(commit_seeds) --steps 15000" "$(built)/millrace-sim $(commit_seeds) --tiers" \
-	"$(built)/millrace-sim $(commit_seeds) --histories"
+# ALSO= takes further commands for the queue, each in single quotes.
+test-long: test-programs ## run the slow tests and the other clusters (SLICE=, TESTS=)
+	$(queue) long $(selected) $(ALSO)
 
-# ALSO= takes further commands for the pool, each in single quotes.
-test-long: test-programs ## run the slow tests and the other clusters (SLICE=)
-	$(pool) long $(long_jobs) $(ALSO)
-
-test-affected: test-programs #- run the part of test-long that your change can affect, and a share of the rest (CI_BASE=a commit)
-	MILLRACE_BIN="$(built)" python3 -B .ci/affected.py --profile $(PROFILE) --repository '$(GIT_CLONE)' $(AFFECTED_ARGS) $(long_jobs) $(ALSO)
+test-affected: test-programs #- run test-long for MINUTES=20, starting with what your change can affect (CI_BASE=a commit)
+	$(queue) long --minutes $(or $(MINUTES),20) $(selected) $(AFFECTED_ARGS) $(ALSO)
 
 test-all: ## run every test that needs no GPU on the release build; takes hours and needs root
-	$(MAKE) --keep-going PROFILE=release SLICE=all check test test-long test-released-api test-openssl test-docs test-heavy \
+	$(MAKE) --keep-going PROFILE=release SLICE=all check test test-long test-released-api test-docs test-heavy \
 		$(if $(VOCABS),test-vocabs)
 
 test-heavy: #- run every case of the heavy suites (SKIP=suites)
-	python3 -B .ci/suites.py run --all --repository '$(GIT_CLONE)' --skip '$(SKIP)'
+	$(queue) heavy --skip '$(SKIP)'
 
 test-packages: setup-test programs #- test the archive, `make install` and model downloads (TESTS=)
 	cd deploy && MILLRACE_BIN="$$(cd .. && realpath "$(bin)")" $(unittest) $(selected) test_packages test_downloads test_peer_weights
@@ -168,7 +174,7 @@ test-oldest-python: test-programs #- run `make test`'s scripts with Python 3.8 (
 		micromamba create --quiet --yes --prefix '$(oldest_python)' --override-channels --channel conda-forge python=3.8 pip
 	export PATH='$(oldest_python)/bin':"$$PATH" MILLRACE_BIN="$(built)"; \
 	$(unittest) discover -s deploy -p test_fetch.py && $(unittest) discover -s .ci && $(unittest) discover -s tests/harness && \
-	python3 -B docs/generate_cli.py --check && $(unittest) discover -s tests -p test_run.py
+	python3 -B docs/generate_cli.py --check && $(unittest) discover -s tests -p test_run.py && $(unittest) discover -s tests/sim
 
 # The published models that are too large for `make test`, at the commits of their reference answers.
 WEIGHTS ?= granite-4.0-350m granite-3.1-1b-a400m-instruct olmo-2-0425-1b-instruct smollm3-3b
@@ -248,17 +254,24 @@ check-rust: setup #- rustfmt and clippy
 	@cargo fmt --version >/dev/null 2>&1 || { echo "check: rustfmt is missing: rustup component add rustfmt" >&2; exit 1; }
 	@cargo clippy --version >/dev/null 2>&1 || { echo "check: clippy is missing: rustup component add clippy" >&2; exit 1; }
 	cargo fmt --all --check
-	@# tests/released/check_rust_api.py reuses what this command leaves.
-	cargo clippy --profile local --workspace --all-targets -- -D warnings
+	@# tests/released/check_rust_api.py reuses what this command leaves. Without doc-only, torch-sys would compile its C++ again.
+	cargo clippy --profile local --workspace --all-targets --features tch/doc-only -- -D warnings
 
 audit: #- check Cargo.lock against the RustSec advisories; exceptions are in .cargo/audit.toml (needs the network; AUDIT_ARGS=...)
 	@cargo audit --version >/dev/null 2>&1 || { echo "audit: cargo-audit is missing: cargo install --locked cargo-audit" >&2; exit 1; }
 	cargo audit $(AUDIT_ARGS)
 
-sim: ## run the deterministic simulator (SEED=, SEEDS=, STEPS=, CORRUPTIONS=, MUTANTS=1)
+sim: ## run the deterministic simulator (SEED=, SEEDS=, STEPS=, CORRUPTIONS=; MINUTES= searches new seeds; MUTANTS=1, RECORD=1)
+	$(if $(and $(MINUTES),$(MUTANTS)$(SEEDS)$(CORRUPTIONS)),$(error MINUTES does not go with MUTANTS, SEEDS or CORRUPTIONS))
+	$(if $(RECORD),$(if $(MUTANTS),,$(error RECORD needs MUTANTS)))
 ifdef MUTANTS
 	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/.cargo/rustc-planted' cargo run --profile $(PROFILE) --bin millrace-sim -- \
-		--mutants '$(filter-out 1,$(MUTANTS))' --seed $(SEED) --steps $(STEPS) --seeds $(or $(SEEDS),40) $(SIM_ARGS)
+		--mutants '$(filter-out 1,$(MUTANTS))' --seed $(SEED) --steps $(STEPS) $(if $(SEEDS),--seeds $(SEEDS),--replay) \
+		$(if $(filter 1,$(RECORD)),--record) $(SIM_ARGS)
+else ifdef MINUTES
+	cargo build --profile $(PROFILE) --bin millrace-sim
+	python3 -B tests/sim/search.py "$(built)/millrace-sim" --minutes $(MINUTES) --steps $(STEPS) \
+		$(if $(filter file,$(origin SEED)),,--seed $(SEED)) $(if $(SIM_ARGS),--world='$(SIM_ARGS)')
 else
 	cargo run --profile $(PROFILE) --bin millrace-sim -- --seed $(SEED) --steps $(STEPS) $(if $(SEEDS),--seeds $(SEEDS)) \
 		$(if $(CORRUPTIONS),--corruptions $(CORRUPTIONS)) $(SIM_ARGS)

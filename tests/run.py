@@ -1,4 +1,4 @@
-"""Runs the workspace's tests in one pool: `quick` for `make test`, `long` for `make test-long`.
+"""Runs the quick tests in one pool, for `make test`. The queue in .ci runs the others as jobs of this module.
 
 Cargo runs one test executable at a time, so cores stand idle while clusters wait for elections and timeouts. Here the
 clusters run from the start, and the other jobs share the cores, longest first. Every job runs, whichever others fail.
@@ -13,6 +13,7 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 import tempfile
@@ -21,13 +22,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import IO
+from typing import IO, Callable
 
 ROOT = Path(__file__).resolve().parents[1]
-JOB_TIMEOUT_S = 3 * 60 * 60 if os.environ.get("MILLRACE_SLICE") == "all" else 65 * 60
+SUPERVISE = [sys.executable, "-IS", str(ROOT / "tests/supervise.py")]
+# With every slice, a sweep takes many times as long.
+TIMEOUT_FACTOR = 9 if os.environ.get("MILLRACE_SLICE") == "all" or os.environ.get("MILLRACE_E2E") == "full" else 1
+JOB_TIMEOUT_S = 20 * 60 * TIMEOUT_FACTOR
+POLL_S = 0.02
 # Jobs that take longest, by the start of their names. The others follow in Cargo's order.
 LONGEST_FIRST = (
-    "make ",
     "crates/model",
     "tests/sim",
     "crates/net",
@@ -38,8 +42,9 @@ LONGEST_FIRST = (
 )
 CLUSTERS = "tests/e2e e2e"
 # In-process tests are quick outside modules named `slow`, and cluster tests only inside modules named `quick`.
-FILTERS = {"quick": ["--skip", "slow::"], "long": ["slow::"]}
-CLUSTER_FILTERS = {"quick": ["::quick::"], "long": ["e2e::", "--skip", "::quick::"]}
+SLOW = "slow::"
+QUICK = "::quick::"
+CLUSTER_TEST = "e2e::"
 # Prints a test executable's command, folder and environment as Cargo would run it.
 DESCRIBE = "import json, os, sys; print(json.dumps([sys.argv[1], os.getcwd(), dict(os.environ)]))"
 # What Rust's harness and unittest print.
@@ -61,6 +66,7 @@ class Job:
     command: list[str]
     cwd: Path = ROOT
     env: dict[str, str] = field(default_factory=lambda: dict(os.environ))
+    timeout_s: float = JOB_TIMEOUT_S
 
 
 @dataclass(frozen=True)
@@ -71,14 +77,16 @@ class Result:
     # Includes the processes that the job waited for.
     cpu_seconds: float
     output: str
+    # Whether the caller stopped the job before its own timeout.
+    was_stopped: bool = False
 
 
-def executables(profile: str) -> list[Job]:
+def executables(profile: str, timeout_s: float | None = None) -> list[Job]:
     """Cargo builds them first, if they are stale."""
     runner = f'target."cfg(unix)".runner = {json.dumps([sys.executable, "-Ic", DESCRIBE])}'
     command = ["cargo", "test", "--quiet", "--profile", profile, "--workspace", "--tests", "--config", runner]
     jobs = []
-    for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines():
+    for line in subprocess.check_output(command, cwd=ROOT, text=True, timeout=timeout_s).splitlines():
         path, cwd, env = json.loads(line)
         name = f"{Path(cwd).relative_to(ROOT)} {Path(path).name.rpartition('-')[0]}"
         # The harness reports each test's time only with RUSTC_BOOTSTRAP.
@@ -87,14 +95,19 @@ def executables(profile: str) -> list[Job]:
     return jobs
 
 
-def in_process(executable: Job, suite: str) -> Job:
-    flags = ["-Zunstable-options", "--report-time", "--skip", "e2e::", *FILTERS[suite]]
+def is_quick(test: str) -> bool:
+    """Whether `make test` runs the test of this name."""
+    return QUICK in test if CLUSTER_TEST in test else SLOW not in test
+
+
+def in_process(executable: Job) -> Job:
+    flags = ["-Zunstable-options", "--report-time", "--skip", CLUSTER_TEST, "--skip", SLOW]
     return replace(executable, command=[*executable.command, *flags])
 
 
-def clusters(executable: Job, suite: str) -> Job:
+def clusters(executable: Job) -> Job:
     """Each test gets a thread, and tests/e2e/src/turns.rs decides how many clusters run at once."""
-    command = [*executable.command, "--test-threads", "1024", *CLUSTER_FILTERS[suite]]
+    command = [*executable.command, "--test-threads", "1024", QUICK]
     return replace(executable, name="clusters", command=command)
 
 
@@ -102,40 +115,48 @@ def position(job: Job) -> int:
     return next((at for at, start in enumerate(LONGEST_FIRST) if job.name.startswith(start)), len(LONGEST_FIRST))
 
 
-def execute(job: Job, log: IO[str]) -> tuple[bool, float]:
-    """Returns whether the job passed, and its CPU seconds."""
-    try:
-        process = subprocess.Popen(
-            job.command, cwd=job.cwd, env=job.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-        )
-    except OSError as error:
-        print(error, file=log)
-        return False, 0.0
-
-    def stop() -> None:
-        print(f"timed out after {JOB_TIMEOUT_S} s", file=log, flush=True)
-        process.kill()
-
-    timeout = threading.Timer(JOB_TIMEOUT_S, stop)
-    timeout.daemon = True
-    timeout.start()
+def supervise(job: Job, log: IO[str], should_stop: Callable[[], bool]) -> Result:
+    started = time.monotonic()
+    command = [*SUPERVISE, *job.command]
+    process = subprocess.Popen(command, cwd=job.cwd, env=job.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    has_timed_out = False
+    was_stopped = False
+    while not os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        has_timed_out = time.monotonic() - started > job.timeout_s
+        was_stopped = not has_timed_out and should_stop()
+        if has_timed_out or was_stopped:
+            os.kill(process.pid, signal.SIGTERM)
+            break
+        time.sleep(POLL_S)
     _, process.returncode, usage = os.wait4(process.pid, 0)
-    timeout.cancel()
-    return process.returncode == 0, usage.ru_utime + usage.ru_stime
+    if has_timed_out:
+        print(f"\ntimed out after {job.timeout_s:.0f} s", file=log)
+    log.seek(0)
+    has_passed = process.returncode == 0
+    seconds = time.monotonic() - started
+    return Result(job.name, has_passed, seconds, usage.ru_utime + usage.ru_stime, log.read(), was_stopped)
+
+
+def execute(job: Job, should_stop: Callable[[], bool] = lambda: False) -> Result:
+    """Runs the job until it exits, times out or `should_stop`. None of its processes outlives the call."""
+    with tempfile.TemporaryFile("a+", errors="replace") as log:
+        return supervise(job, log, should_stop)
+
+
+def show(result: Result, with_output: bool = True) -> None:
+    outcome = "passed" if result.has_passed else "FAILED"
+    if result.was_stopped:
+        outcome = "stopped"
+    with printing:
+        print(f"--- {result.name}: {outcome} in {result.seconds:.0f} s ({result.cpu_seconds:.0f} s of CPU)", flush=True)
+        if with_output:
+            print(result.output.strip(), end="\n\n", flush=True)
 
 
 def run(job: Job) -> Result:
-    """Output goes to a file, because a process that a failed test leaves behind would keep a pipe open."""
-    started = time.monotonic()
-    with tempfile.TemporaryFile("a+", errors="replace") as log:
-        has_passed, cpu_seconds = execute(job, log)
-        log.seek(0)
-        result = Result(job.name, has_passed, time.monotonic() - started, cpu_seconds, log.read())
-    if not (has_passed and "\nrunning 0 tests\n" in result.output):
-        with printing:
-            outcome = "passed" if has_passed else "FAILED"
-            print(f"--- {job.name}: {outcome} in {result.seconds:.0f} s ({cpu_seconds:.0f} s of CPU)")
-            print(result.output.strip(), end="\n\n", flush=True)
+    result = execute(job)
+    if not (result.has_passed and "\nrunning 0 tests\n" in result.output):
+        show(result)
     return result
 
 
@@ -163,43 +184,30 @@ def record_times(results: list[Result], path: Path) -> None:
 
 
 def summary(results: list[Result]) -> str:
-    """A job that fails without naming a test counts as one."""
+    """A job that names no test counts as one."""
     lines, passed, failed = [], 0, 0
     for result in results:
         names = FAILED.findall(result.output)
         failures = [] if result.has_passed else ["".join(name) for name in names] or ["see its output above"]
         lines += [f"FAILED {result.name}: {failure}" for failure in failures]
         failed += len(failures)
-        passed += sum(int("".join(count)) for count in PASSED.findall(result.output))
+        counts = [int("".join(count)) for count in PASSED.findall(result.output)]
+        passed += sum(counts) if counts else result.has_passed
     return "\n".join([*lines, f"{passed} passed, {failed} failed"])
-
-
-def suite_jobs(suite: str, profile: str) -> list[Job]:
-    """One job for each test executable, and one for the clusters."""
-    found = executables(profile)
-    [e2e] = [job for job in found if job.name == CLUSTERS]
-    return [*(in_process(job, suite) for job in found), clusters(e2e, suite)]
-
-
-def run_all(test_jobs: list[Job], commands: list[str]) -> list[Result]:
-    """Runs the jobs of `suite_jobs` and further commands, and prints the summary."""
-    [cluster_job] = [job for job in test_jobs if job.name == "clusters"]
-    jobs = [Job(command, shlex.split(command)) for command in commands]
-    jobs += [job for job in test_jobs if job is not cluster_job]
-    results = run_pool(jobs, cluster_job)
-    if times := os.environ.get("MILLRACE_TIMES"):
-        record_times(results, Path(times))
-    print(summary(results))
-    return results
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("suite", choices=FILTERS)
     parser.add_argument("commands", nargs="*", help="further jobs for the pool")
     parser.add_argument("--profile", default="local", help="Cargo's profile")
     args = parser.parse_intermixed_args()
-    results = run_all(suite_jobs(args.suite, args.profile), args.commands)
+    found = executables(args.profile)
+    [e2e] = [job for job in found if job.name == CLUSTERS]
+    jobs = [Job(command, shlex.split(command)) for command in args.commands]
+    results = run_pool([*jobs, *map(in_process, found)], clusters(e2e))
+    if times := os.environ.get("MILLRACE_TIMES"):
+        record_times(results, Path(times))
+    print(summary(results))
     return 0 if all(result.has_passed for result in results) else 1
 
 

@@ -5,7 +5,6 @@ import io
 import tempfile
 import unittest
 from pathlib import Path
-from unittest import mock
 
 import run
 from run import Job
@@ -33,13 +32,21 @@ class Pool(unittest.TestCase):
             locked = f'flock --nonblock "$MILLRACE_TEST_LOCK" true || touch {folder}/refused; touch {folder}/tried'
             beside = shell("clusters", f'{locked}; flock "$MILLRACE_TEST_LOCK" cat {folder}/refused {folder}/ended')
             job = shell("job", f"until [ -e {folder}/tried ]; do sleep 0.01; done; touch {folder}/ended")
-            self.assertEqual(self.summary([job], beside), ["0 passed, 0 failed"])
+            self.assertEqual(self.summary([job], beside), ["2 passed, 0 failed"])
 
     def test_a_job_that_outlasts_the_timeout_fails_with_that_reason(self):
-        with mock.patch.object(run, "JOB_TIMEOUT_S", 0.05), contextlib.redirect_stdout(io.StringIO()):
-            result = run.run(Job("endless", ["sleep", "600"]))
+        result = run.execute(Job("endless", ["sleep", "600"], timeout_s=0.05))
+        self.assertFalse(result.was_stopped)
         self.assertFalse(result.has_passed)
         self.assertIn("timed out", result.output)
+
+    def test_an_orphan_in_another_session_ends_with_its_job(self):
+        for ending in ("true", "touch ready; sleep 600"):
+            with self.subTest(ending), tempfile.TemporaryDirectory() as folder:
+                script = f"cd {folder}; (trap '' INT TERM; env -i setsid sleep 600 & echo $! >pid); {ending}"
+                result = run.execute(shell("job", script), Path(folder, "ready").exists)
+                self.assertEqual(result.was_stopped, ending != "true")
+                self.assertFalse(Path("/proc", Path(folder, "pid").read_text().strip()).exists())
 
     def test_the_record_has_each_job_and_its_long_tests(self):
         output = "test a::short ... ok <0.002s>\ntest a::long ... ok <12.340s>\nturn of e2e::b: 7.5 s, shared\n"

@@ -21,7 +21,10 @@ from typing import Any, Iterator
 ROOT = Path(__file__).resolve().parents[2]
 PROFILE = "local"
 # The command of `make check`. With other arguments for clippy, Cargo would lint the workspace again.
-CLIPPY = f"cargo clippy --profile {PROFILE} --workspace --all-targets --keep-going --message-format json -- -D warnings"
+CLIPPY = (
+    f"cargo clippy --profile {PROFILE} --workspace --all-targets --features tch/doc-only"
+    " --keep-going --message-format json -- -D warnings"
+)
 
 
 @dataclass(frozen=True)
