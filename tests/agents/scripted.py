@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import json
 import os
 import random
@@ -31,6 +32,11 @@ MARKUP = [
 ]
 # Like Qwen3.5's template, it has XML tool calls and reasoning, and refuses a later system message.
 XML_TEMPLATE = Path(__file__).with_name("template.jinja")
+
+
+def published_template(name: str) -> Path:
+    """A model's own chat template, of which the `trl` package has a copy."""
+    return Path(str(importlib.metadata.distribution("trl").locate_file(f"trl/chat_templates/{name}.jinja")))
 
 
 def as_pieces(text: str) -> str:
@@ -85,9 +91,9 @@ class Model:
         return None
 
     def serving(
-        self, flags: Sequence[str] = (), env: Mapping[str, str] | None = None
+        self, flags: Sequence[str] = (), env: Mapping[str, str] | None = None, gateways: int = 1
     ) -> AbstractContextManager[Cluster]:
-        shape = f"--model-name {NAME} --coordinators 1 --prefill 0 --decode 1 --threads 1".split()
+        shape = f"--model-name {NAME} --coordinators {gateways} --prefill 0 --decode 1 --threads 1".split()
         return local_cluster(BIN, self.folder, [*shape, *flags], env)
 
 

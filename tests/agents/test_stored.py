@@ -22,10 +22,12 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 
 import openai
 import scripted
+from agents import PACKAGES  # It refuses to load outside the network namespace.
 from client import fetch, send
 from cluster import Process, wait_for
 from openai.types.responses import ResponseItemList
-from test_agents import ANSWER, CONTEXT, PACKAGES, xml_call  # It refuses to load outside the network namespace.
+from relay import xml_call
+from test_agents import ANSWER, CONTEXT
 
 # The namespace is the test's own, so the port is free.
 S3_ADDRESS = "127.0.0.1:9000"
