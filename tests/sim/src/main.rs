@@ -64,15 +64,21 @@ struct Arguments {
     #[cfg(millrace_planted)]
     #[arg(long, default_value_t = 1_000)]
     seeds_max: u64,
+    /// Try each bug's seed in tests/sim/planted.txt first.
+    #[cfg(millrace_planted)]
+    #[arg(long, requires = "mutants")]
+    replay: bool,
+    /// Save a new seed for each bug that has none, or that its seed no longer finds.
+    #[cfg(millrace_planted)]
+    #[arg(long, requires = "replay")]
+    record: bool,
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     #[cfg(millrace_planted)]
     if let Some(only) = &arguments.mutants {
-        let Arguments { seed, steps, seeds, seeds_max, .. } = arguments;
-        let found = millrace_sim::mutants::search(&millrace_sim::mutants::Search { seed, steps, seeds, seeds_max }, only);
-        return if found { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+        return if finds_planted(&arguments, only) { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     if let Some(corruptions) = arguments.corruptions {
         return corrupt(arguments.seed, corruptions);
@@ -105,6 +111,20 @@ fn main() -> ExitCode {
         }
     }
     ExitCode::SUCCESS
+}
+
+#[cfg(millrace_planted)]
+fn finds_planted(arguments: &Arguments, only: &str) -> bool {
+    use millrace_sim::mutants::{self, Search, recorded};
+    let Arguments { seed, steps, seeds, seeds_max, .. } = *arguments;
+    let search = Search { seed, steps, seeds, seeds_max };
+    if !arguments.replay {
+        return mutants::search(&search, only);
+    }
+    recorded::replay(&search, only, arguments.record).unwrap_or_else(|error| {
+        anstream::eprintln!("{}: {error}", recorded::PATH);
+        false
+    })
 }
 
 fn migrate(seed: u64, steps: u64) -> String {

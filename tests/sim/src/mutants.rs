@@ -1,6 +1,8 @@
 //! Planted bugs: each is run over seeds until enough of them show it, and must be found by an invariant that it breaks. A run that
 //! goes wrong for another reason does not count, nor does a seed that goes wrong without the bug.
 
+pub mod recorded;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{self, PanicHookInfo, catch_unwind};
@@ -127,6 +129,11 @@ impl Mutant {
         Bug::ALL.iter().copied().map(Self::Cluster).chain(tiers).chain(queues).chain(RoleBug::ALL.iter().copied().map(Self::Role))
     }
 
+    /// The bugs whose names contain one of the comma-separated words.
+    fn named(words: &str) -> Vec<Self> {
+        Self::all().filter(|bug| words.split(',').any(|word| bug.describe().0.contains(word))).collect()
+    }
+
     /// Its name, and what is done wrong.
     fn describe(self) -> (String, &'static str) {
         match self {
@@ -231,12 +238,17 @@ impl Mutant {
 
 /// Plants each bug (those of which the name has in it one of the words that commas divide `only` into), and prints what was found. True when there are some and all were found.
 pub fn search(what: &Search, only: &str) -> bool {
+    let mut clean = BTreeMap::new();
+    check_each(only, |bug| find(bug, what, &mut clean))
+}
+
+/// Prints the finding of each bug that `only` names. True when there are some and all were found.
+fn check_each(only: &str, mut check: impl FnMut(Mutant) -> Finding) -> bool {
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|info| LAST.with(|last| *last.borrow_mut() = reason(info))));
     println!("{:<20} {:<75} {:<22} {:>9}  first seed", "bug", "what is done wrong", "found by", "of seeds");
-    let mut clean = BTreeMap::new();
-    let chosen: Vec<Mutant> = Mutant::all().filter(|bug| only.split(',').any(|word| bug.describe().0.contains(word))).collect();
-    let missed = chosen.iter().filter(|bug| !report(**bug, &find(**bug, what, &mut clean))).count();
+    let chosen = Mutant::named(only);
+    let missed = chosen.iter().filter(|bug| !report(**bug, &check(**bug))).count();
     panic::set_hook(hook);
     plant(None);
     println!("{} of {} bugs found", chosen.len() - missed, chosen.len());
