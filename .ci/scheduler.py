@@ -106,7 +106,9 @@ def execute(entry: Entry, deadlines: Deadlines) -> run.Result:
         job = replace(job, env={**job.env, "MILLRACE_TEST_TURN": entry.lane})
     if entry.is_gate:
         return run.execute(limited(job, deadlines.limit))
-    return run.execute(job, lambda: time.monotonic() >= deadlines.budget)
+    result = run.execute(job, lambda: time.monotonic() >= deadlines.budget)
+    # Before Python 3.12, unittest passes when its filter matches no test.
+    return replace(result, has_passed=False) if "\nRan 0 tests in " in result.output else result
 
 
 def run_queue(entries: list[Entry], deadlines: Deadlines) -> Iterator[tuple[Entry, run.Result]]:

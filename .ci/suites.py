@@ -80,7 +80,7 @@ SUITES = (
         "deploy/*.py crates/checkpoint/src/hub* crates/model/src/device/gpu_check* crates/node/src/serve/weights* "
         "crates/control/src/weights.rs tests/harness",
         whole=("make test-packages",),
-        cases=cases("test-packages", "TESTS", ".Packages.", ".Pull. .HubIds.", "test_downloads.", "test_peer_weights."),
+        cases=cases("test-packages", "TESTS", "test_packages.", "test_downloads.", "test_peer_weights."),
     ),
     Suite(
         "wheel",

@@ -175,6 +175,9 @@ class WholeRun(InFolder):
         self.assertEqual(self.ci(queue), (2, "3 passed, 2 failed"))
         self.assertEqual(self.left(), [])
 
+    def test_a_case_that_selects_no_test_fails(self):
+        self.assertEqual(self.ci([entry("a", "python3 -m unittest -k absent json")]), (2, "2 passed, 1 failed"))
+
     def test_only_the_gate_runs_after_an_hour(self):
         queue = [entry("gate", is_gate=True), entry("other", estimate_s=0)]
         self.assertEqual(self.ci(queue, "--elapsed=3600"), (0, "3 passed, 0 failed"))
