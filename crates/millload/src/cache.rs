@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use super::kind::Kind;
 use super::plan::{Answers, Piece, Plan, Planned, Role};
 use super::rng::prf;
 
@@ -87,7 +88,9 @@ pub(crate) fn reuse_in_order(plan: &Plan, order: &[&Planned], capacity: Option<u
         let names_of = names(&request.prompt, tokens, block);
         let most = tokens.saturating_sub(1) / block;
         cached_tokens[request.i as usize] = (most.min(blocks.leading(&names_of) as u64) * block) as u32;
-        let follower = request.session.and_then(|session| next_turn.get(&(session, request.turn + 1)));
+        let kind = Kind::of(plan, request);
+        let mut later = (request.turn + 1..).map_while(|turn| next_turn.get(&(request.session?, turn)));
+        let follower = later.find(|after| kind.shares_history(Kind::of(plan, after)));
         match follower.filter(|after| plan.header.answers == Answers::Real && has_answer_of(after, request)) {
             // The last token of an answer was drawn but never computed.
             Some(after) => blocks.touch(&names(&after.prompt, (tokens + u64::from(request.out)).saturating_sub(1), block)),

@@ -24,7 +24,10 @@ mod describe;
 pub mod experiment;
 pub mod faults;
 pub mod figures;
+mod generate;
 pub mod golden;
+#[doc(hidden)]
+pub mod kind;
 pub mod lengths;
 pub mod live;
 pub mod local;

@@ -12,9 +12,10 @@ use anyhow::{Context, Result, bail, ensure};
 use millrace_files::json;
 use serde::{Deserialize, Serialize};
 
+use super::kind;
 use super::rng::{mix, prf};
 
-/// The version of the file's shape; another is refused.
+/// The version of the file's shape. Version 2 adds a kind of request to each class's name, and any other is refused.
 pub const VERSION: u32 = 1;
 /// Requests of one plan; a generator refuses to make more, and a reader to read more.
 pub const REQUESTS_MAX: usize = 5_000_000;
@@ -231,7 +232,15 @@ impl Plan {
 
     fn check(&self) -> Result<()> {
         let (header, (low, high)) = (&self.header, self.header.vocabulary);
-        ensure!(header.millload_plan == VERSION, "plan version {}, this millload knows {VERSION}", header.millload_plan);
+        match header.millload_plan {
+            VERSION => {}
+            kind::VERSION => {
+                for Class { name, .. } in &header.classes {
+                    ensure!(kind::parse(name).is_some(), "class {name:?} does not end in a kind of request, as all/turn does");
+                }
+            }
+            other => bail!("plan version {other}, this millload knows {VERSION} and {}", kind::VERSION),
+        }
         ensure!(header.requests == self.requests.len(), "{} requests announced, {} found", header.requests, self.requests.len());
         ensure!(self.requests.len() <= REQUESTS_MAX, "{} requests, the limit is {REQUESTS_MAX}", self.requests.len());
         ensure!(low < high, "vocabulary {low}..{high} is empty");

@@ -14,12 +14,13 @@ use hyper::header::HeaderValue;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::behavior::Behavior;
+use super::behavior::{Behavior, Ids};
 use super::client::body::Writer;
 use super::client::pool::Pool;
 use super::client::tls::Tls;
 use super::client::{Answer, Ended, Listening, attempt};
 use super::clock::{SPIN, until};
+use super::kind::{History, Kind};
 use super::live::Live;
 use super::plan::{Plan, Planned};
 use super::record::{Outcome, Record};
@@ -33,6 +34,9 @@ pub const GAPS_MAX: u64 = 64 << 20;
 const PREPARED_BYTES_MAX: usize = 64 << 20;
 /// The header that names a turn's session, as opencode and Crush send it.
 const SESSION_HEADER: &str = "x-session-id";
+/// The headers of coding agents, as Claude Code sends them. A sub-agent sends both.
+const AGENT_SESSION_HEADER: &str = "x-claude-code-session-id";
+const SUBAGENT_HEADER: &str = "x-claude-code-agent-id";
 
 /// Whether a run goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -203,7 +207,8 @@ impl Shared {
     }
 
     fn body(&self, i: u32, answers: &[Answer]) -> Bytes {
-        self.options.writer.body(&self.plan, self.request(i), answers)
+        let request = self.request(i);
+        self.options.writer.marked_body(&self.plan, request, answers, self.behavior.marks(&self.plan, request))
     }
 
     fn stopped(&self) -> bool {
@@ -263,10 +268,11 @@ impl Shared {
 
     /// The turns of a session, or one request. A turn that fails takes the later ones with it: they would need its answer.
     async fn unit(self: Arc<Self>, unit: Vec<u32>, due_ns: u64, body: Bytes) -> Vec<Record> {
-        let (mut records, mut answers) = (Vec::with_capacity(unit.len()), Vec::new());
+        let mut records = Vec::with_capacity(unit.len());
+        let mut history = History::default();
         let (mut due_ns, mut body) = (due_ns, Some(body));
         for (at, i) in unit.iter().enumerate() {
-            let body = body.take().unwrap_or_else(|| self.body(*i, &answers));
+            let body = body.take().unwrap_or_else(|| self.body(*i, history.answers(&self.plan, self.request(*i))));
             if at > 0 && !self.wait_until(due_ns).await {
                 break;
             }
@@ -276,7 +282,7 @@ impl Shared {
             due_ns = record.end_ns + u64::from(after_ms) * 1_000_000;
             let (whole, end_ns) = (record.ok(), record.end_ns);
             records.push(record);
-            answers.push(answer);
+            history.push(&self.plan, self.request(*i), answer);
             if !whole {
                 if !self.stopped() {
                     records.extend(unit[at + 1..].iter().map(|i| self.not_asked(*i, end_ns)));
@@ -333,9 +339,14 @@ impl Shared {
     /// A session's id includes the plan's digest, so that the sessions of two plans on one cluster stay apart. `--header` overrides it.
     fn http_request(&self, request: &Planned, body: Bytes) -> Result<Request<Full<Bytes>>> {
         let mut http = self.options.writer.request(body, &self.plan.digest, request.i.into())?;
-        if let Some(session) = self.behavior.session_id(request) {
+        if let Some(Ids { session, subagent }) = self.behavior.ids(&self.plan, request) {
             let id = HeaderValue::try_from(format!("{}-{session}", self.plan.digest))?;
-            http.headers_mut().entry(SESSION_HEADER).or_insert(id);
+            let header = if Kind::of(&self.plan, request) == Kind::Plain { SESSION_HEADER } else { AGENT_SESSION_HEADER };
+            http.headers_mut().entry(header).or_insert(id);
+            if let Some(subagent) = subagent {
+                let id = HeaderValue::try_from(format!("{}-{session}-{subagent}", self.plan.digest))?;
+                http.headers_mut().entry(SUBAGENT_HEADER).or_insert(id);
+            }
         }
         Ok(http)
     }

@@ -4,6 +4,7 @@
 use serde::Serialize;
 
 use crate::cache::reuse_in_order;
+use crate::kind::is_first_turn;
 use crate::plan::{Plan, Planned};
 use crate::record::{Outcome, Record};
 use crate::report::text::ms;
@@ -180,7 +181,7 @@ fn started_units<'a>(plan: &Plan, records: &'a [Record]) -> Vec<Unit<'a>> {
         }
     }
     let unit = |turns: &Vec<u32>| {
-        let first = turns[0] as usize;
+        let first = *turns.iter().find(|i| is_first_turn(plan, &plan.requests[**i as usize])).unwrap_or(&turns[0]) as usize;
         let last = turns[turns.len() - 1] as usize;
         Some(Unit { is_session: plan.requests[first].session.is_some(), first: ended[first]?, last: ended[last] })
     };

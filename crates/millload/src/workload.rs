@@ -300,7 +300,7 @@ impl<'a> Maker<'a> {
         Plan::new(self.header, requests)
     }
 
-    fn class(&self, index: u64) -> u16 {
+    pub(super) fn class(&self, index: u64) -> u16 {
         let shares = &self.common.classes;
         let total: f64 = shares.iter().map(|share| share.share).sum();
         let mut left = Draws::new(self.common.seed, Stream::Groups, index ^ (1 << 40)).unit() * total;

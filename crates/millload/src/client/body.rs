@@ -6,7 +6,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Method, Request, header, http::request};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Answer;
 use super::pool::Target;
@@ -50,25 +50,39 @@ impl Writer {
     /// The body of a planned request. O(tokens).
     #[must_use]
     pub fn body(&self, plan: &Plan, request: &Planned, answers: &[Answer]) -> Bytes {
+        self.marked_body(plan, request, answers, false)
+    }
+
+    /// The same, with cache marks if `is_marked` and the server takes extensions. A completion can mark only its whole prompt.
+    pub(crate) fn marked_body(&self, plan: &Plan, request: &Planned, answers: &[Answer], is_marked: bool) -> Bytes {
+        let mark = (is_marked && self.extensions).then(|| json!({"type": "ephemeral"}));
         match self.api {
             Api::Completions => {
                 let real: Vec<Vec<u32>> = answers.iter().map(|answer| answer.tokens.clone()).collect();
-                self.completion(&plan.prompt(request, &real), request.out)
+                let mut out = self.completion_fields(&plan.prompt(request, &real), request.out);
+                if let Some(mark) = mark {
+                    let _ = write!(out, r#","cache_control":{mark}"#);
+                }
+                self.finish(out)
             }
-            Api::Chat => self.finish(self.chat(plan, request, answers)),
+            Api::Chat => self.finish(self.chat(plan, request, answers, mark.as_ref())),
         }
     }
 
     /// The body of a completion. O(tokens).
     #[must_use]
     pub fn completion(&self, prompt: &[u32], max_tokens: u32) -> Bytes {
+        self.finish(self.completion_fields(prompt, max_tokens))
+    }
+
+    fn completion_fields(&self, prompt: &[u32], max_tokens: u32) -> String {
         let mut out = String::with_capacity(prompt.len() * 6 + 256);
         let _ = write!(out, r#"{{"model":{},"max_tokens":{max_tokens},"prompt":["#, json!(self.model));
         for (at, token) in prompt.iter().enumerate() {
             let _ = write!(out, "{}{token}", if at == 0 { "" } else { "," });
         }
         out.push(']');
-        self.finish(out)
+        out
     }
 
     fn finish(&self, mut out: String) -> Bytes {
@@ -80,7 +94,7 @@ impl Writer {
         out.into()
     }
 
-    fn chat(&self, plan: &Plan, request: &Planned, answers: &[Answer]) -> String {
+    fn chat(&self, plan: &Plan, request: &Planned, answers: &[Answer], mark: Option<&Value>) -> String {
         let mut messages: Vec<(&str, String)> = Vec::new();
         let mut answers = answers.iter().filter(|_| plan.header.answers == Answers::Real);
         for piece in &request.prompt {
@@ -96,7 +110,13 @@ impl Writer {
                 _ => messages.push((role, text)),
             }
         }
-        let messages: Vec<_> = messages.iter().map(|(role, content)| json!({"role": role, "content": content})).collect();
+        let message = |(at, (role, text)): (usize, &(&str, String))| match mark {
+            Some(mark) if *role == "system" || at + 1 == messages.len() => {
+                json!({"role": role, "content": [{"type": "text", "text": text, "cache_control": mark}]})
+            }
+            _ => json!({"role": role, "content": text}),
+        };
+        let messages: Vec<_> = messages.iter().enumerate().map(message).collect();
         format!(r#"{{"model":{},"max_tokens":{},"messages":{}"#, json!(self.model), request.out, json!(messages))
     }
 
@@ -141,7 +161,6 @@ fn words(seed: u64, key: u64, count: u32) -> String {
 mod tests {
     use super::*;
     use crate::plan::tests::{header, planned};
-    use serde_json::Value;
 
     fn writer(api: Api) -> Writer {
         let target = Target::parse("http://127.0.0.1:1").unwrap();

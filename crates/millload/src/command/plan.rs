@@ -9,6 +9,7 @@ use millrace_files::escape::terminal;
 
 use super::Verdict;
 use crate::cache::reuse;
+use crate::generate::Generated;
 use crate::plan::Plan;
 use crate::trace::{self, Scaling};
 use crate::verify::verify;
@@ -58,6 +59,8 @@ enum What {
     Verify(VerifyArgs),
     #[command(flatten)]
     Make(Workload),
+    #[command(flatten)]
+    Generate(Generated),
 }
 
 #[derive(Args, Debug)]
@@ -80,19 +83,16 @@ struct VerifyArgs {
 /// # Errors
 /// A file that cannot be read or written, or a workload that makes no sense.
 pub fn main(args: &PlanArgs) -> Result<Verdict> {
-    match &args.what {
-        What::Verify(verify) => check(verify),
-        What::Make(workload) => {
-            let plan = match workload {
-                Workload::Trace(trace) => trace::plan_scaled(trace.clone(), args.scaling)?,
-                _ => workload.plan()?,
-            };
-            plan.save(&args.out)?;
-            describe(&plan);
-            println!("written     {}", args.out.display());
-            Ok(Verdict::Holds)
-        }
-    }
+    let plan = match &args.what {
+        What::Verify(verify) => return check(verify),
+        What::Make(Workload::Trace(trace)) => trace::plan_scaled(trace.clone(), args.scaling)?,
+        What::Make(workload) => workload.plan()?,
+        What::Generate(workload) => workload.plan()?,
+    };
+    plan.save(&args.out)?;
+    describe(&plan);
+    println!("written     {}", args.out.display());
+    Ok(Verdict::Holds)
 }
 
 fn describe(plan: &Plan) {

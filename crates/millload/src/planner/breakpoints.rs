@@ -1,5 +1,6 @@
 //! The breakpoints that a gateway would find in a plan's chats. A plan has no template, so they come from its pieces and its classes.
 
+use millload::kind::Kind;
 use millload::plan::{Plan, Planned, Role};
 use millrace_core::message::{Breakpoint, BreakpointKind};
 
@@ -9,13 +10,12 @@ const QUESTION_CLASS: &str = "question";
 /// The breakpoints of each request of a plan, by its number. Only turns of sessions and prompts with a system prompt have any.
 pub fn of_plan(plan: &Plan) -> Vec<Vec<Breakpoint>> {
     let mut all = vec![Vec::new(); plan.requests.len()];
-    for unit in plan.units() {
+    for history in plan.units().iter().flat_map(|unit| histories(plan, unit)) {
         let mut previous: Option<&Planned> = None;
         let mut question = 0;
-        for i in unit {
+        for i in history {
             let request = &plan.requests[i as usize];
-            let system = request.prompt.iter().take_while(|piece| piece.role == Role::System).map(|piece| piece.tokens).sum();
-            let mut places = vec![(BreakpointKind::System, system)];
+            let mut places = vec![(BreakpointKind::System, system_tokens(request))];
             if request.session.is_some() {
                 let opening = opening(plan, request);
                 let shared = previous.map_or(0, |previous| shared_tokens(previous, request)).min(opening);
@@ -34,6 +34,24 @@ pub fn of_plan(plan: &Plan) -> Vec<Vec<Breakpoint>> {
         }
     }
     all
+}
+
+/// The length of a request's system prompt.
+pub fn system_tokens(request: &Planned) -> u32 {
+    request.prompt.iter().take_while(|piece| piece.role == Role::System).map(|piece| piece.tokens).sum()
+}
+
+/// Groups a session's requests by the history that they continue.
+fn histories(plan: &Plan, unit: &[u32]) -> Vec<Vec<u32>> {
+    let kind = |i: u32| Kind::of(plan, &plan.requests[i as usize]);
+    let mut histories: Vec<Vec<u32>> = Vec::new();
+    for &i in unit {
+        match histories.iter_mut().find(|history| kind(history[0]).shares_history(kind(i))) {
+            Some(history) => history.push(i),
+            None => histories.push(vec![i]),
+        }
+    }
+    histories
 }
 
 /// The tokens that the next turn can repeat. A trace's last block has an id of its own unless it is whole, like a template's opening.

@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::ControlFlow;
 
-use millload::behavior::Behavior;
+use millload::behavior::{Behavior, Ids};
+use millload::kind::{History, class_and_kind};
 use millload::plan::Plan;
 use millload::record::{Digest, Outcome, Record, ServerTimes};
 use millload::retry::Refusal;
@@ -12,12 +13,14 @@ use millrace_control::pause::Answered;
 use millrace_control::types::{
     DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSION_RETRY_AFTER_S, SESSIONS_FULL_PREFIX, SubmitError, Timings, Usage,
 };
-use millrace_core::message::{Breakpoint, PromptImages, TOKENS_MAX};
+use millrace_core::message::{Breakpoint, PromptImages, Retain, TOKENS_MAX};
 use millrace_core::sampling::{Sampling, mix};
 use millrace_simulator::{Fault, Simulator, ending_at};
 
 /// The `Retry-After` of a gateway's 429 that has no estimate of its own.
 const RETRY_AFTER_S: u32 = 1;
+/// The lifetime of a `cache_control` mark without a `ttl`.
+const MARK_S: u32 = 300;
 /// A turn of this class follows a final answer.
 const QUESTION_CLASS: &str = "question";
 
@@ -49,7 +52,7 @@ pub struct Replay<'a> {
     unstarted: Vec<u32>,
     /// By request: the next turn of its session, the answers of the turns before it, and its own tokens.
     next_turns: Vec<Option<u32>>,
-    histories: Vec<Vec<Vec<u32>>>,
+    histories: Vec<History<Vec<u32>>>,
     answers: Vec<Vec<u32>>,
     breakpoints: Vec<Vec<Breakpoint>>,
     records: Vec<Record>,
@@ -72,7 +75,6 @@ impl<'a> Replay<'a> {
         };
         let records =
             plan.requests.iter().map(|request| Record { i: request.i, class: request.class, ..Record::default() }).collect();
-        let (histories, answers) = (vec![Vec::new(); count], vec![Vec::new(); count]);
         Self {
             plan,
             options,
@@ -80,8 +82,8 @@ impl<'a> Replay<'a> {
             due,
             unstarted,
             next_turns,
-            histories,
-            answers,
+            histories: vec![History::default(); count],
+            answers: vec![Vec::new(); count],
             breakpoints: super::breakpoints::of_plan(plan),
             records,
             retries: vec![0; count],
@@ -129,15 +131,20 @@ impl<'a> Replay<'a> {
         if retries == 0 {
             (record.due_ns, record.sent_ns, record.connected_ns) = (now_ns, now_ns, now_ns);
         }
-        let (seed, prompt) = (mix(self.plan.header.seed) ^ u64::from(i), self.plan.prompt(request, &self.histories[i as usize]));
+        let seed = mix(self.plan.header.seed) ^ u64::from(i);
+        let prompt = self.plan.prompt(request, self.histories[i as usize].answers(self.plan, request));
         let left = self.simulator.context_tokens().min(TOKENS_MAX).saturating_sub(prompt.len());
         let max_new = request.out.max(left.min(self.options.max_tokens as usize) as u32);
         let sampling = Sampling { temperature: 1.0, top_p: 1.0, top_k: 0, seed, max_new, eos: Vec::new(), ignore_eos: true };
         let sampling = if max_new > request.out { ending_at(sampling, prompt.len() as u32 + request.out - 1) } else { sampling };
-        let class = &self.plan.header.classes[usize::from(request.class)].name;
+        let (class, _) = class_and_kind(self.plan, request.class);
         let tenant = if self.options.class_tenants { class } else { DEFAULT_TENANT };
         let mut spec = RequestSpec::new(tenant.into(), prompt, sampling);
-        spec.session = self.options.behavior.session_id(request).map_or(0, |session| u64::from(session) + 1);
+        spec.session = self.options.behavior.ids(self.plan, request).map_or(0, session_key);
+        if self.options.behavior.marks(self.plan, request) {
+            let ends = [super::breakpoints::system_tokens(request), request.prompt_tokens() as u32];
+            spec.options.retain.extend(ends.map(|tokens| Retain::new(tokens, MARK_S)));
+        }
         if self.simulator.keeps_states() && !self.options.no_breakpoints {
             spec.options.breakpoints.clone_from(&self.breakpoints[i as usize]);
         }
@@ -190,7 +197,7 @@ impl<'a> Replay<'a> {
             return;
         }
         let answer = &self.answers[i as usize];
-        let mut answers = self.histories[i as usize].clone();
+        let mut answers = self.histories[i as usize].answers(self.plan, next).to_vec();
         let prompt = self.plan.prompt(&self.plan.requests[i as usize], &answers);
         answers.push(answer.clone());
         let mut history = self.plan.prompt(next, &answers);
@@ -226,7 +233,7 @@ impl<'a> Replay<'a> {
         self.ended.push(i);
         let mut history = std::mem::take(&mut self.histories[at]);
         if let Some(next) = self.next_turns[at].filter(|_| record.ok()) {
-            history.push(answer);
+            history.push(self.plan, &self.plan.requests[at], answer);
             self.histories[next as usize] = history;
             return self.due.push(Reverse((now_us + u64::from(self.plan.requests[next as usize].after_ms) * 1000, next)));
         }
@@ -237,6 +244,11 @@ impl<'a> Replay<'a> {
         }
         self.due.extend(self.unstarted.pop().map(|first| Reverse((now_us, first))));
     }
+}
+
+/// The session that the HTTP API makes of a request's ids. A sub-agent's id counts before its parent's.
+fn session_key(Ids { session, subagent }: Ids) -> u64 {
+    (u64::from(subagent.unwrap_or(0)) << 32) + u64::from(session) + 1
 }
 
 /// The 429 that the HTTP API makes of a failure for lack of capacity.

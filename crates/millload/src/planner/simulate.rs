@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, value_parser};
 use millload::command::Verdict;
 use millload::faults::{self, Act, Done, Step};
+use millload::kind::{self, class_and_kind};
 use millload::plan::Plan;
 use millload::report::{Report, Results, text};
 use millload::run::GAPS_MAX;
@@ -141,13 +142,15 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let mut setup = args.setup(&plan)?;
     let speed = args.workload.speed;
     if args.class_tenants {
-        setup.tenants = plan.header.classes.iter().map(|class| (class.name.clone(), 1)).collect();
+        setup.tenants = (0..plan.header.classes.len()).map(|class| (class_and_kind(&plan, class as u16).0.to_owned(), 1)).collect();
+        setup.tenants.dedup();
         for (class, weight) in &args.tenant_weight {
             let tenant = setup.tenants.iter_mut().find(|(name, _)| name == class);
             tenant.with_context(|| format!("--tenant-weight: the workload has no class {class:?}"))?.1 = *weight;
         }
     }
     let (began, mut simulator) = (Instant::now(), Simulator::new(setup.clone())?);
+    warn_of_context(&plan, simulator.context_tokens() as u64);
     simulator.gateways().for_each(|gateway| gateway.keep_sessions(!args.no_sessions));
     // A real cluster restarts its nodes by itself, so the timeline has no such verb.
     let timeline = args.faults.as_deref().unwrap_or_default().replace(" start ", " millctl start ");
@@ -175,6 +178,17 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     print!("{}\n{}", report.text(), devices(&results.summary, &setup, &simulator));
     println!("simulated {simulated_s:.1} s in {took_s:.1} s\n\nwritten {}", args.out.join("report.html").display());
     Ok(if results.summary.faults.iter().any(|fault| fault.error.is_some()) { Verdict::Fails } else { Verdict::Holds })
+}
+
+/// A generated workload does not know the model that it will be sent to.
+fn warn_of_context(plan: &Plan, context_tokens: u64) {
+    let count = plan.requests.iter().filter(|request| request.prompt_tokens() + u64::from(request.out) > context_tokens).count();
+    if count > 0 && plan.header.millload_plan == kind::VERSION {
+        eprintln!(
+            "warning: {count} requests exceed the model's context of {context_tokens} tokens and will end their sessions; \
+            plan with a smaller --compact-at, --context or --scale"
+        );
+    }
 }
 
 fn fault(step: &Step, nodes: &[NodeStats]) -> Result<(u64, String, Fault)> {

@@ -6,6 +6,7 @@
 mod agents;
 mod files;
 mod fit;
+mod generated;
 mod helm;
 mod https;
 mod planner;

@@ -15,19 +15,21 @@ use tempfile::TempDir;
 use crate::planner::{read_json, run};
 use crate::serve;
 
-const TOKEN: &str = "200 OK\r\n\r\ndata: {\"choices\":[{\"text\":\"a\",\"finish_reason\":\"length\"}]}\n\n";
+pub const TOKEN: &str = "200 OK\r\n\r\ndata: {\"choices\":[{\"text\":\"a\",\"finish_reason\":\"length\"}]}\n\n";
 const REFUSED_IN_STREAM: &str = "200 OK\r\n\r\n: ping\n\ndata: {\"error\":{\"code\":\"session_capacity\"}}\n\n";
 const REFUSED_AFTER_TOKEN: &str =
     "200 OK\r\n\r\ndata: {\"choices\":[{\"text\":\"a\"}]}\n\ndata: {\"error\":{\"code\":\"capacity\"}}\n\n";
 
 /// A request as a server saw it.
-struct Seen {
+pub struct Seen {
     at: Instant,
     session_ids: Vec<String>,
+    pub head: Vec<String>,
+    pub body: serde_json::Value,
 }
 
 /// A server that gives these responses in order, one for each connection.
-fn replies(responses: Vec<&'static str>) -> (String, Receiver<Seen>) {
+pub fn replies(responses: Vec<&'static str>) -> (String, Receiver<Seen>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, receiver) = channel();
@@ -36,15 +38,17 @@ fn replies(responses: Vec<&'static str>) -> (String, Receiver<Seen>) {
             let mut stream = BufReader::new(listener.accept().unwrap().0);
             let head: Vec<String> = stream.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
             let values = |name: &str| Vec::from_iter(head.iter().filter_map(|line| line.strip_prefix(name)).map(str::to_owned));
-            stream.read_exact(&mut vec![0; values("content-length: ")[0].parse().unwrap()]).unwrap();
-            sender.send(Seen { at: Instant::now(), session_ids: values("x-session-id: ") }).unwrap();
+            let mut body = vec![0; values("content-length: ")[0].parse().unwrap()];
+            stream.read_exact(&mut body).unwrap();
+            let body = serde_json::from_slice(&body).unwrap();
+            sender.send(Seen { at: Instant::now(), session_ids: values("x-session-id: "), head, body }).unwrap();
             write!(stream.get_mut(), "HTTP/1.1 {response}").unwrap();
         }
     });
     (url, receiver)
 }
 
-fn records(dir: &TempDir, words: &str) -> Vec<Record> {
+pub fn records(dir: &TempDir, words: &str) -> Vec<Record> {
     run(dir, 0, words);
     Results::load(&dir.path().join("results")).unwrap().records
 }

@@ -29,7 +29,7 @@ impl<'a> Load<'a> {
         ensure!(
             trace.requests.iter().any(|request| request.session.is_some() && request.turn > 0),
             "sizing by sessions needs sessions of several turns, and this workload has none. Give rows a `session` field, make a plan \
-            with `millload plan agents`, or size for a request rate"
+            with `millload plan coding-agents`, or size for a request rate"
         );
         let mut sessions = Vec::new();
         let mut lone_requests = 0;

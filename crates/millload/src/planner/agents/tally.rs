@@ -5,6 +5,7 @@
 
 use std::ops::ControlFlow;
 
+use millload::kind::is_first_turn;
 use millload::plan::Plan;
 use millload::record::{Outcome, Record};
 use millload::summary::{About, good};
@@ -102,7 +103,7 @@ impl<'a> Tally<'a> {
         self.counts.turns_missed += usize::from(!good(record, &self.about.slo(record.class)));
         // Sessions may wait during the warm-up, until the gateways have seen how sessions grow and end.
         let is_measured = self.begin_ns.is_some_and(|begin_ns| record.due_ns >= begin_ns);
-        if self.plan.requests[at].turn == 0 && is_measured {
+        if is_first_turn(self.plan, &self.plan.requests[at]) && is_measured {
             let compute_ns = record.server.as_ref().map_or(0, |server| server.compute_us * 1000);
             self.add_wait(record, if record.ok() { record.first_ns.saturating_sub(compute_ns) } else { record.end_ns });
         }
@@ -169,7 +170,7 @@ impl<'a> Tally<'a> {
                 self.counts.turns += 1;
                 self.counts.turns_missed += 1;
             }
-            if self.plan.requests[record.i as usize].turn == 0 {
+            if is_first_turn(self.plan, &self.plan.requests[record.i as usize]) {
                 self.add_wait(record, self.now_ns);
             }
         }
