@@ -76,9 +76,9 @@ about.routing = routing policies against each other (TRACES=folder; REQUESTS=)
 run.routing = cargo build --release && tests/load/routing.sh "$(release)" '$(model)' $(traces) "$(target_dir)/routing" $(EXPERIMENT_ARGS) $(ARGS)
 about.scale = placement, and then a coordinator with 100 mock node processes
 run.scale = cargo run --release --example placement && $(call script,fleet,$(SCALE_ARGS))
-about.sessions = simulated throughput and cache use with N agent sessions open, as a table and a plot (TRACES=folder)
+about.sessions = simulated rollouts, coding agents and documents in full caches; TRACES=folder adds recorded sessions
 run.sessions = $(if $(BIN),,cargo build --release --bin millload &&) \
-	$(call script,sessions,--traces $(traces) --out "$(target_dir)/sessions")
+	$(call script,sessions,$(if $(TRACES),--traces $(traces)) --out "$(target_dir)/sessions")
 about.shared-host = a node with all threads against one with a single thread, beside busy processes
 run.shared-host = $(call script,shared_host)
 about.sizing = simulated goodput per GPU of the default cluster and of the best static layout (TRACES=folder)

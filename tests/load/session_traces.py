@@ -1,4 +1,4 @@
-"""Recorded agent sessions of one length, as a trace for a closed loop.
+"""Recorded agent sessions, whole or cut to one length, as a trace for a closed loop.
 
 The source is a table with a row for each request: `session`, `agent` (0 is the main one), `time_s`, `input_tokens`,
 `output_tokens` and `think_s`, the pause before the request. The first `common_blocks` blocks of 64 tokens are those
@@ -14,7 +14,7 @@ import math
 import random
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from sizing_traces import BLOCK_TOKENS
@@ -28,6 +28,7 @@ CONTEXT_TOKENS = 131_000
 # Recordings get random starts within an hour. The tuning half is the first sessions that end within that hour.
 HOUR_S = 3600
 TUNING_SESSIONS = 96
+WHOLE_PAUSE_MAX_S = 300
 
 
 @dataclass(frozen=True)
@@ -82,6 +83,60 @@ def read(folder: Path, half: str) -> list[list[Turn]]:
     if not chosen:
         sys.exit(f"{path} has no session of {TURNS} turns for the {half} half")
     return chosen
+
+
+def published(path: Path, ids: Iterator[int]) -> list[Turn]:
+    """The main agent's turns in one of kv-cache-tester's files."""
+    session = json.loads(path.read_text())
+    step = BLOCK_TOKENS // session["block_size"]
+    known: dict[tuple[int, ...], int] = {}
+    turns = []
+    for request in session["requests"]:
+        if request.get("type") == "subagent":
+            continue
+        tokens = request["in"]
+        output = max(1, request["out"])
+        if tokens + output > CONTEXT_TOKENS:
+            break
+        blocks: list[int] = []
+        for at in range(min(tokens // BLOCK_TOKENS, len(request["hash_ids"]) // step)):
+            content = (*blocks[-1:], *request["hash_ids"][at * step : (at + 1) * step])
+            blocks.append(known.setdefault(content, next(ids)))
+        blocks += itertools.islice(ids, math.ceil(tokens / BLOCK_TOKENS) - len(blocks))
+        turns.append(Turn(request["t"], request.get("think_time") or 0, tokens, output, blocks))
+    return turns
+
+
+def main_agents(folder: Path) -> Iterator[list[Turn]]:
+    """The main agent's turns in each recording of the folder's table, or else of its JSON files."""
+    ids = itertools.count()
+    path = folder / SOURCE
+    try:
+        if path.exists():
+            with path.open(newline="") as file:
+                for _, rows in itertools.groupby(enumerate(csv.DictReader(file)), lambda row: row[1]["session"]):
+                    yield from recording(list(rows), 0, ids)[:1]
+        else:
+            for path in sorted(folder.glob("*.json")):
+                yield published(path, ids)
+    except (OSError, KeyError, TypeError, ValueError, ZeroDivisionError) as error:
+        sys.exit(f"{path} is no recording of sessions: {type(error).__name__}: {error}")
+
+
+def whole(folder: Path, count: int, *, seed: int, output_scale: float, pause_scale: float) -> str:
+    """A trace of `count` recordings, each until it exceeds the context. Seed 1 takes the first, seed 2 the next."""
+
+    def scaled(turn: Turn) -> Turn:
+        output = max(1, round(turn.output_length * output_scale))
+        return replace(turn, at_s=0, pause_s=turn.pause_s * pause_scale, output_length=output)
+
+    recordings = [turns for turns in main_agents(folder) if turns]
+    if not recordings:
+        sys.exit(f"{folder} has no sessions, in {SOURCE} or in JSON files")
+    first = (seed - 1) * count % len(recordings)
+    chosen = (recordings[first:] + recordings[:first])[:count]
+    sessions = [list(map(scaled, turns)) for turns in chosen]
+    return text(sessions, count, WHOLE_PAUSE_MAX_S * pause_scale)
 
 
 def text(sessions: list[list[Turn]], count: int, pause_max_s: float) -> str:
