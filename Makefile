@@ -235,7 +235,7 @@ test-clients: setup tested-programs #- run real API clients and schemathesis aga
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
 	MILLRACE_BIN="$(tested)" tests/clients/run $(PYTEST_ARGS)
 
-test-agents: tested-programs #- run real coding agents through a tool call, and SDKs against responses in S3 (installs 1.5 GB once; TESTS=)
+test-agents: tested-programs #- run real coding agents through long sessions, and SDKs against responses in S3 (installs 1.5 GB once; TESTS=)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
 	MILLRACE_BIN="$(tested)" tests/agents/run $(selected)
 

@@ -1,7 +1,6 @@
 """Real coding agents wait for a busy server, and show its errors. The node runs the mock engine."""
 
 import contextlib
-import string
 import tempfile
 import threading
 import time
@@ -25,7 +24,7 @@ CODEX_IDLE_TIMEOUT = ("--config", f"model_providers.millrace.stream_idle_timeout
 class MockModel(scripted.Model):
     def script(self, text):
         """The mock engine's tokens are random, so a letter ends the answer."""
-        return {"min_tokens": 8, "stop": list(string.ascii_lowercase[:4])}
+        return {"min_tokens": 8, "stop": list("abcd"), "stop_sequences": list("abcd")}
 
 
 class Waits(unittest.TestCase):

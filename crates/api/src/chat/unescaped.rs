@@ -166,7 +166,7 @@ pub(super) struct Unescaped {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Extent {
     #[default]
-    InCall,
+    Within,
     PastCall,
     InLaterCall,
 }
@@ -287,7 +287,7 @@ impl Unescaped {
 
     /// `kind` is that of the argument after the end.
     fn trust(&self, end: &End, kind: Option<KeyKind>, keys: &Keys, context: &Context<'_>) -> Trust {
-        let is_past_call = self.extent != Extent::InCall;
+        let is_past_call = self.extent != Extent::Within;
         let is_clean = self.open_values == 0 && self.open_calls == 0 && !is_past_call;
         let is_undeclared = kind == Some(KeyKind::Undeclared);
         match (end.fit, &end.next) {
@@ -316,7 +316,7 @@ impl Unescaped {
     fn pass(&mut self, mark: &Mark, written: &str) {
         let is_exact = mark.end.as_ref().is_some_and(|end| end.fit == Fit::Exact);
         self.extent = match (self.extent, mark.role) {
-            (Extent::InCall, Role::CloseValueAndCall) if is_exact && self.open_calls == 0 => Extent::PastCall,
+            (Extent::Within, Role::CloseValueAndCall) if is_exact && self.open_calls == 0 => Extent::PastCall,
             (Extent::PastCall, Role::OpenCall { .. } | Role::OpenValue) => Extent::InLaterCall,
             (extent, _) => extent,
         };
