@@ -1,7 +1,7 @@
 """Agent sessions in overfull KV pools on real processes, beside the simulator on the same plan.
 
 Four mock nodes sleep for the step times of Llama 70B on four H100s, behind three gateways and `millproxy`. Prompts,
-answers, pauses and the TTFT SLO are those of sessions.py, divided by --scale. The pools hold half as many sessions as
+answers, pauses and the TTFT SLO are those of session_curve.py, divided by --scale. Pools hold half as many sessions as
 there, so that two cores can serve the turns. A killed process stays dead. The simulator cannot kill a gateway, so that
 case stands beside its run without a fault. Exits with 1 if attainments differ by over 5 points. It needs a quiet
 machine.

@@ -1,6 +1,6 @@
 """Simulated TTFT of new questions with and without prefill during the pause, on agent sessions that lose reasoning.
 
-The cluster is that of `sessions.py`. The method is in docs/benchmarks.md.
+The cluster is that of `session_curve.py`. The method is in docs/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 import reasoning_traces
 from reasoning_traces import FIRST, QUESTION, Turn
 from rounds import argument_parser, head, row
+from session_curve import ARMS, CLUSTER
+from session_tables import NODE_LINE
 from session_traces import SOURCE
-from sessions import ARMS, CLUSTER, NODE_LINE
 
 TRACE_BLOCK_TOKENS = 512
 TURNS = 20
@@ -63,7 +64,7 @@ def simulate(args: argparse.Namespace, arm: str, users: int, is_on: bool) -> Non
         f"{statistics.mean(others):.2f}",
         f"{result['times']['tpot']['mean']:.1f}",
         f"{result['served']['attainment']:.1%}",
-        f"{sum(int(tokens) for tokens, _ in NODE_LINE.findall(done.stdout)) / 1e6:.2f}",
+        f"{sum(int(tokens) for _, tokens, _ in NODE_LINE.findall(done.stdout)) / 1e6:.2f}",
     )
 
 
@@ -72,7 +73,7 @@ def main() -> None:
     add = parser.add_argument
     add("--traces", type=Path, required=True, help=f"folder of {SOURCE}")
     add("--out", type=Path, required=True, help="folder for each run's report")
-    add("--arms", nargs="+", choices=ARMS, default=["capped"], help="the clusters of sessions.py")
+    add("--arms", nargs="+", choices=ARMS, default=["capped"], help="the clusters of session_curve.py")
     add("--open", nargs="+", type=int, default=[20, 48], metavar="N", help="sessions that are open at a time")
     add("--sessions", type=int, help="the first so many sessions; by default all")
     add("--flags", default="", help="more flags for `millload simulate`")

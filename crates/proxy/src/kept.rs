@@ -97,7 +97,7 @@ impl Kept {
 
     /// Takes whole events, or a piece of one that is too long to be held back: what is for the client, without the notes.
     pub fn take(&mut self, events: &[u8]) -> Taken {
-        let piece = (!events.ends_with(b"\n\n")).then_some(events);
+        let piece = (!events.is_empty() && !events.ends_with(b"\n\n")).then_some(events);
         let mut out = BytesMut::with_capacity(events.len());
         for event in whole_events(events).chain(piece) {
             let mut note = None;

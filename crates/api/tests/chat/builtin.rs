@@ -82,9 +82,18 @@ fn deepseek_answers_after_a_last_system_message_and_in_its_own_format() {
     for (model_type, block) in [("deepseek_v32", "function_calls"), ("deepseek_v4", "tool_calls")] {
         let mut plan = plan(model_type, &chat, json!({"enable_thinking": true}));
         assert!(plan.prompt.ends_with("Be brief.<｜Assistant｜><think>") && plan.markers == [1], "{}", plan.prompt);
-        let deltas = plan.parser.push(&format!("hm</think>\n\n<｜DSML｜{block}>\n{INVOKES}\n</｜DSML｜{block}>"));
-        let calls = deltas.iter().filter(|delta| matches!(delta, Delta::ToolCall { .. })).count();
-        assert_eq!((&deltas[0], calls, deltas.len()), (&Delta::Reasoning("hm".into()), 2, 5));
+        let mut deltas = plan.parser.push(&format!("hm</think>\n\n<｜DSML｜{block}>\n{INVOKES}\n</｜DSML｜{block}>"));
+        deltas.extend(plan.parser.finish());
+        assert_eq!(deltas.remove(0), Delta::Reasoning("hm".into()));
+        let mut calls = Vec::new();
+        for delta in deltas {
+            match delta {
+                Delta::ToolCall { name, .. } => calls.push(name),
+                Delta::Arguments { index, json } => calls[index].push_str(&json),
+                other => panic!("{other:?}"),
+            }
+        }
+        assert_eq!(calls, [r#"level{"at": "é \"x\"", "n": [1, null]}"#, "level{}"]);
     }
 }
 
