@@ -50,13 +50,14 @@ class Workspace:
 
     def __init__(self, agent: Agent, url: str) -> None:
         self.agent = agent
-        # Codex does not take a home under /tmp.
-        self.folders = [
-            tempfile.TemporaryDirectory(dir=it, ignore_cleanup_errors=True) for it in (PACKAGES.parent, None)
-        ]
-        self.home = Path(self.folders[0].name)
-        self.project = Path(self.folders[1].name)
-        self.env = {"PATH": os.environ["PATH"], "HOME": str(self.home), agent.key_variable: "dummy"}
+        self.folder = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+        self.home = Path(self.folder.name, "home")
+        self.project = Path(self.folder.name, "mill")
+        # Codex does not take a home within its temporary directory.
+        temporary = self.home / "tmp"
+        temporary.mkdir(parents=True)
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(self.home), "TMPDIR": str(temporary)}
+        self.env[agent.key_variable] = "dummy"
         subprocess.run(["git", "init", "--quiet", self.project], check=True)
         command: list[str | Path] = [scripted.BIN / "millctl", "agent-config", agent.name, "--url", url]
         settings = (self.home if agent.settings.startswith(".") else self.project) / agent.settings
@@ -64,8 +65,7 @@ class Workspace:
         settings.write_bytes(subprocess.run(command, env=self.env, capture_output=True, check=True).stdout)
 
     def close(self) -> None:
-        for folder in self.folders:
-            folder.cleanup()
+        self.folder.cleanup()
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
