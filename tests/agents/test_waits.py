@@ -8,6 +8,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import openai
 import scripted
 from agents import CODEX, QWEN_CODE, Workspace
 from relay import Relay
@@ -31,7 +32,7 @@ class Waits(unittest.TestCase):
     def setUp(self):
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.model = MockModel(Path(folder, "model"), CONTEXT, scripted.published_template("qwen3_coder"))
-        self.pool = self.enterContext(ThreadPoolExecutor())
+        self.pool = self.enterContext(ThreadPoolExecutor(max_workers=8))
         self.server = self.enterContext(
             self.model.serving(["--checksum-engine=1000", "--max-num-seqs=1", f"--kv-blocks={CONTEXT // 16}"])
         )
@@ -62,8 +63,14 @@ class Waits(unittest.TestCase):
     def assert_succeeds(self, done):
         self.assertEqual(done.result().returncode, 0, done.result().stderr[-2000:])
 
+    def sdk_response(self):
+        sdk = openai.OpenAI(base_url=f"{self.server.url}/v1", api_key="dummy", max_retries=0)
+        with sdk, sdk.responses.stream(model=scripted.NAME, input="Hi", extra_body=self.model.script("")) as stream:
+            return [event.type for event in stream], stream.get_final_response()
+
     def test_keep_alives_reset_the_idle_timeouts(self):
         with self.long_stream():
+            sdk = self.pool.submit(self.sdk_response)
             qwen = self.pool.submit(self.start, QWEN_CODE, QWEN_STREAM_IDLE_TIMEOUT_MS=str(IDLE_TIMEOUT_S * 1000))
             agents = [self.start(CODEX, *CODEX_IDLE_TIMEOUT), qwen.result()]
             time.sleep(IDLE_TIMEOUT_S + 10)
@@ -72,6 +79,9 @@ class Waits(unittest.TestCase):
                 self.assertFalse(done.done())
         for _, done in agents:
             self.assert_succeeds(done)
+        events, response = sdk.result()
+        self.assertGreater(events.count("response.in_progress"), 1)
+        self.assertEqual(response.status, "completed")
 
     def outlast_refusals(self, code):
         """Six tries that are a second apart would be over before the stream is."""

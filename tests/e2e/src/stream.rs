@@ -143,13 +143,24 @@ impl Events {
     }
 }
 
+/// Whether a chat's chunk only says that the stream lives, as the comment before it does.
+#[doc(hidden)]
+#[must_use]
+pub fn is_keep_alive(chunk: &Value) -> bool {
+    let choice = &chunk["choices"][0];
+    choice["delta"].as_object().is_some_and(serde_json::Map::is_empty) && choice["finish_reason"].is_null()
+}
+
 fn parse(event: &str) -> Result<Option<Event>, String> {
     if event.lines().all(|line| line.starts_with(':') || line.is_empty()) {
         return Ok(None);
     }
     match event.strip_prefix("data: ") {
         Some("[DONE]") => Ok(Some(Event::Done)),
-        Some(data) => serde_json::from_str(data).map(|chunk| Some(Event::Chunk(chunk))).map_err(|e| format!("{e}: {data:?}")),
+        Some(data) => {
+            let chunk = serde_json::from_str(data).map_err(|e| format!("{e}: {data:?}"))?;
+            Ok((!is_keep_alive(&chunk)).then_some(Event::Chunk(chunk)))
+        }
         None => Err(format!("no event: {event:?}")),
     }
 }

@@ -141,8 +141,9 @@ impl Parser {
         let Some(choice) = value["choices"].get(0) else { return };
         let text = choice["delta"]["content"].as_str().unwrap_or_default();
         self.answer.text.push_str(text);
-        // The first chunk says who speaks and the last why it ended; neither is a token.
-        let token = choice["delta"].get("role").is_none() && choice["finish_reason"].is_null();
+        // The first chunk says who speaks and the last why it ended; neither is a token. Nor is a keep-alive, whose delta is empty.
+        let has_output = choice["delta"].as_object().is_some_and(|delta| !delta.is_empty() && !delta.contains_key("role"));
+        let token = has_output && choice["finish_reason"].is_null();
         self.tokens += u32::from(token);
         self.texts.extend((token || !text.is_empty()).then(|| text.to_owned()));
     }
@@ -156,6 +157,7 @@ mod tests {
     fn an_answer_is_read_wherever_its_bytes_are_cut() {
         let stream = concat!(
             ": ping\n\n",
+            "data: {\"choices\":[{\"delta\":{},\"finish_reason\":null}]}\n\n",
             "data: {\"choices\":[{\"delta\":{\"role\":\"assistant\",\"content\":\"\"},\"finish_reason\":null}]}\n\n",
             "data: {\"choices\":[{\"delta\":{\"content\":\"Grüß\"},\"finish_reason\":null}],\"usage\":null}\n\n",
             "data: {\"choices\":[{\"delta\":{\"content\":\"\"},\"finish_reason\":null}]}\n\n",

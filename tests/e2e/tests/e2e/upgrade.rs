@@ -30,11 +30,11 @@ mod quick {
     async fn state_files_and_flags_of_f7d2599_still_work() {
         check_release("f7d2599", &["--host", &process::home().to_string()]).await;
     }
+}
 
-    #[tokio::test]
-    async fn threads_weight_formats_port_records_and_names_of_45970d4_still_work() {
-        check_release("45970d4", &[]).await;
-    }
+#[tokio::test]
+async fn threads_weight_formats_port_records_and_names_of_45970d4_still_work() {
+    check_release("45970d4", &[]).await;
 }
 
 #[tokio::test]

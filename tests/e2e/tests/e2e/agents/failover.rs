@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use millrace_e2e::cluster::{self, Cluster, Plan};
+use millrace_e2e::stream::is_keep_alive;
 use millrace_e2e::{TRIES_MAX, http, in_tries, process, real_model};
 use serde_json::{Value, json};
 
@@ -37,8 +38,16 @@ fn normalize(value: &mut Value, ids: &mut BTreeMap<String, usize>) {
     }
 }
 
+/// Keep-alives depend on time, so they are left out, and with them the sequence numbers once those are checked.
 fn normalized(text: &str) -> Value {
-    let mut events = events(text).into();
+    let mut events = events(text);
+    for (index, event) in events.iter_mut().enumerate() {
+        if let Some(number) = event.get_mut("sequence_number") {
+            assert_eq!(number.take(), index);
+        }
+    }
+    events.retain(|event| !is_keep_alive(event) && event["type"] != "response.in_progress");
+    let mut events = events.into();
     normalize(&mut events, &mut BTreeMap::new());
     events
 }

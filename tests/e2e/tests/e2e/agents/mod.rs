@@ -4,6 +4,7 @@
 mod failover;
 mod fields;
 mod formats;
+mod settings;
 mod waits;
 
 use std::path::PathBuf;
