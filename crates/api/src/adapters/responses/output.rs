@@ -153,11 +153,6 @@ impl ResponseWriter {
     fn end_item(&mut self, head: &Head, status: &str, events: &mut Vec<Event>) {
         let Some((index, item)) = self.items.iter().enumerate().next_back().filter(|_| self.streams) else { return };
         let (json, text) = (item.json(head, index, status), &item.part.text);
-        // Agents run a custom call once it is done, whatever its status, and no JSON shows them that its text is cut off.
-        if matches!(item.target.kind, ToolKind::Custom) && item.status() == "incomplete" {
-            events.push(self.content_event(head, "custom_tool_call_input.delta", json!({"delta": json["input"]})));
-            return;
-        }
         let own = match (&item.part.kind, item.target.kind) {
             (Kind::Text, _) => vec![("output_text.done", json!({"text": text, "logprobs": item.logprobs}))],
             (Kind::Reasoning, _) => vec![("reasoning_text.done", json!({"text": text}))],

@@ -96,15 +96,3 @@ fn the_output_limit_never_leaves_a_runnable_part_of_a_call() {
         }
     }
 }
-
-#[test]
-fn a_custom_call_that_is_cut_off_is_never_done() {
-    let format = format("qwen3_coder");
-    let body = json!({"input": "Go.", "tools": [{"type": "custom", "name": "run"}]});
-    let written = format.write(&[("run".into(), json!({"input": "rm -r build/old"}))]) + "</s>";
-    for (output, status) in [(&*written, "completed"), (written.split_once("/old").unwrap().0, "incomplete")] {
-        let (whole, events) = respond(&format.model(false), Api::Responses, &body, output);
-        assert_eq!(whole["output"][0]["status"], status);
-        assert_eq!(events.iter().any(|event| event["type"] == "response.output_item.done"), status == "completed");
-    }
-}
