@@ -60,6 +60,7 @@ def fill(binaries: Path, package: Path) -> None:
         shutil.copytree(libraries.parent / "licenses", package / "licenses")
     (package / "licenses/millrace").mkdir(parents=True)
     shutil.copy(CHECKOUT / "LICENSE", package / "licenses/millrace")
+    shutil.copy(CHECKOUT / "deploy/archive-readme.txt", package / "README")
     # `setup/fetch.py cuda` fetches LibTorch's CUDA libraries, which are too large to package.
     for script in ("fetch.py", "download.py"):
         shutil.copy(CHECKOUT / "deploy" / script, package / "setup")

@@ -69,6 +69,7 @@ class Packages(Case):
         place.mkdir()
         self.command("tar", "-xf", archive, "-C", place, "--strip-components=1")
         self.command("rm", "-r", "out")
+        self.assertIn("millctl serve", (place / "README").read_text())
         self.assert_serves(place / "bin/millctl", place)
         goldens = sorted((place / "share/golden").iterdir())
         listed = (TINY.parent / "tiny.txt").read_text().splitlines()[1:]

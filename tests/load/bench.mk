@@ -6,7 +6,7 @@
 script = python3 -B tests/load/$(1).py --bin "$(bin)" $(2) $(ARGS)
 example = cargo run --release --example $(1) -- $(2) $(ARGS)
 release = $(target_dir)/release
-traces = '$(or $(TRACES),$(error set TRACES to the folder of the traces; see docs/load.md))'
+traces = '$(or $(TRACES),$(error set TRACES to the folder of the traces; see tests/load/README.md))'
 # A model's path for other engines; a Hugging Face id is downloaded first.
 model_path = $$(if test -e '$(1)'; then echo '$(1)'; else "$(bin)/millctl" model pull '$(1)' -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["dir"])'; fi)
 peers = --model "$$model" --cache '$(cache)/peers'

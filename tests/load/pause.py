@@ -1,6 +1,6 @@
 """Simulated TTFT of new questions with and without prefill during the pause, on agent sessions that lose reasoning.
 
-The cluster is that of `session_curve.py`. The method is in docs/benchmarks.md.
+The cluster is that of `session_curve.py`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 usage: random_moe.py DIRECTORY
 
-It is the input of the MoE decode benchmark (docs/benchmarks.md).
+It is the input of `data_parallel.py`.
 """
 
 from __future__ import annotations

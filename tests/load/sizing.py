@@ -2,7 +2,7 @@
 
 A cell is a model, a load and the limit that is tight, such as 70b-agent-tpot; with `none` it has no SLO. Simulations
 are deterministic and cached by program, so an interrupted benchmark resumes. Runs are doubled until their result has
-settled. The method is in docs/benchmarks.md.
+settled. The method is in README.md beside this file.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 One node has a pool that is full and a disk with room, so a hit needs a window or a state that the node chose to keep.
 Two caches without bounds are worked out from the same trace: one keeps every state, and one the state at the end of
-each prompt. The method is in docs/benchmarks.md.
+each prompt.
 """
 
 from __future__ import annotations
