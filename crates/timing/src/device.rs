@@ -109,6 +109,55 @@ coefficients! {
     all_reduce_us = 5.0, 0.1;
     /// Share of the peer bandwidth that an all-reduce reaches.
     all_reduce_bandwidth = 0.85, 1.0;
+
+    // The rest are for experts, their exchange and latent attention. Their values here are the H100's.
+    /// Kernel launches of routing and the routed experts.
+    expert_layer_us = 30.17, 0.03;
+    /// Speed at which experts' weights are read, relative to dense ones.
+    expert_bandwidth = 1.13, 0.5;
+    /// Speed of experts' bf16 matmuls, relative to dense ones.
+    expert_flops = 0.6287, 0.3;
+    /// The same for fp8 weights.
+    expert_fp8_flops = 0.4659, 0.3;
+    /// The busiest of N ranks gets N to this power times the mean rank's tokens.
+    expert_skew = 0.207, 0.1;
+    /// Bytes that sorting and summing move for each input number of each chosen expert, on every rank.
+    expert_activation_bytes = 10.72, 0.1;
+    /// Latency of a collective between data-parallel ranks.
+    collective_us = 3.746, 0.1;
+    /// What each hop of its ring adds.
+    collective_hop_us = 0.7522, 0.1;
+    /// Share of the peer bandwidth that a large collective reaches.
+    collective_bandwidth = 0.7977, 1.0;
+    /// A smaller collective is slower, by the geometric mean of this and its time at the peak.
+    collective_ramp_us = 26.01, 0.03;
+    /// An all-reduce's hops and bytes, relative to an all-gather's.
+    collective_reduce_laps = 1.783, 0.3;
+    /// Further kernel launches of a layer with MLA or sparse attention.
+    latent_layer_us = 69.81, 0.03;
+    /// Bytes that such a layer moves for each number of a token's queries.
+    latent_activation_bytes = 18.37, 0.1;
+    /// Share of the peak at which MLA attends in a prompt.
+    latent_prefill_flops = 0.8672, 0.2;
+    /// The same in a decode.
+    latent_decode_flops = 0.8287, 0.2;
+    /// Share of the memory bandwidth at which MLA reads its latents.
+    latent_bandwidth = 0.8972, 0.5;
+    /// What sparse attention adds to a layer's launches.
+    sparse_layer_us = 80.04, 0.03;
+    /// Share of the peak at which sparse attention runs in a prompt.
+    sparse_prefill_flops = 0.5325, 0.2;
+    /// The same in a decode.
+    sparse_decode_flops = 0.4234, 0.2;
+    /// Share of the bf16 peak at which an indexer scores and chooses for a prompt.
+    index_flops = 0.7056, 0.2;
+    /// Share of the memory bandwidth at which an indexer reads its keys.
+    index_bandwidth = 0.6574, 0.5;
+}
+
+impl Coefficients {
+    /// How many of [`Self::each`], from the first, a dense model uses.
+    pub(crate) const DENSE: usize = 19;
 }
 
 impl Datasheet {

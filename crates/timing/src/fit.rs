@@ -3,7 +3,7 @@
 //! Levenberg-Marquardt on the coefficients' logarithms minimises the relative error. Each coefficient is also drawn towards its
 //! starting value, so one that the measurements say nothing about stays where it was.
 
-use crate::{Device, Shape, Work};
+use crate::{Coefficients, Device, Shape, Work};
 
 const ROUNDS: usize = 60;
 /// Beyond this relative error a sample counts less, so that a stalled step does not bend the fit.
@@ -25,6 +25,18 @@ pub enum Part {
     Attention,
     /// The LM head and sampling.
     Head,
+    /// The routed experts of one layer.
+    Experts,
+    /// The collectives of one layer between data-parallel ranks.
+    Exchange,
+    /// The MLA or sparse attention of one layer, with its projections.
+    LatentAttention,
+}
+
+impl Part {
+    const fn is_of_one_layer(self) -> bool {
+        matches!(self, Self::Experts | Self::Exchange | Self::LatentAttention)
+    }
 }
 
 /// One measurement.
@@ -60,11 +72,14 @@ impl Sample {
     }
 
     fn rest_us(&self, device: &Device) -> f64 {
+        if self.part.is_of_one_layer() {
+            return 0.0;
+        }
         self.shape.step_us(device, &self.work) - self.predicted_us(device)
     }
 }
 
-/// Absolute errors, as shares of the measured step time.
+/// Absolute errors, as shares of the measured time: that of the step, or of a part of one layer.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Errors {
@@ -85,8 +100,11 @@ pub fn errors(device: &Device, samples: &[Sample]) -> Errors {
 #[must_use]
 pub fn fit(start: &Device, samples: &[Sample]) -> Device {
     let mut device = start.clone();
-    let prior: Vec<_> = device.coefficients.each().into_iter().map(|(_, firmness, value)| (firmness, value.ln())).collect();
-    let problem = Problem { start, samples, rests_us: samples.iter().map(|sample| sample.rest_us(start)).collect(), prior };
+    // Parts of one layer must not change how dense models are timed.
+    let fixed = if samples.iter().all(|sample| sample.part.is_of_one_layer()) { Coefficients::DENSE } else { 0 };
+    let prior: Vec<_> =
+        device.coefficients.each().into_iter().skip(fixed).map(|(_, firmness, value)| (firmness, value.ln())).collect();
+    let problem = Problem { start, samples, rests_us: samples.iter().map(|sample| sample.rest_us(start)).collect(), fixed, prior };
     let mut logs: Vec<f64> = problem.prior.iter().map(|(_, log)| *log).collect();
     let (mut residuals, mut damping) = (problem.residuals(&logs), 0.1);
     for _ in 0..ROUNDS {
@@ -98,7 +116,7 @@ pub fn fit(start: &Device, samples: &[Sample]) -> Device {
             damping *= 5.0;
         }
     }
-    for ((_, _, value), log) in device.coefficients.each().into_iter().zip(logs) {
+    for ((_, _, value), log) in device.coefficients.each().into_iter().skip(fixed).zip(logs) {
         *value = format!("{:.3e}", log.exp()).parse().unwrap_or(*value);
     }
     device
@@ -108,14 +126,16 @@ struct Problem<'a> {
     start: &'a Device,
     samples: &'a [Sample],
     rests_us: Vec<f64>,
-    /// Each coefficient's firmness and starting logarithm.
+    /// The leading coefficients that keep their values.
+    fixed: usize,
+    /// Each other coefficient's firmness and starting logarithm.
     prior: Vec<(f64, f64)>,
 }
 
 impl Problem<'_> {
     fn residuals(&self, logs: &[f64]) -> Vec<f64> {
         let mut device = self.start.clone();
-        device.coefficients.each().into_iter().zip(logs).for_each(|((_, _, value), log)| *value = log.exp());
+        device.coefficients.each().into_iter().skip(self.fixed).zip(logs).for_each(|((_, _, value), log)| *value = log.exp());
         let measured = self.samples.iter().zip(&self.rests_us).map(|(sample, rest_us)| huber(sample.ratio(&device, *rest_us).ln()));
         measured.chain(self.prior.iter().zip(logs).map(|((firmness, start), log)| firmness * (log - start))).collect()
     }

@@ -189,6 +189,7 @@ mod tests {
     fn known_shapes_have_their_published_sizes() {
         let tenths_of_billions = |name| (open(name).spec.parameters() as f64 / 1e8).round();
         assert_eq!(["llama8b", "Llama-3.1-70B", "llama-2-70b", "qwen32b"].map(tenths_of_billions), [80.0, 706.0, 690.0, 328.0]);
+        assert_eq!(["qwen3-235b", "DeepSeek-V3.2"].map(tenths_of_billions), [2351.0, 6719.0]);
         assert_eq!(open("llama-8b").layout.block_bytes(), 16 * 131_072);
         assert_eq!(Model::open("llama-8b", KvCacheDtype::Fp8, 16).unwrap().layout.block_bytes(), 8 * 131_072);
     }

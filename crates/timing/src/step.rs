@@ -1,13 +1,15 @@
 //! The time of one step: a roofline for the matmuls, attention by its FLOPs or its bytes, and the all-reduces of tensor parallelism.
-//!
-//! The exchange between data-parallel ranks is unmeasured: it takes the coefficients that were fitted to those all-reduces.
 
 mod draft;
+mod experts;
+mod latent;
 
 pub use draft::DraftHead;
 use millrace_checkpoint::spec::{Cache, Layer, Mixer, Mlp};
 use millrace_types::layout::{KvCacheDtype, KvDtype};
 
+use self::experts::{Experts, Round};
+use self::latent::Latents;
 use crate::{Device, Model, Part, Precision};
 
 /// Mixed steps reread the most KV from this many decodes on.
@@ -19,9 +21,10 @@ const REREAD_CONTEXT_TOKENS: f64 = 2500.0;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shape {
     ranks: f64,
-    /// The data-parallel ranks that share the routed experts, and the layers that have such experts.
+    /// The data-parallel ranks that share the routed experts.
     data_ranks: f64,
-    expert_layers: f64,
+    /// The token budget of a rank's step.
+    step_tokens: f64,
     fp8: bool,
     kv8: bool,
     layers: f64,
@@ -29,9 +32,10 @@ pub struct Shape {
     vocab: f64,
     /// Parameters that every token uses, without the LM head.
     dense_parameters: f64,
-    /// Parameters of routed experts, and the share of them that one token uses.
-    expert_parameters: f64,
-    expert_share: f64,
+    experts: Experts,
+    latents: Latents,
+    /// The share of `latents` that a pass computes: less than 1 in a draft head.
+    latent_share: f64,
     /// One for each window size.
     windows: Vec<Reads>,
     /// Bytes of a sequence's recurrent state, over all layers.
@@ -60,8 +64,14 @@ pub struct Work {
     decode_bytes: f64,
     draft_tokens: f64,
     samples: f64,
-    /// Of all data-parallel ranks, and whether they differ much between the ranks. `None`: all ranks have as many as this one.
-    round_tokens: Option<(f64, bool)>,
+    /// The cached tokens before all chunks. This sum and the next three are for one layer without a window.
+    prompt_cached: f64,
+    /// Query tokens times their contexts.
+    prompt_pairs: f64,
+    decode_pairs: f64,
+    draft_pairs: f64,
+    /// `None`: all data-parallel ranks have as many tokens as this one.
+    round: Option<Round>,
 }
 
 impl Work {
@@ -71,6 +81,8 @@ impl Work {
             self.prompt_flops += pair_flops * tokens * (cached + tokens / 2.0).min(*window);
             self.prompt_context_flops += pair_flops * (cached + tokens).min(*window);
         }
+        self.prompt_cached += cached;
+        self.prompt_pairs += tokens * (cached + tokens / 2.0);
         self.prompt_tokens += tokens;
         self.samples += f64::from(samples);
     }
@@ -81,18 +93,17 @@ impl Work {
             self.decode_context += sequences * layers * context.min(*window);
             self.decode_bytes += sequences * kv_bytes * context.min(*window);
         }
+        self.decode_pairs += sequences * context;
         self.decodes += sequences;
         self.samples += sequences;
     }
 
     /// Makes the work of each data-parallel rank a part of one round.
     pub fn join(ranks: &mut [Self]) {
-        let (tokens, has_prompts): (f64, _) =
-            (ranks.iter().map(Self::tokens).sum(), ranks.iter().any(|rank| rank.prompt_tokens > 0.0));
-        // Decode steps are padded to one graph. Of nearly even steps with prompts only the exchange is, which is not counted.
-        let padded = ranks.len() as f64 * ranks.iter().map(Self::tokens).fold(0.0, f64::max);
-        let round = if has_prompts { (tokens, padded > 1.5 * tokens) } else { (padded, false) };
-        ranks.iter_mut().for_each(|rank| rank.round_tokens = Some(round));
+        let round = Round::of(ranks);
+        for rank in ranks {
+            rank.round = Some(round);
+        }
     }
 
     fn tokens(&self) -> f64 {
@@ -108,15 +119,16 @@ impl Shape {
         let mut shape = Self {
             ranks,
             data_ranks: 1.0,
-            expert_layers: 0.0,
+            step_tokens: f64::INFINITY,
             fp8: model.weights == Precision::Fp8,
             kv8: matches!(layout.cache_dtype(), KvCacheDtype::Fp8 | KvCacheDtype::Plain(KvDtype::Int8)),
             layers: 0.0,
             hidden: spec.hidden_size as f64,
             vocab: spec.vocab_size as f64,
             dense_parameters: 0.0,
-            expert_parameters: 0.0,
-            expert_share: 0.0,
+            experts: Experts::default(),
+            latents: Latents::default(),
+            latent_share: 1.0,
             windows: Vec::new(),
             state_bytes: 0.0,
         };
@@ -125,38 +137,49 @@ impl Shape {
                 if let Mixer::Attention(attention) = &layer.mixer { attention.head_dim } else { spec.attention.query_dim };
             let pair_flops = 4.0 * (spec.attention.heads * query_dim) as f64 / ranks;
             shape.add_layer(layer);
-            shape.add_caches(&spec.layers[spec.kv_source(index)].caches, pair_flops, layout.cache_dtype());
+            if !shape.latents.add_layer(layer, ranks, layout.cache_dtype()) {
+                shape.add_caches(&spec.layers[spec.kv_source(index)].caches, pair_flops, layout.cache_dtype());
+            }
         }
+        shape.dense_parameters += shape.latents.copied_parameters * (1.0 - ranks.recip());
         shape
     }
 
     /// The same as one of `data` data-parallel ranks that share the routed experts.
     #[must_use]
     pub fn with_data(self, data: usize) -> Self {
-        let data_ranks = data.max(1) as f64;
-        Self { data_ranks, expert_parameters: self.expert_parameters * self.data_ranks / data_ranks, ..self }
+        Self { data_ranks: data.max(1) as f64, ..self }
+    }
+
+    /// The same with a token budget for each rank's step. A group divides a round of more tokens into several exchanges.
+    #[must_use]
+    pub fn with_step_tokens(self, tokens: u32) -> Self {
+        Self { step_tokens: tokens.max(1).into(), ..self }
+    }
+
+    /// Whether the model, on these ranks, has the part.
+    #[must_use]
+    pub fn has(&self, part: Part) -> bool {
+        match part {
+            Part::Experts => self.experts.layers > 0.0,
+            Part::Exchange => self.experts.layers > 0.0 && self.data_ranks > 1.0,
+            Part::LatentAttention => self.latents.layers > 0.0,
+            Part::Step | Part::Dense | Part::Attention | Part::Head => true,
+        }
     }
 
     fn add_layer(&mut self, layer: &Layer) {
         let mut parameters = layer.weights().into_iter().map(|weight| weight.elements()).sum::<usize>() as f64;
         if let Mlp::Moe(moe) = &layer.mlp {
-            let routed = (moe
-                .experts
-                .iter()
-                .flat_map(|expert| [&expert.gate_up, &expert.down])
-                .map(|linear| linear.rows() * linear.columns()))
-            .sum::<usize>() as f64;
-            parameters -= routed;
-            self.expert_parameters += routed / self.ranks;
-            self.expert_layers += 1.0;
-            self.expert_share = moe.shape.chosen as f64 / moe.shape.count as f64;
+            self.experts.add_layer(moe);
+            parameters -= self.experts.parameters;
         }
         self.dense_parameters += parameters / self.ranks;
         // The coefficients are those of layers with both halves.
         self.layers += if layer.mixer == Mixer::Absent || layer.mlp == Mlp::Absent { 0.5 } else { 1.0 };
     }
 
-    /// Every entry within its window counts as read, although sparse attention reads fewer. Queries meet those of the first cache.
+    /// Queries meet the entries of the first cache.
     fn add_caches(&mut self, caches: &[Cache], pair_flops: f64, dtype: KvCacheDtype) {
         for (index, cache) in caches.iter().enumerate() {
             let Some(entries) = cache.entries() else {
@@ -188,31 +211,34 @@ impl Shape {
             Part::Dense => self.dense_us(device, work),
             Part::Attention => self.attention_us(device, work),
             Part::Head => self.head_us(device, work),
+            Part::Experts => self.experts_us(device, work),
+            Part::Exchange => self.exchange_us(device, work),
+            Part::LatentAttention => self.latent_layer_us(device, work),
         }
     }
 
     fn dense_us(&self, device: &Device, work: &Work) -> f64 {
-        let (c, tokens) = (&device.coefficients, work.tokens());
-        let (routed, is_uneven) = work.round_tokens.unwrap_or((tokens * self.data_ranks, false));
-        // Tokens are taken to choose experts independently and evenly.
-        let experts_read = if self.expert_share > 0.0 { 1.0 - (1.0 - self.expert_share).powf(routed) } else { 0.0 };
-        let read = self.dense_parameters + self.expert_parameters * experts_read;
-        let flops = 2.0 * (tokens * self.dense_parameters + routed * self.expert_parameters * self.expert_share);
-        let (matmuls, quantising) = match self.fp8 {
-            true => (matmul_us(device, read, flops / c.fp8_matmul_flops), c.fp8_layer_us),
-            false => (matmul_us(device, 2.0 * read, flops / c.matmul_flops), 0.0),
-        };
-        let launches = c.layer_us + quantising + if work.prompt_tokens > 0.0 { c.prefill_layer_us } else { 0.0 };
-        let activations = memory_us(device, tokens * self.hidden * c.activation_bytes);
-        let exchanges = self.expert_layers * self.exchange_us(device, routed) * if is_uneven { 2.0 } else { 1.0 };
-        matmuls + self.layers * (launches + activations + 2.0 * self.all_reduce_us(device, tokens)) + exchanges
+        let tokens = work.tokens();
+        let matmuls = self.matmuls_us(device, self.dense_parameters, 2.0 * tokens * self.dense_parameters);
+        let each_layer = self.layer_overhead_us(device, work) + 2.0 * self.all_reduce_us(device, tokens);
+        matmuls + self.layers * each_layer + self.moe_us(device, work)
     }
 
-    /// An all-gather and a reduce-scatter in bf16, each half of an all-reduce. Uneven rounds use two whole ones.
-    fn exchange_us(&self, device: &Device, tokens: f64) -> f64 {
+    /// Matmuls that read so many parameters, in the format of the weights.
+    fn matmuls_us(&self, device: &Device, parameters: f64, flops: f64) -> f64 {
         let c = &device.coefficients;
-        let bytes = (2.0 + 2.0) * tokens * self.hidden * (self.data_ranks - 1.0) / self.data_ranks;
-        c.all_reduce_us * self.data_ranks.log2() + bytes / (device.datasheet.peer_gb_per_s * 1e3 * c.all_reduce_bandwidth)
+        match self.fp8 {
+            true => matmul_us(device, parameters, flops / c.fp8_matmul_flops),
+            false => matmul_us(device, 2.0 * parameters, flops / c.matmul_flops),
+        }
+    }
+
+    /// A layer's kernel launches and activations.
+    fn layer_overhead_us(&self, device: &Device, work: &Work) -> f64 {
+        let c = &device.coefficients;
+        let quantising = if self.fp8 { c.fp8_layer_us } else { 0.0 };
+        let launches = c.layer_us + quantising + if work.prompt_tokens > 0.0 { c.prefill_layer_us } else { 0.0 };
+        launches + memory_us(device, work.tokens() * self.hidden * c.activation_bytes)
     }
 
     /// A ring moves each byte twice, except a rank's own part.
@@ -234,7 +260,8 @@ impl Shape {
         }
         let bytes = reads * work.decode_bytes + 2.0 * work.decodes * self.state_bytes;
         let decode = memory_us(device, bytes / if self.kv8 { c.kv8_bandwidth } else { c.kv_bandwidth });
-        prefill + decode + self.layers * (c.attention_layer_us + work.decodes * c.sequence_layer_ns / 1e3)
+        let launches = self.layers * (c.attention_layer_us + work.decodes * c.sequence_layer_ns / 1e3);
+        prefill + decode + launches + self.latent_us(device, work)
     }
 
     fn head_us(&self, device: &Device, work: &Work) -> f64 {
@@ -255,11 +282,17 @@ fn compute_us(device: &Device, flops: f64) -> f64 {
     flops / (device.datasheet.tflops * 1e6)
 }
 
-/// The roofline, with a rounded corner.
 fn matmul_us(device: &Device, weight_bytes: f64, flops: f64) -> f64 {
-    let (c, compute) = (&device.coefficients, compute_us(device, flops));
-    let (memory, exponent) = (memory_us(device, weight_bytes / c.weight_bandwidth), c.overlap.max(1.0));
+    roofline_us(device, memory_us(device, weight_bytes / device.coefficients.weight_bandwidth), compute_us(device, flops))
+}
+
+/// The longer of a memory time and a compute time, with a rounded corner.
+fn roofline_us(device: &Device, memory: f64, compute: f64) -> f64 {
+    let exponent = device.coefficients.overlap.max(1.0);
     let (longer, shorter) = (memory.max(compute), memory.min(compute));
+    if shorter == 0.0 {
+        return longer;
+    }
     longer * (1.0 + (shorter / longer).powf(exponent)).powf(exponent.recip())
 }
 
@@ -301,13 +334,49 @@ mod tests {
         let model = Model::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/tiny-mixtral"), KvDtype::Bf16, 16).unwrap();
         let (whole, device) = (Shape::new(&model, 1), Device::open("h100").unwrap());
         let (shape, mut ranks) = (whole.clone().with_data(2), [Work::default(); 2]);
-        assert_eq!(2.0 * shape.expert_parameters, whole.expert_parameters);
         ranks[0].decode(&shape, 100.0, 8.0);
         let balanced_us = shape.step_us(&device, &ranks[0]);
         assert!(balanced_us > whole.step_us(&device, &ranks[0]), "the exchange costs more than tiny experts");
         ranks[1].prefill(&shape, 0.0, 8192.0, true);
         Work::join(&mut ranks);
         assert!(shape.step_us(&device, &ranks[0]) > 1.1 * balanced_us);
+    }
+
+    fn deepseek() -> Shape {
+        Shape::new(&Model::open("deepseek-v3.2", KvCacheDtype::Fp8, 64).unwrap().with_weights(Precision::Fp8), 1)
+    }
+
+    #[test]
+    fn sparse_attention_hardly_slows_with_the_context() {
+        let shape = deepseek();
+        let decode_us = |context| {
+            let mut work = Work::default();
+            work.decode(&shape, context, 16.0);
+            shape.latent_layer_us(&Device::open("h100").unwrap(), &work)
+        };
+        // vLLM takes 281 and 396 us, and with dense MLA 208 and 935.
+        assert!((230.0..330.0).contains(&decode_us(2048.0)), "{}", decode_us(2048.0));
+        assert!((330.0..460.0).contains(&decode_us(131_072.0)), "{}", decode_us(131_072.0));
+    }
+
+    #[test]
+    fn an_exchange_is_padded_reduced_or_divided_as_in_the_engine() {
+        let device = Device::open("h100").unwrap();
+        let shape = deepseek().with_data(4).with_step_tokens(2048);
+        let us = |chunks: [u32; 4]| {
+            let mut ranks = [Work::default(); 4];
+            for (rank, tokens) in ranks.iter_mut().zip(chunks) {
+                rank.prefill(&shape, 0.0, tokens.into(), false);
+            }
+            Work::join(&mut ranks);
+            [shape.experts_us(&device, &ranks[0]), shape.exchange_us(&device, &ranks[0])]
+        };
+        let [experts, exchange] = us([512; 4]);
+        assert_eq!(us([2048; 4]), [4.0 * experts, 4.0 * exchange]);
+        let padded = us([512, 512, 512, 0]);
+        assert!(padded[0] < experts && padded[1] == exchange);
+        let reduced = us([2048, 0, 0, 0]);
+        assert!(reduced[0] == experts && reduced[1] > 1.4 * exchange);
     }
 
     #[test]
@@ -317,7 +386,7 @@ mod tests {
             Shape::new(&Model::open(&path, KvDtype::Bf16, 16).unwrap(), 1)
         };
         let experts = shape("mixtral");
-        assert!(experts.expert_share < 1.0 && experts.expert_parameters > 0.0 && experts.dense_parameters > 0.0);
+        assert!(experts.experts.parameters > 0.0 && experts.dense_parameters > 0.0);
         let (windowed, mut work) = (shape("gemma3"), Work::default());
         work.decode(&windowed, 1e6, 1.0);
         assert!(work.decode_context < 0.9 * 1e6 * windowed.layers);

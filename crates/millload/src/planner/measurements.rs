@@ -17,11 +17,14 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Measurements of a similar GPU are within this factor of a prediction, on average.
 const NEAR_FACTOR: f64 = 2.0;
 /// The columns of each kind of table, and what its rows time.
-const KINDS: [(Kind, &[&str]); 4] = [
+const KINDS: [(Kind, &[&str]); 7] = [
     (Kind::Steps, &["prefill_chunk", "prefill_cached", "decodes", "decode_context", "ms"]),
     (Kind::Batches, &["input_tokens", "batch", "output_tokens", "prefill_ms", "decode_step_ms"]),
     (Kind::Dense, &["step_tokens", "ms"]),
     (Kind::Head, &["sequences", "ms"]),
+    (Kind::Experts, &["expert_tokens", "ms"]),
+    (Kind::Exchange, &["exchange_tokens", "busy_ranks", "ms"]),
+    (Kind::Latent, &["batch", "query_tokens", "cached_tokens", "ms"]),
 ];
 
 /// What a source times.
@@ -31,6 +34,9 @@ pub enum Kind {
     Batches,
     Dense,
     Head,
+    Experts,
+    Exchange,
+    Latent,
     /// Has the columns of `Steps`.
     Attention,
 }
@@ -89,6 +95,18 @@ fn mixed(shape: &Shape, [chunk, cached, decodes, context]: [u32; 4]) -> Work {
     work
 }
 
+/// One rank's part in a round whose tokens are divided evenly between the `busy` ones of all `ranks`.
+fn in_round(shape: &Shape, tokens: u32, busy: usize, ranks: usize) -> Result<Work> {
+    ensure!(tokens > 0, "a round has at least one token");
+    ensure!((1..=ranks).contains(&busy), "busy_ranks is {busy}; expected 1 to {ranks}, the value of the column `dp`");
+    let mut works = vec![Work::default(); ranks];
+    for work in &mut works[..busy] {
+        work.prefill(shape, 0.0, f64::from(tokens) / busy as f64, false);
+    }
+    Work::join(&mut works);
+    Ok(works[0])
+}
+
 /// The cell of an optional column, unless it is empty.
 pub fn cell<'a>(table: &Table, row: &'a Row<'_>, name: &str) -> Result<Option<&'a str>> {
     Ok(table.find(&[name])?.map(|column| row.text(column)).filter(|text| !text.is_empty()))
@@ -96,9 +114,13 @@ pub fn cell<'a>(table: &Table, row: &'a Row<'_>, name: &str) -> Result<Option<&'
 
 /// The column `tp`, if the row has it.
 pub fn tensor_parallel_size(table: &Table, row: &Row<'_>) -> Result<Option<usize>> {
+    ranks(table, row, "tp")
+}
+
+fn ranks(table: &Table, row: &Row<'_>, name: &str) -> Result<Option<usize>> {
     let valid = |size: f64| (1.0..=255.0).contains(&size) && size.fract() == 0.0;
-    let size = |_| Ok(row.number_where(table.column(&["tp"])?, "a whole number from 1 to 255", valid)? as usize);
-    cell(table, row, "tp")?.map(size).transpose()
+    let size = |_| Ok(row.number_where(table.column(&[name])?, "a whole number from 1 to 255", valid)? as usize);
+    cell(table, row, name)?.map(size).transpose()
 }
 
 /// Adds the file and line to an error that lacks them.
@@ -138,6 +160,9 @@ impl Kind {
             Self::Dense => "all but attention and the LM head",
             Self::Head => "the LM head and sampling",
             Self::Attention => "attention only",
+            Self::Experts => "one layer's routed experts",
+            Self::Exchange => "one layer's exchange",
+            Self::Latent => "one layer's MLA or sparse attention",
         }
     }
 }
@@ -246,9 +271,22 @@ impl<'a> Reader<'a> {
         let count = |name| count(table, row, name);
         let weights = cell(table, row, "weights")?.map(str::parse).transpose()?;
         let shape = self.shape(cell(table, row, "model")?, weights, tensor_parallel_size(table, row)?)?;
-        let sample =
-            |work, part, column| anyhow::Ok(Sample::new(shape.clone(), work, part, milliseconds(table, row, column)? * 1e3));
+        let data = ranks(table, row, "dp")?.unwrap_or(1);
+        let shape = shape.with_data(data);
+        let sample = |work, part, column| {
+            ensure!(shape.has(part), "the table times {}, which this model lacks at a `dp` of {data}", kind.as_str());
+            Ok(Sample::new(shape.clone(), work, part, milliseconds(table, row, column)? * 1e3))
+        };
         Ok(match kind {
+            Kind::Experts => vec![sample(in_round(&shape, count("expert_tokens")?, data, data)?, Part::Experts, "ms")?],
+            Kind::Exchange => {
+                let work = in_round(&shape, count("exchange_tokens")?, count("busy_ranks")? as usize, data)?;
+                vec![sample(work, Part::Exchange, "ms")?]
+            }
+            Kind::Latent => {
+                let work = alike(&shape, count("batch")?, count("query_tokens")?, count("cached_tokens")?.into());
+                vec![sample(work, Part::LatentAttention, "ms")?]
+            }
             Kind::Batches => {
                 let (batch, input, output) = (count("batch")?, count("input_tokens")?, count("output_tokens")?);
                 let decode = alike(&shape, batch, 1, f64::from(input) + f64::from(output) / 2.0);

@@ -38,6 +38,9 @@ pub struct FitArgs {
     /// Tables of steps or kernels, reports of `millctl gpu-check`, or the --health addresses of running nodes as http://HOST:PORT
     #[arg(required = true, value_name = "SOURCE")]
     sources: Vec<String>,
+    /// A source that is left out of the fit, and whose error is reported; may be repeated
+    #[arg(long, value_name = "SOURCE")]
+    held_out: Vec<String>,
     /// The file to write, for --device
     #[arg(short, long, default_value = "device.json", value_name = "FILE")]
     out: PathBuf,
@@ -121,6 +124,7 @@ impl FitArgs {
         let mut reader = Reader::new(&start, self.model.clone(), self.weights, self.tensor_parallel_size.into());
         (reader.gpu, reader.kv_dtype) = (self.gpu.clone(), self.kv_dtype);
         let sources = self.sources.iter().map(|source| reader.read(source)).collect::<Result<Vec<_>>>()?;
+        let held_out = self.held_out.iter().map(|source| reader.read(source)).collect::<Result<Vec<_>>>()?;
         for Source { name, kind, samples, .. } in &sources {
             println!("{}: {} measurements of {}", terminal(name), samples.len(), kind.as_str());
         }
@@ -133,6 +137,11 @@ impl FitArgs {
         println!("{} measurements; error of a step's time:", samples.len());
         for (when, errors) in [("before", errors(&start, &samples)), ("fitted", errors(&device, &samples))] {
             println!("  {when}  mean {}, max {}", percent(errors.mean), percent(errors.max));
+        }
+        for Source { name, samples, .. } in &held_out {
+            let errors = errors(&device, samples);
+            let [mean, max] = [errors.mean, errors.max].map(percent);
+            println!("held out {}: {} measurements, mean {mean}, max {max}", terminal(name), samples.len());
         }
         println!("written {}", self.out.display());
         Ok(Verdict::Holds)

@@ -14,6 +14,7 @@ impl Work {
     /// Adds a draft token of a sequence that decodes in this step. It shares that sequence's read of the KV, as in vLLM.
     pub fn verify(&mut self, shape: &Shape, context: f64) {
         self.prompt_flops += shape.windows.iter().map(|reads| reads.pair_flops * context.min(reads.window)).sum::<f64>();
+        self.draft_pairs += context;
         self.draft_tokens += 1.0;
         self.samples += 1.0;
     }
@@ -30,12 +31,14 @@ impl DraftHead {
             pair_flops: share * reads.pair_flops,
             kv_bytes: share * reads.kv_bytes,
         };
+        let mut experts = model.experts;
+        experts.layers *= share;
         let shape = Shape {
             layers: 1.0,
-            expert_layers: share * model.expert_layers,
+            experts,
+            latent_share: share,
             vocab: vocab_size.map_or(model.vocab, |size| model.vocab.min(size.into())),
             dense_parameters: share * model.dense_parameters + projection_parameters,
-            expert_parameters: share * model.expert_parameters,
             windows: model.windows.iter().map(of_layer).collect(),
             state_bytes: 0.0,
             ..*model
@@ -46,8 +49,8 @@ impl DraftHead {
     /// Bytes of its layer and its projection, over all tensor ranks.
     #[must_use]
     pub fn weight_bytes(&self) -> u64 {
-        let Shape { dense_parameters, expert_parameters, ranks, fp8, .. } = self.shape;
-        ((dense_parameters + expert_parameters) * ranks * if fp8 { 1.0 } else { 2.0 }) as u64
+        let Shape { dense_parameters, experts, ranks, data_ranks, fp8, .. } = self.shape;
+        ((dense_parameters * ranks + experts.layers * experts.parameters / data_ranks) * if fp8 { 1.0 } else { 2.0 }) as u64
     }
 
     /// Microseconds that it adds to a step of `work`. It keeps its KV for every token, and then makes one pass for each position of
