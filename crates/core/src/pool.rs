@@ -26,6 +26,7 @@ use alloc::vec::Vec;
 
 use hashbrown::{HashMap, HashSet};
 
+use crate::holders::toggle;
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Generation, Slot, SlotRef};
 use crate::message::BlockOp;
@@ -122,6 +123,8 @@ pub struct Pool {
     entries: Vec<Entry>,
     free: Vec<u32>,
     by_name: HashMap<BlockHash, u32>,
+    /// The checksum of those block hashes, as the KV index computes it.
+    digest: u128,
     /// Evictable slots without cached children, by `used`.
     leaves: BTreeSet<(u64, u32)>,
     evictable: u32,
@@ -155,6 +158,7 @@ impl Pool {
             free: (0..slots).rev().collect(),
             // With this much room the table never grows, which would stall the node.
             by_name: HashMap::with_capacity(2 * slots as usize),
+            digest: 0,
             leaves: BTreeSet::new(),
             evictable: 0,
             pins: HashSet::new(),
@@ -204,6 +208,7 @@ impl Pool {
         let block = entry.block.take().expect("leaves are cached");
         self.leaves.remove(&(entry.used, slot));
         self.by_name.remove(&block.name);
+        self.digest = toggle(self.digest, &block.name);
         self.evictable -= 1;
         self.vacate(slot);
         self.forget_window(&block.name);
@@ -281,6 +286,7 @@ impl Pool {
             guarded_children: 0,
         });
         self.by_name.insert(name, slot);
+        self.digest = toggle(self.digest, &name);
         self.ops.push_back(BlockOp::Stored(name));
         self.requeue_window(slot);
         if let Some(parent) = parent {
@@ -424,6 +430,7 @@ impl Pool {
             assert_eq!(counted, children[slot], "children of slot {slot}");
         }
         assert_eq!((idle, idle_leaves, cached), (self.evictable, self.leaves.len(), self.by_name.len()));
+        assert_eq!(self.digest, self.by_name.keys().fold(0, toggle));
         let stats = self.stats();
         let in_use = self.entries.iter().filter(|e| e.busy()).count() as u32;
         assert_eq!(stats.in_use + stats.pinned, in_use, "conservation: {stats:?}");

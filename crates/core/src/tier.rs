@@ -35,6 +35,7 @@ use self::index::Listed;
 use self::run::{FoundRun, Location, RunRead, RunWrite};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Generation, Slot};
+use crate::layout::{KvLayout, Windows};
 use crate::message::{Evict, StorageFault};
 
 /// The size of a full run.
@@ -43,6 +44,10 @@ const RUN_BYTES: u64 = 64 << 20;
 const WRITE_DELAY_US: u64 = 30_000_000;
 /// A smaller pool evicts too soon for a delay to save writes.
 const DELAYING_POOL_BYTES: u64 = 4 << 30;
+/// Plain records keep every window that was ever valuable, so only chains up to this length get them.
+const PLAIN_WINDOWED_TOKENS_MAX: usize = 512;
+/// Each slice also reads the 4 KiB or more in which its record begins.
+const SLICE_BYTES_MIN: u64 = 32 << 10;
 
 /// A kind of storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,9 +126,36 @@ pub struct TierConfig {
     pub probes_ahead: bool,
 }
 
+/// The sizes from which a node's [`TierConfig`] follows.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct NodeSizes {
+    pub layout: KvLayout,
+    pub pool_blocks: usize,
+    /// The model's record without window pages.
+    pub bare_bytes: u64,
+    /// The draft head's record.
+    pub head_bytes: u64,
+}
+
 impl TierConfig {
     /// The default of [`Self::index_share`]. The KV index has room for 128 such shares.
     pub const INDEX_SHARE: u32 = 1 << 18;
+
+    /// How every node uses storage, in a process or simulated. The caller adds the tiers and the sizes of records.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_node(sizes: &NodeSizes, windows: Option<&Windows>) -> Self {
+        let mut config = Self { forwards: true, probes_ahead: true, slice_bytes_min: SLICE_BYTES_MIN, ..Self::default() };
+        config.use_runs(sizes.bare_bytes + sizes.head_bytes, (sizes.pool_blocks * sizes.layout.block_bytes()) as u64);
+        config.use_shared_runs(sizes.bare_bytes);
+        if let Some(windows) = windows {
+            config.plain_blocks = config.plain_blocks.min(sizes.layout.blocks(PLAIN_WINDOWED_TOKENS_MAX) + 1);
+            config.hit_window_blocks = windows.hit_blocks();
+            config.has_states = windows.are_states();
+        }
+        config
+    }
 
     /// Turns on runs and sets the defaults, for records of `record_bytes` and a pool of `pool_bytes`.
     pub fn use_runs(&mut self, record_bytes: u64, pool_bytes: u64) {

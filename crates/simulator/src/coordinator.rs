@@ -24,7 +24,7 @@ const NO_TIMER: Time = Time(u64::MAX);
 
 pub(crate) struct Coordinator {
     pub machine: InMemory,
-    timer: Time,
+    pub timer: Time,
 }
 
 /// The coordinators of a cluster, with its tenants and settings in their log. `base` is [`Time`] 0.
@@ -93,7 +93,9 @@ impl Simulator {
     pub fn submit(&mut self, number: u64, spec: RequestSpec) -> Result<(), SubmitError> {
         let at = self.next_gateway;
         self.next_gateway = (at + 1) % self.coordinators.len();
+        self.idle.request_began();
         self.coordinate(at, |machine, now| machine.submit(now, request_id(number), spec))
+            .inspect_err(|_| self.idle.request_ended(self.now))
     }
 
     /// Request `number` has had a final answer, and the next question will begin with `history`.
@@ -131,6 +133,9 @@ impl Simulator {
                 && let Some(transfer) = &mut stats.usage.timings.handover
             {
                 transfer.bytes = self.setup.real_bytes(transfer.bytes);
+            }
+            if matches!(output, Output::Finished { .. } | Output::Failed { .. }) {
+                self.idle.request_ended(self.now);
             }
             self.outputs.push_back((number(id), output));
         }

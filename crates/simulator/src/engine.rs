@@ -36,8 +36,8 @@ impl Engine {
     pub fn new(setup: &Setup, host: &Host) -> Self {
         let parallel = host.pool.parallel;
         Self {
-            shape: setup.shape(parallel),
-            head: setup.draft_head(parallel),
+            shape: host.shape.clone(),
+            head: setup.drafts.as_ref().map(|drafts| DraftHead::new(&host.shape, drafts.vocab_size)),
             stages: parallel.pipeline as u64,
             first_free: Time(0),
             last_free: Time(0),

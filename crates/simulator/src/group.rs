@@ -36,18 +36,18 @@ impl Simulator {
         (group.len() > 1).then_some(own)
     }
 
-    pub(crate) fn tell_group(&mut self, host: usize, others: RoundLoad) {
+    pub(crate) fn tell_group(&mut self, host: usize) {
         let (group, mut state) = (self.group(host), GroupState::default());
         if group.len() > 1 {
             let has_drained = |host: &Host| host.process.as_ref().is_none_or(|process| process.member.has_drained);
-            (state.others, state.has_ended) = (others, self.hosts[group].iter().all(has_drained));
+            state.has_ended = self.hosts[group].iter().all(has_drained);
             self.feed(host, NodeInput::Group(state));
         }
     }
 
     pub(crate) fn on_drained(&mut self, host: usize) {
         self.member(host).into_iter().for_each(|member| member.has_drained = true);
-        self.group(host).for_each(|rank| self.tell_group(rank, RoundLoad::default()));
+        self.group(host).for_each(|rank| self.tell_group(rank));
     }
 
     /// The round begins a moment later, when all ranks have had their turn.
@@ -74,11 +74,16 @@ impl Simulator {
         let load = |step: &StepInput| {
             step.rows.iter().fold(RoundLoad::default(), |all, row| all.with_row(row.start.into(), row.end().into()))
         };
-        let loads: Vec<_> = group.clone().zip(steps.iter().map(load)).collect();
-        for (rank, step) in group.zip(&steps) {
-            self.member(rank).into_iter().for_each(|member| member.free = ends);
-            let others = loads.iter().filter(|(other, _)| *other != rank).map(|(_, load)| *load);
-            self.tell_group(rank, others.fold(RoundLoad::default(), RoundLoad::max));
+        let loads: Vec<_> = steps.iter().map(load).collect();
+        let others = loads_of_others(&loads);
+        for ((rank, step), others) in group.zip(&steps).zip(others) {
+            if let Some(process) = &mut self.hosts[rank].process {
+                process.member.free = ends;
+                // The others' load only shapes the rank's next step, so the rank needs no turn for it.
+                let mut state = GroupState::default();
+                state.others = others;
+                process.machine.feed(self.now, NodeInput::Group(state));
+            }
             if !step.rows.is_empty() {
                 self.schedule_step(rank, step, (self.now, ends));
             }
@@ -88,4 +93,20 @@ impl Simulator {
     fn member(&mut self, host: usize) -> Option<&mut Member> {
         self.hosts[host].process.as_mut().map(|process| &mut process.member)
     }
+}
+
+/// For each rank, the most that any other has. O(ranks).
+fn loads_of_others(loads: &[RoundLoad]) -> Vec<RoundLoad> {
+    let mut others = Vec::with_capacity(loads.len());
+    let mut before = RoundLoad::default();
+    for load in loads {
+        others.push(before);
+        before = before.max(*load);
+    }
+    let mut after = RoundLoad::default();
+    for (other, load) in others.iter_mut().zip(loads).rev() {
+        *other = RoundLoad::max(*other, after);
+        after = after.max(*load);
+    }
+    others
 }

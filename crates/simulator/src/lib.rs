@@ -10,6 +10,7 @@ mod drafts;
 mod engine;
 mod events;
 mod group;
+mod idle;
 mod memory;
 mod network;
 mod node;
@@ -49,11 +50,12 @@ pub struct Simulator {
     setup: Setup,
     now: Time,
     queue: Queue,
+    idle: idle::Idle,
     hosts: Vec<Host>,
     /// Hosts that have had an input since their last turn.
     due: Vec<usize>,
     network: Network,
-    shared: storage::Records,
+    shared: storage::SharedFiles,
     /// What [`Time`] 0 is for the coordinators. Only differences matter.
     base: Instant,
     coordinators: Vec<Coordinator>,
@@ -95,6 +97,16 @@ pub struct NodeStats {
     pub sent_bytes: u64,
     /// The part of it that went to other zones.
     pub cross_zone_bytes: u64,
+    /// KV received from other nodes.
+    pub received_bytes: u64,
+    /// Time in which its link sent KV.
+    pub send_us: u64,
+    /// Time in which its link received KV.
+    pub receive_us: u64,
+    /// KV read from its disk and from shared storage.
+    pub read_bytes: u64,
+    /// The time of those reads.
+    pub read_us: u64,
     /// KV written to its disk.
     pub disk_written_bytes: u64,
     /// The sliding windows or recurrent states that its disk holds now.
@@ -117,8 +129,9 @@ impl Simulator {
         for (role, pool) in [(Role::Prefill, &setup.prefill), (Role::Decode, &setup.decode)] {
             if pool.replicas > 0 {
                 let blocks = setup.blocks(pool)?;
+                let shape = setup.shape(pool);
                 let ranks = (1..=pool.replicas).flat_map(|number| (0..pool.parallel.data).map(move |rank| (number, rank)));
-                hosts.extend(ranks.map(|place| Host::new(role, place, *pool, blocks)));
+                hosts.extend(ranks.map(|place| Host::new(role, place, *pool, blocks, shape.clone())));
             }
         }
         setup.check_size(&hosts)?;
@@ -127,9 +140,10 @@ impl Simulator {
         let mut simulator = Self {
             now: Time(0),
             queue: Queue::default(),
+            idle: idle::Idle::default(),
             due: Vec::new(),
             network: Network::new(hosts.len()),
-            shared: storage::Records::default(),
+            shared: storage::SharedFiles::default(),
             base,
             coordinators: coordinator::start(&setup, base)?,
             next_gateway: 0,
@@ -139,6 +153,7 @@ impl Simulator {
         };
         (0..simulator.hosts.len()).for_each(|host| simulator.start(host));
         simulator.run_until(0);
+        simulator.idle.disturb(simulator.now);
         Ok(simulator)
     }
 
@@ -175,6 +190,7 @@ impl Simulator {
                     self.turn(host);
                 }
             }
+            self.skip_idle_time(until);
             let Some((now, next)) = self.queue.pop(until) else {
                 self.now = self.now.max(until);
                 return None;
@@ -200,6 +216,7 @@ impl Simulator {
     /// Applies a fault to the node of this name, or to its data-parallel group. False if there is none.
     pub fn inject(&mut self, node: &str, fault: Fault) -> bool {
         let Some(host) = self.hosts.iter().position(|host| host.stats.name == node) else { return false };
+        self.idle.disturb(self.now);
         self.group(host).for_each(|host| self.inject_into(host, fault));
         true
     }

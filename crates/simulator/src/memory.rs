@@ -13,6 +13,9 @@ use crate::{Pool, Setup, SetupError};
 
 /// Blocks of all pools together. The simulator needs about 100 bytes for each.
 pub(crate) const BLOCKS_MAX: u64 = 100_000_000;
+/// The tokens and sequences of the steps that an error may advise, and the KV that such a step must leave.
+const SMALLER_STEPS: [(u32, u32); 3] = [(2048, 128), (1024, 64), (512, 32)];
+const ADVISED_TOKENS_MIN: u64 = 4096;
 
 /// The KV pools of one node.
 #[derive(Clone, Copy, Debug)]
@@ -125,24 +128,55 @@ impl Setup {
     }
 
     fn whole_device_blocks(&self, pool: &Pool) -> Result<u64, SetupError> {
-        let step = GpuStep::new(pool.step_tokens, self.sequences_max);
+        let fitting = self.fitting_blocks(pool, GpuStep::new(pool.step_tokens, self.sequences_max))?;
+        let blocks = self.device_blocks.map_or(fitting, u64::from);
+        if blocks < GpuNeeds::BLOCKS_MIN {
+            let gpus = format!("{} x {}", pool.parallel.world(), self.device.name);
+            return Err(SetupError(format!(
+                "{} leaves no memory for KV on {gpus}; {}",
+                self.model.name,
+                self.memory_advice(pool)?
+            )));
+        }
+        Ok(blocks)
+    }
+
+    /// The flags that leave memory for KV.
+    fn memory_advice(&self, pool: &Pool) -> Result<String, SetupError> {
+        if self.device_blocks.is_some() {
+            return Ok("raise --kv-blocks".into());
+        }
+        let more_gpus = if pool.parallel.data > 1 {
+            "raise --data-parallel-size or --tensor-parallel-size"
+        } else {
+            "raise --tensor-parallel-size"
+        };
+        for (tokens, sequences) in SMALLER_STEPS {
+            let tokens = tokens.min(pool.step_tokens);
+            let sequences = sequences.min(self.sequences_max);
+            let kv_tokens = self.fitting_blocks(pool, GpuStep::new(tokens, sequences))? * u64::from(self.model.layout.block_tokens);
+            if kv_tokens >= ADVISED_TOKENS_MIN {
+                let flags = format!("--max-num-batched-tokens {tokens} --max-num-seqs {sequences}");
+                return Ok(format!("give {flags}, which leaves {kv_tokens} tokens, or {more_gpus}"));
+            }
+        }
+        Ok(more_gpus.into())
+    }
+
+    /// The whole blocks that fit beside the weights and such a step.
+    fn fitting_blocks(&self, pool: &Pool, step: GpuStep) -> Result<u64, SetupError> {
         let mut fitting = self
             .model
             .device_blocks(pool.parallel, step, &self.device.datasheet, self.gpu_memory_utilization)
             .map_err(setup_error)?;
-        if let Some(head) = self.draft_head(Parallel::SINGLE.with_data(pool.parallel.data)) {
+        if let Some(head) = self.draft_head(&Pool { parallel: Parallel::SINGLE.with_data(pool.parallel.data), ..*pool }) {
             fitting = fitting.saturating_sub(head.weight_bytes() / self.model.layout.block_bytes() as u64);
             // The head has a page for every physical block, also for those without their windows.
             let pages = u64::from(self.model.layout.layers);
             let head_pages = self.windows().map_or(1, |windows| (windows.slots(pages as usize) as u64).div_ceil(pages));
             fitting = fitting * pages / (pages + head_pages);
         }
-        let blocks = self.device_blocks.map_or(fitting, u64::from);
-        if blocks < GpuNeeds::BLOCKS_MIN {
-            let gpus = format!("{} x {}", pool.parallel.world(), self.device.name);
-            return Err(SetupError(format!("{} leaves no memory for KV on {gpus}; raise --tensor-parallel-size", self.model.name)));
-        }
-        Ok(blocks)
+        Ok(fitting)
     }
 
     fn default_host_blocks(&self, pool: &Pool, device: u32, offload: Option<KvOffload>) -> Result<u64, SetupError> {

@@ -22,7 +22,7 @@ pub(crate) enum End {
 pub(crate) struct Delivery {
     link: LinkNo,
     to: End,
-    frame: Frame,
+    frame: Box<Frame>,
 }
 
 /// A span on its way.
@@ -71,6 +71,7 @@ impl Network {
 impl Simulator {
     pub(crate) fn send(&mut self, link: LinkNo, from: End, frame: Frame) {
         let Some(to) = self.network.other_end(link, from) else { return };
+        let frame = Box::new(frame);
         match self.distance_us(from, to) {
             0 => self.queue.push_frame(self.now.after(LATENCY_US), Delivery { link, to, frame }),
             us => self.queue.push(self.now.after(LATENCY_US + us), Event::Frame(Box::new(Delivery { link, to, frame }))),
@@ -80,8 +81,8 @@ impl Simulator {
     pub(crate) fn deliver(&mut self, Delivery { link, to, frame }: Delivery) {
         match to {
             _ if self.network.links[link.0 as usize].is_none() => {}
-            End::Coordinator(at) => self.coordinate(at, |machine, now| machine.receive(now, link, frame)),
-            End::Node(host) => self.feed(host, NodeInput::Frame(link, Box::new(frame))),
+            End::Coordinator(at) => self.coordinate(at, |machine, now| machine.receive(now, link, *frame)),
+            End::Node(host) => self.feed(host, NodeInput::Frame(link, frame)),
         }
     }
 
@@ -127,12 +128,16 @@ impl Simulator {
     /// When the bytes have passed both interfaces.
     fn transmit(&mut self, from: usize, link: LinkNo, bytes: u64) -> Time {
         let Some(End::Node(to)) = self.network.other_end(link, End::Node(from)) else { return self.now.after(LATENCY_US) };
-        let takes_us = (bytes as f64 * 1e6 / self.setup.link_bytes_per_s).ceil() as u64;
+        let [send_us, receive_us] =
+            [from, to].map(|host| (bytes as f64 * 1e6 / self.setup.link_rate(&self.hosts[host].pool)).ceil() as u64);
         let interfaces = &mut self.network.interfaces;
-        let sent = interfaces[from].sends_until.max(self.now).after(takes_us);
-        let received = interfaces[to].receives_until.max(self.now).after(takes_us);
+        let sent = interfaces[from].sends_until.max(self.now).after(send_us);
+        let received = interfaces[to].receives_until.max(self.now).after(receive_us);
         (interfaces[from].sends_until, interfaces[to].receives_until) = (sent, received);
         self.hosts[from].stats.sent_bytes += bytes;
+        self.hosts[from].stats.send_us += send_us;
+        self.hosts[to].stats.received_bytes += bytes;
+        self.hosts[to].stats.receive_us += receive_us;
         sent.max(received).max(self.cross(from, to, bytes)).after(LATENCY_US)
     }
 

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::engine::{RoundLoad, StepInput};
+use millrace_core::engine::StepInput;
 use millrace_core::ids::{AttemptId, Generation, ReplicaId, Time};
 use millrace_core::message::{Join, Role};
 use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, NodeSetup};
 use millrace_core::transfer::gate::{Gate, Place};
 use millrace_core::version::Version;
+use millrace_timing::Shape;
 
 use crate::engine::Engine;
 use crate::events::{Event, NodeEvent, ProcessId};
@@ -28,6 +29,7 @@ pub(crate) struct Host {
     /// Empty for that of the coordinators.
     pub zone: String,
     pub pool: Pool,
+    pub shape: Shape,
     /// In its data-parallel group.
     pub rank: usize,
     pub blocks: Blocks,
@@ -42,15 +44,15 @@ pub(crate) struct Process {
     pub storage: Storage,
     pub engine: Engine,
     pub member: Member,
-    timer: Time,
+    pub timer: Time,
     is_due: bool,
 }
 
 impl Host {
-    pub fn new(role: Role, (number, rank): (u32, usize), pool: Pool, blocks: Blocks) -> Self {
+    pub fn new(role: Role, (number, rank): (u32, usize), pool: Pool, blocks: Blocks, shape: Shape) -> Self {
         let suffix = if rank > 0 { format!(":dp{rank}") } else { String::new() };
         let stats = NodeStats { name: format!("{}-{number}{suffix}", role.as_str()), ..NodeStats::default() };
-        Self { role, zone: String::new(), pool, rank, blocks, life: 0, process: None, stats }
+        Self { role, zone: String::new(), pool, shape, rank, blocks, life: 0, process: None, stats }
     }
 }
 
@@ -88,7 +90,11 @@ impl Simulator {
         let join = Join { address: name.clone(), name, role, instance, pid: host.life, model, slots };
         let (engine, mut setup) = (Engine::new(&self.setup, host), NodeSetup::new(join.clone(), self.setup.batch(host)));
         setup.windows = self.setup.windows().map(|windows| (windows, host.blocks.slots));
-        setup.tiers = Some(self.setup.tiers(slots));
+        let tiers = self.setup.tiers(slots);
+        setup.tiers = Some(tiers);
+        if tiers.disk.or(tiers.shared).is_some() {
+            self.idle.write_delay_us = self.idle.write_delay_us.max(tiers.write_delay_us);
+        }
         setup.roles.get_or_insert_default().pinned = self.setup.pins_roles;
         setup.zone.clone_from(&host.zone);
         setup.device = engine.cache.as_ref().map(|cache| cache.report());
@@ -96,7 +102,7 @@ impl Simulator {
             setup.speculation = drafts.speculation(&self.setup.model.spec, self.setup.batch(host).rows_max as usize);
         }
         setup.pipeline_depth = host.pool.parallel.pipeline;
-        let (machine, gates, storage) = (Node::from_setup(setup), BTreeMap::new(), Storage::new(&self.setup));
+        let (machine, gates, storage) = (Node::from_setup(setup), BTreeMap::new(), Storage::new(&self.setup, &tiers));
         host.process =
             Some(Box::new(Process { machine, gates, storage, engine, member: Member::default(), timer: NO_TIMER, is_due: false }));
         // Real nodes do not start together, so their heartbeats are spread.
@@ -107,7 +113,7 @@ impl Simulator {
             self.schedule(linked, index, NodeEvent::Input(Box::new(NodeInput::UplinkUp(ReplicaId(at as u64 + 1), link))));
             self.send_details(index, link, Vec::new());
         }
-        self.tell_group(index, RoundLoad::default());
+        self.tell_group(index);
     }
 
     pub(crate) fn kill(&mut self, host: usize) {

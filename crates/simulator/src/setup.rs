@@ -6,7 +6,7 @@ use millrace_core::cluster::{NODES_MAX, REPLICAS_MAX};
 use millrace_core::layout::KvLayout;
 use millrace_core::message::ModelIdentity;
 use millrace_core::route::policy::Policy;
-use millrace_core::tier::{Limits, TierConfig};
+use millrace_core::tier::{Limits, NodeSizes, TierConfig};
 use millrace_options::{StepFlags, StepSize, defaults};
 use millrace_timing::{Device, DraftHead, Model, Shape};
 
@@ -17,6 +17,8 @@ use crate::storage::RecordBytes;
 
 /// See [`Setup::nominal_layout`]. A span then has 32 MiB, which take 2.7 ms at 100 Gb/s.
 const COARSENESS: u16 = 16;
+/// What one data connection carries (`make bench ARGS="--only veth"`).
+const CONNECTION_BYTES_PER_S: f64 = 1.25e9;
 
 /// A cluster that cannot be simulated. The text names the cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -106,6 +108,8 @@ pub struct Setup {
     pub storage_bytes_per_s: f64,
     /// Of a node's network interface, in each direction.
     pub link_bytes_per_s: f64,
+    /// In place of that rate, a node has what its default data connections carry on a host with enough cores.
+    pub has_default_connections: bool,
     /// Nodes at other sites than the coordinators.
     pub zones: crate::Zones,
 }
@@ -140,6 +144,7 @@ impl Setup {
             index_share: None,
             storage_bytes_per_s: 5e9,
             link_bytes_per_s: 12.5e9,
+            has_default_connections: false,
             zones: crate::Zones::default(),
         }
     }
@@ -168,12 +173,23 @@ impl Setup {
         bytes + self.drafts.as_ref().map_or(0, |_| bytes / u64::from(self.model.layout.layers))
     }
 
-    pub(crate) fn shape(&self, parallel: Parallel) -> Shape {
-        Shape::new(&self.model, parallel.tensor).with_data(parallel.data)
+    /// The bytes a second that a node of `pool` sends, and that it receives.
+    #[must_use]
+    pub fn link_rate(&self, pool: &Pool) -> f64 {
+        if !self.has_default_connections {
+            return self.link_bytes_per_s;
+        }
+        CONNECTION_BYTES_PER_S * defaults::data_connections(usize::MAX, pool.parallel.node_ranks()) as f64
     }
 
-    pub(crate) fn draft_head(&self, parallel: Parallel) -> Option<DraftHead> {
-        self.drafts.as_ref().map(|drafts| DraftHead::new(&self.shape(parallel), drafts.vocab_size))
+    /// What one rank of `pool` computes.
+    #[must_use]
+    pub fn shape(&self, pool: &Pool) -> Shape {
+        Shape::new(&self.model, pool.parallel.tensor).with_data(pool.parallel.data).with_step_tokens(pool.step_tokens)
+    }
+
+    pub(crate) fn draft_head(&self, pool: &Pool) -> Option<DraftHead> {
+        self.drafts.as_ref().map(|drafts| DraftHead::new(&self.shape(pool), drafts.vocab_size))
     }
 
     pub(crate) fn check_size(&self, hosts: &[Host]) -> Result<(), SetupError> {
@@ -227,15 +243,16 @@ impl Setup {
     pub(crate) fn tiers(&self, pool_blocks: u32) -> TierConfig {
         let (real_bytes, record_bytes) = (self.model.layout.block_bytes() as u64, self.nominal_layout().block_bytes() as u64);
         let limits = |bytes: u64| (bytes > 0).then(|| Limits::new(bytes / real_bytes * record_bytes, None));
-        let mut config = TierConfig::default();
+        let windows = self.windows();
+        let bare_bytes = RecordBytes::new(self, self.model.layout).bare;
+        let sizes = NodeSizes { layout: self.model.layout, pool_blocks: pool_blocks as usize, bare_bytes, head_bytes: 0 };
+        let mut config = TierConfig::of_node(&sizes, windows.as_ref());
         (config.disk, config.shared) = (limits(self.disk_bytes), limits(self.shared_bytes));
-        (config.forwards, config.record_bytes) = (true, record_bytes);
-        config.use_runs(RecordBytes::new(self, self.model.layout).bare, u64::from(pool_blocks) * real_bytes);
-        if let Some(windows) = self.windows() {
+        config.record_bytes = record_bytes;
+        if windows.is_some() {
             let nominal = RecordBytes::new(self, self.nominal_layout());
             config.bare_record_bytes = Some(nominal.bare);
             config.window_record_bytes = nominal.window;
-            config.hit_window_blocks = windows.hit_blocks();
         }
         config.write_delay_us = self.write_delay_us.unwrap_or(config.write_delay_us);
         config.index_share = self.index_share.or(config.index_share);

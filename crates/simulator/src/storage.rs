@@ -1,28 +1,23 @@
 //! Disks and shared storage: which records exist, and a bandwidth for each node's reads and writes. Nothing fails.
 
+mod shared;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use millrace_core::ids::{BlockHash, Time};
 use millrace_core::layout::{KvLayout, Windows};
 use millrace_core::node::NodeInput;
-use millrace_core::tier::run::RunPages;
-use millrace_core::tier::{Done, Found, Job, Key, Medium, Opened, Read, Step, Sweep, Usage, Want};
+use millrace_core::tier::run::{RunPages, RunRead, RunWrite};
+use millrace_core::tier::shared::{Group, Plan, probe};
+use millrace_core::tier::{Done, Job, Medium, Opened, Read, Sweep, TierConfig};
 
+pub(crate) use self::shared::SharedFiles;
 use crate::events::NodeEvent;
-use crate::node::Host;
+use crate::node::{Host, Process};
 use crate::{Setup, Simulator};
 
 /// Of a job that moves no record.
 const METADATA_US: u64 = 20;
-
-/// The records of shared storage.
-pub(crate) type Records = BTreeMap<Key, Record>;
-
-pub(crate) struct Record {
-    stamp: Time,
-    /// It has no window pages.
-    is_bare: bool,
-}
 
 /// The two parts of a block in storage. Without windows or states, the bare part is the whole block.
 #[derive(Clone, Copy)]
@@ -35,6 +30,10 @@ pub(crate) struct RecordBytes {
 pub(crate) struct Storage {
     /// When the queued jobs are done, by medium and by whether they only read.
     busy_until: BTreeMap<(Medium, bool), Time>,
+    /// When the last unfinished write of each file is done.
+    writes: BTreeMap<(Medium, BlockHash), Time>,
+    /// The blocks of a full group on shared storage.
+    group_blocks: usize,
     windows: Option<Windows>,
     bytes: RecordBytes,
     /// The blocks whose window records the disk holds.
@@ -58,9 +57,16 @@ impl RecordBytes {
 }
 
 impl Storage {
-    pub fn new(setup: &Setup) -> Self {
+    pub fn new(setup: &Setup, tiers: &TierConfig) -> Self {
         let bytes = RecordBytes::new(setup, setup.model.layout);
-        Self { busy_until: BTreeMap::new(), windows: setup.windows(), bytes, disk_windows: BTreeSet::new() }
+        Self {
+            busy_until: BTreeMap::new(),
+            writes: BTreeMap::new(),
+            group_blocks: tiers.shared_run_blocks,
+            windows: setup.windows(),
+            bytes,
+            disk_windows: BTreeSet::new(),
+        }
     }
 
     pub const fn has_windows(&self) -> bool {
@@ -71,6 +77,40 @@ impl Storage {
         self.disk_windows.len() as u64 * self.bytes.window
     }
 
+    fn group(&self, write: &RunWrite) -> Group {
+        Group::new(write.key, write.blocks.iter().map(|(hash, _)| *hash).collect(), self.group_blocks)
+    }
+
+    fn moved_bytes(&self, job: &Job, shared: &SharedFiles) -> u64 {
+        match job {
+            Job::ReadRun(read) => self.bytes.of_record(!read.window),
+            Job::ReadShared(read, _) => self.bytes.of_record(!read.window),
+            Job::Write { .. } => self.bytes.of_record(false),
+            Job::WriteBare { .. } => self.bytes.bare,
+            Job::WriteRun(run) => self.bytes.of_run(run.pages) * run.blocks.len() as u64,
+            Job::WriteShared(run) => {
+                let records = match shared.plan(run, &self.group(run)) {
+                    Plan::Singles(positions) => positions.len(),
+                    _ => run.blocks.len(),
+                };
+                self.bytes.of_run(run.pages) * records as u64
+            }
+            _ => 0,
+        }
+    }
+
+    /// When the writes end for which a read waits, as in `millrace_storage::Order`. A probe does not need its `known_blocks`.
+    fn awaited_write(&self, medium: Medium, job: &Job, known_blocks: usize) -> Option<Time> {
+        let end = |file: BlockHash| self.writes.get(&(medium, file)).copied();
+        match job {
+            Job::ReadRun(read) => end(read.location.run.name),
+            Job::ReadShared(read, group) => end(group.first.name).max(end(read.key.name)),
+            Job::Probe(_, keys) | Job::ProbeHit(_, keys) => keys.iter().skip(known_blocks).filter_map(|key| end(key.name)).max(),
+            Job::ProbeAhead(known_blocks, probe) => self.awaited_write(medium, probe, *known_blocks),
+            _ => None,
+        }
+    }
+
     /// The pages of a record, as layer and block.
     fn pages(&self, layers: u16, block: u32, is_bare: bool) -> Vec<(u16, u32)> {
         let is_windowed = |layer: u16| self.windows.as_ref().is_some_and(|windows| windows.layers()[usize::from(layer)]);
@@ -78,22 +118,46 @@ impl Storage {
     }
 }
 
+/// The block that names the file which a job writes.
+fn written_file(job: &Job) -> Option<BlockHash> {
+    match job {
+        Job::Write { key, .. } | Job::WriteBare { key, .. } => Some(key.name),
+        Job::WriteRun(run) | Job::WriteShared(run) => Some(run.key.name),
+        _ => None,
+    }
+}
+
+impl Process {
+    /// Lets the pages that a read has found through its gate.
+    fn finish_read(&mut self, read: &RunRead, mut found: Read, layers: u16) -> Done {
+        if found == Read::Bare && !self.storage.has_windows() {
+            found = Read::Hit;
+        }
+        if found.is_intact() {
+            let pages = self.storage.pages(layers, read.block, found == Read::Bare);
+            self.place(read.gate, read.generation, pages.into_iter());
+        }
+        Done::Read(read.key, read.gate, read.block, found)
+    }
+}
+
 impl Simulator {
     pub(crate) fn begin_job(&mut self, host: usize, medium: Medium, job: Job) {
-        let Some(process) = &mut self.hosts[host].process else { return };
-        let bytes = process.storage.bytes;
-        let us = |bytes: u64| (bytes as f64 * 1e6 / self.setup.storage_bytes_per_s) as u64;
-        let takes_us = match &job {
-            Job::Read { key, .. } => us(bytes.of_record(self.shared.get(key).is_some_and(|record| record.is_bare))),
-            Job::ReadRun(read) => us(bytes.of_record(!read.window)),
-            Job::Write { .. } => us(bytes.of_record(false)),
-            Job::WriteBare { .. } => us(bytes.bare),
-            Job::WriteRun(run) => us(bytes.of_run(run.pages)) * run.blocks.len() as u64,
-            _ => METADATA_US,
-        };
-        let busy_until = process.storage.busy_until.entry((medium, job.is_read())).or_default();
-        let done = (*busy_until).max(self.now).after(takes_us);
-        *busy_until = done;
+        let Host { process: Some(process), stats, .. } = &mut self.hosts[host] else { return };
+        let storage = &mut process.storage;
+        let bytes = storage.moved_bytes(&job, &self.shared);
+        let takes_us = if bytes > 0 { (bytes as f64 * 1e6 / self.setup.storage_bytes_per_s) as u64 } else { METADATA_US };
+        let awaited = storage.awaited_write(medium, &job, 0).unwrap_or_default();
+        let busy_until = storage.busy_until.entry((medium, job.is_read())).or_default();
+        *busy_until = (*busy_until).max(self.now).after(takes_us);
+        let done = (*busy_until).max(awaited.after(takes_us));
+        if let Some(file) = written_file(&job) {
+            storage.writes.insert((medium, file), done);
+        }
+        if job.is_read() {
+            stats.read_bytes += bytes;
+            stats.read_us += takes_us;
+        }
         self.schedule(done, host, NodeEvent::Storage(medium, Box::new(job)));
     }
 
@@ -102,7 +166,12 @@ impl Simulator {
         let Host { process: Some(process), stats, .. } = &mut self.hosts[host] else { return };
         let bytes = process.storage.bytes;
         // A disk has what its node has written, so only shared storage has records here.
-        let records = &mut self.shared;
+        let files = &mut self.shared;
+        if let Some(file) = written_file(&job)
+            && process.storage.writes.get(&(medium, file)) == Some(&now)
+        {
+            process.storage.writes.remove(&(medium, file));
+        }
         let done = match job {
             Job::Open => {
                 let mut opened = Opened::default();
@@ -118,16 +187,15 @@ impl Simulator {
                 }
                 Done::WrittenRun(Ok(blocks))
             }
-            Job::ReadRun(read) => {
-                let is_bare = process.storage.windows.is_some() && !read.window;
-                let pages = process.storage.pages(layout.layers, read.block, is_bare);
-                process.place(read.gate, read.generation, pages.into_iter());
-                Done::Read(read.key, read.gate, read.block, if is_bare { Read::Bare } else { Read::Hit })
-            }
+            Job::ReadRun(read) => process.finish_read(&read, if read.window { Read::Hit } else { Read::Bare }, layout.layers),
             Job::Remove(keys) => Done::Removed(keys, Ok(())),
             Job::RemoveWindows(keys) => {
                 for key in &keys {
-                    process.storage.disk_windows.remove(&key.name);
+                    if medium == Medium::Disk {
+                        process.storage.disk_windows.remove(&key.name);
+                    } else {
+                        files.remove_window(key);
+                    }
                 }
                 Done::Removed(keys, Ok(()))
             }
@@ -136,75 +204,37 @@ impl Simulator {
             Job::Read { key, gate, block, .. } if medium == Medium::Disk => Done::Read(key, gate, block, Read::Missing),
             Job::Write { key, keep_us, .. } | Job::WriteBare { key, keep_us, .. } => {
                 let is_bare = matches!(job, Job::WriteBare { .. });
-                let done = write(records, key, Record { stamp: now.after(keep_us), is_bare });
+                let done = files.write_plain(key, now.after(keep_us), !is_bare);
                 if !matches!(done, Done::Written(_, Ok(false))) {
                     stats.shared_written_bytes += bytes.of_record(is_bare);
                 }
                 done
             }
-            Job::Touch(key, keep_us) => {
-                records.entry(key).and_modify(|record| record.stamp = now.after(keep_us).max(record.stamp));
+            Job::WriteShared(run) => {
+                let added = files.write(&run, &process.storage.group(&run), now.after(run.keep_us));
+                stats.shared_written_bytes += added.records as u64 * bytes.of_run(run.pages);
+                Done::WrittenShared(Ok(added))
+            }
+            Job::TouchShared(group, at, windows, keep_us) => {
+                files.touch(&group, at, &windows, now.after(keep_us));
                 Done::Touched(Ok(()))
             }
-
-            Job::Read { key, gate, block, .. } if !records.contains_key(&key) => Done::Read(key, gate, block, Read::Missing),
-            Job::Read { key, gate, generation, block } => {
-                let is_bare = records[&key].is_bare;
-                let pages = process.storage.pages(layout.layers, block, is_bare);
-                process.place(gate, generation, pages.into_iter());
-                Done::Read(key, gate, block, if is_bare { Read::Bare } else { Read::Hit })
+            Job::ReadShared(read, group) => {
+                process.finish_read(&read, files.read(&group, read.location.index as usize, read.window), layout.layers)
             }
-            Job::Probe(load, keys) => Done::Probed(load, keys.iter().take_while(|key| records.contains_key(key)).count() as u32),
+            Job::ProbeAhead(_, probe) => return self.finish_job(host, medium, *probe),
+            Job::Probe(load, keys) => Done::Probed(load, probe(files, &keys, process.storage.group_blocks, None) as u32),
             Job::ProbeHit(load, keys) => {
-                let stored = keys.iter().take_while(|key| records.contains_key(key)).count();
-                let has_window = |block: usize| !records[&keys[block]].is_bare;
-                let usable = process.storage.windows.as_ref().map_or(stored, |windows| windows.longest_hit(stored, has_window));
-                Done::Probed(load, usable as u32)
+                Done::Probed(load, probe(files, &keys, process.storage.group_blocks, process.storage.windows.as_ref()) as u32)
             }
             Job::Sweep(bytes_max, quotas, evictions) => {
                 let nominal = RecordBytes::new(&self.setup, layout);
-                let mut usage = sweep(now, Sweep::new(bytes_max, quotas, &evictions), records, nominal);
+                let mut usage = files.sweep(now, Sweep::new(bytes_max, quotas, &evictions), nominal);
                 usage.writers = writers;
                 Done::Swept(Ok(usage))
             }
             other => unreachable!("no simulated storage does {other:?}"),
         };
         self.feed(host, NodeInput::StorageDone(medium, done));
-    }
-}
-
-/// A whole record replaces a bare one, and a bare one replaces nothing.
-fn write(records: &mut Records, key: Key, record: Record) -> Done {
-    let Some(stored) = records.get_mut(&key) else {
-        records.insert(key, record);
-        return Done::Written(key, Ok(true));
-    };
-    stored.stamp = record.stamp;
-    if stored.is_bare && !record.is_bare {
-        stored.is_bare = false;
-        return Done::Extended(key);
-    }
-    Done::Written(key, Ok(false))
-}
-
-fn sweep(now: Time, mut sweep: Sweep, records: &mut Records, bytes: RecordBytes) -> Usage {
-    loop {
-        match sweep.poll() {
-            Step::List => records.retain(|key, record| {
-                let want = sweep.listed(key);
-                if matches!(want, Want::Metadata) {
-                    sweep.found(0, &Found::new(*key, bytes.of_record(record.is_bare), record.stamp.0 as i64 - now.0 as i64));
-                }
-                !matches!(want, Want::Removal)
-            }),
-            Step::Remove(_, key, _) => _ = records.remove(&key),
-            Step::Stamp(_, key, stamp_us) => {
-                records
-                    .entry(key)
-                    .and_modify(|record| record.stamp = Time(now.0.saturating_add_signed(stamp_us)).max(record.stamp));
-            }
-            Step::Done(usage) => return usage,
-            other => unreachable!("no simulated sweep does {other:?}"),
-        }
     }
 }

@@ -120,6 +120,51 @@ fn a_prefix_comes_back_from_each_tier_at_that_tiers_cost() {
 }
 
 #[test]
+fn shared_storage_is_written_after_the_delay_and_gives_a_prefix_that_ends_inside_a_run() {
+    let mut setup = setup(0, 1);
+    setup.device_blocks = Some(1000);
+    setup.shared_bytes = 1 << 40;
+    setup.storage_bytes_per_s = 2e10;
+    let block_bytes = setup.block_bytes();
+    let mut simulator = Simulator::new(setup).unwrap();
+    simulator.submit(0, request(1, 6400, 2)).unwrap();
+    finish(&mut simulator, 1);
+    assert_eq!(simulator.node_stats()[0].shared_written_bytes, 0);
+    simulator.run_until(40_000_000);
+    assert_eq!(simulator.node_stats()[0].shared_written_bytes, 100 * block_bytes);
+    simulator.inject("decode-1", Fault::Kill);
+    simulator.inject("decode-1", Fault::Start);
+    simulator.run_until(50_000_000);
+    simulator.submit(1, request(1, 43 * 64 + 1, 2)).unwrap();
+    assert_eq!(finish(&mut simulator, 1)[0].stats.usage.cached_tokens, 43 * 64);
+    assert_eq!(simulator.node_stats()[0].read_bytes, 43 * block_bytes);
+}
+
+#[test]
+fn skipped_idle_time_changes_no_hit_and_no_write() {
+    let after_pause = |pause_s: u64, stride_s: usize| {
+        let mut setup = setup(1, 1);
+        setup.gateways = 3;
+        setup.disk_bytes = 1 << 34;
+        setup.write_delay_us = Some(20_000_000);
+        let mut simulator = Simulator::new(setup).unwrap();
+        simulator.submit(0, request(1, 2000, 2)).unwrap();
+        finish(&mut simulator, 1);
+        for second in (0..=pause_s).step_by(stride_s) {
+            simulator.run_until(second * 1_000_000);
+        }
+        simulator.submit(1, request(1, 3000, 2)).unwrap();
+        let usage = finish(&mut simulator, 1).remove(0).stats.usage;
+        (usage.cached_tokens, usage.timings.ttft_us, simulator.node_stats())
+    };
+    // A caller that comes back each second leaves nothing to skip.
+    let unskipped = after_pause(100, 1);
+    assert!(unskipped.0 > 1900 && unskipped.2[0].disk_written_bytes > 0);
+    assert_eq!(after_pause(100, 100), unskipped);
+    assert_eq!(after_pause(100_000_000, 100_000_000), unskipped);
+}
+
+#[test]
 fn an_answer_survives_the_loss_or_the_drain_of_its_node() {
     let undisturbed = serve(setup(0, 1), &[request(1, 2000, 300)]).remove(0).tokens;
     for fault in [Fault::Kill, Fault::Terminate, Fault::SetState(NodeState::Draining)] {

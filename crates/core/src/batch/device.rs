@@ -81,13 +81,26 @@ impl Distinct {
             self.need = self.need.plus(offload.device_blocks(table.len() + more), 0);
             return self.need;
         }
+        // Neighbouring blocks mostly have their bits in one word, which is then read and written once.
+        let mut word = 0;
+        let mut mask = 0;
         for at in table {
-            let (word, bit) = (&mut self.bits[(at.slot.0 / u64::BITS) as usize], 1 << (at.slot.0 % u64::BITS));
-            self.need.blocks += usize::from(*word & bit == 0);
-            *word |= bit;
+            if at.slot.0 / u64::BITS != word {
+                self.set(word, mask);
+                word = at.slot.0 / u64::BITS;
+                mask = 0;
+            }
+            mask |= 1 << (at.slot.0 % u64::BITS);
         }
+        self.set(word, mask);
         self.need = self.need.plus(more, self.kept.min(table.len() + more));
         self.need
+    }
+
+    fn set(&mut self, word: u32, mask: u64) {
+        let bits = &mut self.bits[word as usize];
+        self.need.blocks += (mask & !*bits).count_ones() as usize;
+        *bits |= mask;
     }
 }
 

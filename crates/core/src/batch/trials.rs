@@ -25,6 +25,9 @@ pub(super) struct CurrentTrial {
 impl Batch {
     /// Ends the current trial if it is over, and lets the next suspects compute. O(sequences).
     pub(super) fn advance_trials(&mut self) {
+        if self.trial.is_none() && !self.sequences.values().any(|s| matches!(s.suspicion, Suspicion::Weak | Suspicion::Strong)) {
+            return;
+        }
         let weak_are_ready = self.ready_suspects(Suspicion::Weak).next().is_some();
         if let Some(CurrentTrial { attempt, begins_by }) = self.trial {
             if begins_by.is_some_and(|time| time <= self.now) {

@@ -16,7 +16,7 @@ use crate::message::{BlockOp, DELTA_OPS_MAX, Tier};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::{Index, TierConfig};
 
-/// A node that can hold no more blocks lists all, and walks its cache for each digest. The KV index has room for that on every node.
+/// A node that can hold no more blocks lists all, and walks its disk for each digest. The KV index has room for that on every node.
 const SMALL_BLOCKS_MAX: u64 = (crate::holders::BLOCKS_MAX / crate::cluster::NODES_MAX) as u64;
 /// One part in this many of the share is kept for blocks off the grid.
 const RECENT_PARTS: usize = 4;
@@ -158,6 +158,9 @@ impl Node {
     /// Their number and digest.
     pub(super) fn listed_digest(&self) -> (u64, u128) {
         let Some(listing) = &self.tiers.listing else {
+            if self.tiers.disk().is_none() {
+                return self.batch.pool().cached_digest();
+            }
             let held = self.held_blocks();
             return (held.len() as u64, held.iter().fold(0, toggle));
         };

@@ -38,6 +38,9 @@ impl Node {
 
     /// Passes on what has become valuable to the tiers, and what no longer is.
     pub(super) fn sync_windows(&mut self) {
+        if self.batch.pool().windows().is_none() {
+            return;
+        }
         for name in self.batch.take_valued_windows() {
             self.tiers.stores.iter_mut().for_each(|store| store.offer_window(name));
         }

@@ -11,6 +11,11 @@ use crate::tier::Key;
 pub(super) const RETAINED: u64 = 1 << 63;
 
 impl Pool {
+    /// The number of cached blocks, and the checksum of their hashes.
+    pub(crate) fn cached_digest(&self) -> (u64, u128) {
+        (self.by_name.len() as u64, self.digest)
+    }
+
     /// A cached block's key and slot.
     pub(crate) fn record(&self, name: &BlockHash) -> Option<(Key, Slot)> {
         let slot = *self.by_name.get(name)?;

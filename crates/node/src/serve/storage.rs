@@ -19,7 +19,7 @@ use millrace_core::layout::Windows;
 use millrace_core::message::ModelIdentity;
 use millrace_core::node::NodeInput;
 use millrace_core::tier::record::Format;
-use millrace_core::tier::{Job, Limits, Medium, TierConfig};
+use millrace_core::tier::{Job, Limits, Medium, NodeSizes, TierConfig};
 use millrace_storage::{Config, Driver};
 use tokio::sync::mpsc;
 
@@ -29,9 +29,6 @@ use self::threads::Threads;
 use super::args::TierOptions;
 use super::event::Event;
 use super::receiving::StreamContext;
-
-/// Plain records keep every window that was ever valuable, so only chains up to this length get them.
-const PLAIN_WINDOWED_TOKENS_MAX: usize = 512;
 
 /// A node's tiers before their threads start.
 #[derive(Default)]
@@ -54,16 +51,11 @@ impl Setup {
         let head = engine.head_kv().map(|head| format.of_head(head.pages));
         let head_bytes = head.map_or(0, |head| head.bytes() as u64);
         let bare = windows.as_ref().map(|windows| bare_bytes(&format, windows));
-        let pool_bytes = (pool_blocks * model.layout.block_bytes()) as u64;
-        let mut config =
-            options::config(options, whole_format.bytes() as u64 + head_bytes, bare.map(|bytes| bytes + head_bytes), pool_bytes)?;
-        config.use_shared_runs(bare.unwrap_or(format.bytes() as u64));
-        config.probes_ahead = true;
-        if windows.is_some() {
-            config.plain_blocks = config.plain_blocks.min(model.layout.blocks(PLAIN_WINDOWED_TOKENS_MAX) + 1);
-        }
+        let sizes = NodeSizes { layout: model.layout, pool_blocks, bare_bytes: bare.unwrap_or(format.bytes() as u64), head_bytes };
+        let defaults = TierConfig::of_node(&sizes, windows.as_ref());
+        let mut config = options::config(options, whole_format.bytes() as u64 + head_bytes, defaults)?;
+        config.bare_record_bytes = bare.map(|bytes| bytes + head_bytes);
         config.window_record_bytes = windows.as_ref().map_or(0, |windows| format.bytes_with(windows.window_pages() as u16) as u64);
-        (config.hit_window_blocks, config.has_states) = (windows.as_ref().map_or(0, Windows::hit_blocks), has_states);
         let driver_config = |medium: Medium, paths: Vec<PathBuf>, limits: Limits| {
             let mut own = Config::new(medium, paths, format, rand::random());
             own.whole_format = whole_format;

@@ -5,8 +5,8 @@ use bytesize::ByteSize;
 use millrace_core::tier::{Limits, TierConfig};
 use millrace_options::TierOptions;
 
-/// The limits for records of `record_bytes`.
-pub(super) fn config(options: &TierOptions, record_bytes: u64, bare_bytes: Option<u64>, pool_bytes: u64) -> Result<TierConfig> {
+/// Applies the flags to `config`, for records of `record_bytes`.
+pub(super) fn config(options: &TierOptions, record_bytes: u64, mut config: TierConfig) -> Result<TierConfig> {
     for (flag, size) in [
         ("--kv-disk-size", options.kv_disk_size),
         ("--kv-shared-size", options.kv_shared_size),
@@ -22,15 +22,10 @@ pub(super) fn config(options: &TierOptions, record_bytes: u64, bare_bytes: Optio
     ensure!(options.kv_read_rate != Some(ByteSize(0)), "--kv-read-rate must be more than 0");
     let quota = options.kv_tenant_quota.map(|size| size.as_u64());
     let limits = |size: Option<ByteSize>, default_gib| Limits::new(size.unwrap_or(ByteSize::gib(default_gib)).as_u64(), quota);
-    let mut config = TierConfig::default();
     config.disk = options.kv_disk.as_ref().map(|_| limits(options.kv_disk_size, 10));
     config.shared = options.kv_shared.as_ref().map(|_| limits(options.kv_shared_size, 100));
     (config.forwards, config.record_bytes) = (!options.no_dual_path, record_bytes);
     config.read_bytes_per_s = options.kv_read_rate.map(|rate| rate.as_u64());
-    config.use_runs(bare_bytes.unwrap_or(record_bytes), pool_bytes);
-    config.bare_record_bytes = bare_bytes;
-    // Each slice also reads the 4 KiB or more in which the record begins.
-    config.slice_bytes_min = 32 << 10;
     config.write_delay_us = options.kv_write_delay.map_or(config.write_delay_us, |seconds| u64::from(seconds) * 1_000_000);
     config.index_share = options.kv_index_share.or(config.index_share);
     Ok(config)

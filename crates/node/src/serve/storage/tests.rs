@@ -394,7 +394,7 @@ fn the_group_can_write_under_any_umask() {
 fn a_size_below_one_block_names_its_flag() {
     let mut options = TierOptions::default();
     (options.kv_disk, options.kv_disk_size) = (Some("d".into()), Some(bytesize::ByteSize(100)));
-    let error = super::options::config(&options, 4096, None, 0).unwrap_err().to_string();
+    let error = super::options::config(&options, 4096, millrace_core::tier::TierConfig::default()).unwrap_err().to_string();
     assert_eq!(error, "--kv-disk-size is 100 bytes, but one KV block of this model takes 4096");
 }
 
