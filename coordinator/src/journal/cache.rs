@@ -62,6 +62,8 @@ pub(crate) struct Prompt {
     pub summary: Summary,
     pub survey: Survey,
     pub found: Found,
+    /// The hash of the client's session id, or 0.
+    session: u64,
     /// Known from the first token on.
     pub short_loads: Vec<ShortLoad>,
 }
@@ -127,11 +129,11 @@ impl CacheLog {
             found.start = self.history.lock().start(unix_ms(Instant::now()), &summary);
             summary.find_anchors(spec, found.start);
         }
-        Some(Prompt { summary, survey, found, short_loads: Vec::new() })
+        Some(Prompt { summary, survey, found, session: spec.session, short_loads: Vec::new() })
     }
 
     /// Changes nothing.
-    pub(crate) fn explain(&self, Prompt { summary, survey, found, short_loads }: &Prompt) -> Explanation {
+    pub(crate) fn explain(&self, Prompt { summary, survey, found, short_loads, .. }: &Prompt) -> Explanation {
         if !self.is_enabled {
             return Explanation::bypassed(summary.tokens);
         }

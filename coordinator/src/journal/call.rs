@@ -321,6 +321,7 @@ impl Drop for Call {
             let Some(sharing) = choice.sharing else { continue };
             let row = Row {
                 timestamp: telemetry::trace::unix_ms(record.arrived),
+                duration_ms: now.duration_since(record.arrived).as_millis() as u64,
                 input_length: choice.prompt_tokens,
                 output_length: choice.output_tokens.max(1),
                 sharing,

@@ -31,7 +31,9 @@ pub enum Cache {
         api: Option<String>,
     },
     /// Show the hit rate, misses by cause, the hit rate at other cache sizes, and what would raise it
-    #[command(after_help = "Examples:\n  millctl cache report --tenant acme\n  millctl cache report --period 1h --gpu-price 2.5")]
+    #[command(
+        after_help = "Examples:\n  millctl cache report --tenant acme\n  millctl cache report --period 1h --prices gpu=2.5/hour"
+    )]
     Report(report::Report),
     /// Record the traffic as a trace of hashes without text, for millload
     #[command(after_help = "Example:\n  millctl cache record trace.jsonl --duration 1h")]

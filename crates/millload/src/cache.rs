@@ -44,14 +44,16 @@ struct Blocks {
 }
 
 impl Blocks {
-    /// Leading blocks that are here.
+    /// Leading blocks that are here. No block is here without those before it.
     fn leading(&self, names: &[u64]) -> usize {
-        names.iter().take_while(|name| self.stamps.contains_key(name)).count()
+        names.partition_point(|name| self.stamps.contains_key(name))
     }
 
     /// Uses blocks, from the last to the first, so that a deeper block goes before those that it needs.
     fn touch(&mut self, names: &[u64]) {
-        for name in names.iter().rev() {
+        // A cache that never forgets needs no order.
+        let known = if self.capacity.is_none() { self.leading(names) } else { 0 };
+        for name in names[known..].iter().rev() {
             self.next += 1;
             if let Some(old) = self.stamps.insert(*name, self.next) {
                 self.by_stamp.remove(&old);

@@ -185,7 +185,10 @@ struct Columns {
     message_id: Option<usize>,
     other_id: Option<usize>,
     conversation: Option<usize>,
+    subagent: Option<usize>,
     model: Option<usize>,
+    delay_ms: Option<usize>,
+    duration_ms: Option<usize>,
 }
 
 impl Columns {
@@ -209,7 +212,10 @@ impl Columns {
             message_id: if is_usage_log { optional(&[usage::MESSAGE_ID]) } else { None },
             other_id: if is_usage_log { optional(&usage::OTHER_ID) } else { None },
             conversation: optional(&usage::CONVERSATION),
+            subagent: optional(&usage::SUBAGENT),
             model: optional(&usage::MODEL),
+            delay_ms: optional(&["delay_ms"]),
+            duration_ms: optional(&usage::DURATION_MS),
         })
     }
 
@@ -226,13 +232,16 @@ impl Columns {
                 input_length += u64::from(row.count(*column)?);
             }
         }
+        // A time that is no number counts as missing, and the pause is then inferred with a warning.
+        let ms = |column: Option<usize>| row.number(column?).ok().filter(|ms| *ms >= 0.0);
+        let delay_ms = ms(self.delay_ms);
         let lengths = TraceRow {
             timestamp: time.unwrap_or(0.0),
             input_length,
             output_length: row.count(self.answer)?.into(),
             hash_ids: Vec::new(),
             session: None,
-            delay_ms: 0.0,
+            delay_ms: delay_ms.unwrap_or(0.0),
             cls: None,
         };
         let mut request = Request::new(row.line(), lengths);
@@ -242,7 +251,10 @@ impl Columns {
             cached_tokens: self.cached.iter().filter(is_filled).find_map(|column| row.count(*column).ok()).map(u64::from),
             has_unknown_cached_tokens: cache_columns.any(|column| row.count(*column).is_err()),
             conversation: text(row, self.conversation),
+            subagent: text(row, self.subagent),
             model: text(row, self.model),
+            lacks_pause: delay_ms.is_none(),
+            duration_ms: ms(self.duration_ms),
         };
         Ok(request)
     }

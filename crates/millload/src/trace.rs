@@ -4,9 +4,11 @@
 //! `lines` and `published` read the JSON formats, and [`crate::lengths`] the tables. `sharing` cuts their prompts into blocks.
 
 mod fields;
+mod folder;
 mod lines;
 mod published;
 mod sharing;
+mod turns;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -23,7 +25,7 @@ use self::sharing::{Block, Scale, Source};
 use super::describe::factor;
 use super::lengths;
 use super::plan::{Class, Piece, Plan, Planned, Role, Slo};
-use super::usage::Details;
+use super::usage::{CONVERSATION, Details};
 use super::workload::{ArrivalKind, Common, Maker, file_name};
 
 /// The default of `--trace-block`.
@@ -34,7 +36,7 @@ const AS_RECORDED: &str = "with its recorded lengths and block size";
 /// Which trace, and how it is made smaller.
 #[derive(Args, Clone, Debug)]
 pub struct TraceArgs {
-    /// JSON lines with timestamp (ms), input_length, output_length, hash_ids; a usage log or table; or agent sessions, in a file or a folder
+    /// JSON lines with timestamp (ms), input_length, output_length, hash_ids; a table; or usage logs or agent sessions, in a file or a folder
     pub file: PathBuf,
     /// Tokens that an id stands for in the trace
     #[arg(long, default_value_t = MOONCAKE_BLOCK)]
@@ -82,11 +84,21 @@ pub(crate) struct Request {
     fine_block_size: Option<u32>,
     /// Its fine blocks at first, and later those that [`sharing::assign`] chooses.
     blocks: Vec<Block>,
+    /// Its blocks are final, and have replaced its hash ids.
+    has_joined_blocks: bool,
 }
 
 impl Request {
     pub(crate) fn new(line: usize, row: TraceRow) -> Self {
-        Self { line, row, at_ns: None, details: Details::default(), fine_block_size: None, blocks: Vec::new() }
+        Self {
+            line,
+            row,
+            at_ns: None,
+            details: Details::default(),
+            fine_block_size: None,
+            blocks: Vec::new(),
+            has_joined_blocks: false,
+        }
     }
 }
 
@@ -125,12 +137,17 @@ struct Recorded {
 
 impl Recorded {
     fn read(path: &Path, rows_max: usize) -> Result<Self> {
+        Self::read_for(path, rows_max, Scaling::All)
+    }
+
+    fn read_for(path: &Path, rows_max: usize, scaling: Scaling) -> Result<Self> {
         if let Some(files) = published::files(path)? {
-            return published::read(&files, rows_max);
+            return published::read(&files, rows_max, matches!(scaling, Scaling::Joined));
         }
-        let is_table = is_table(path)?;
+        let is_table = !path.is_dir() && is_table(path)?;
         let mut requests = if is_table { lengths::read_requests(path)? } else { lines::read(path, rows_max)? };
         requests.truncate(rows_max);
+        turns::number_sessions(&mut requests);
         Ok(Self { requests, block: None, is_table })
     }
 
@@ -181,6 +198,8 @@ pub(crate) enum Scaling {
     /// All but those that `millctl cache record` wrote.
     UnlessRecorded,
     None,
+    /// None, and the blocks of published sessions are joined into longer pieces.
+    Joined,
 }
 
 /// Makes the plan of a trace.
@@ -197,8 +216,14 @@ pub fn plan_with(args: TraceArgs, keeps_lengths: bool) -> Result<Plan> {
     plan_scaled(args, if keeps_lengths { Scaling::None } else { Scaling::All })
 }
 
+/// A plan with the recorded lengths and sharing, in as few pieces as is easy. `plan verify --against` does not apply to it.
+#[doc(hidden)]
+pub fn compact_plan(args: TraceArgs) -> Result<Plan> {
+    plan_scaled(args, Scaling::Joined)
+}
+
 pub(crate) fn plan_scaled(mut args: TraceArgs, scaling: Scaling) -> Result<Plan> {
-    let mut recorded = Recorded::read(&args.file, args.common.requests.unwrap_or(usize::MAX))?;
+    let mut recorded = Recorded::read_for(&args.file, args.common.requests.unwrap_or(usize::MAX), scaling)?;
     let file = args.file.display().to_string();
     let expected = "`input_length` and `output_length`, or the token counts of an API's `usage`";
     ensure!(!recorded.requests.is_empty(), "{file}: no rows with {expected}");
@@ -207,10 +232,13 @@ pub(crate) fn plan_scaled(mut args: TraceArgs, scaling: Scaling) -> Result<Plan>
     let keeps_lengths = match scaling {
         Scaling::All => args.common.block_tokens == args.trace_block,
         Scaling::UnlessRecorded => matches!(Source::of(&recorded.requests, false), Source::FineBlocks(_)),
-        Scaling::None => true,
+        Scaling::None | Scaling::Joined => true,
     };
     let scale = Scale { recorded: trace_block, sent: if keeps_lengths { trace_block } else { args.common.block_tokens } };
     let source = recorded.assign_blocks(scale).context(file)?;
+    if args.by_session {
+        turns::infer_pauses(&args.file, &mut recorded.requests);
+    }
     sharing::warn_of_limits(&args.file, &recorded.requests, source);
     let name = file_name(&args.file);
     let what = match source.fine_block_tokens() {
@@ -249,7 +277,7 @@ fn check_times(args: &TraceArgs, recorded: &Recorded) -> Result<()> {
         }
     }
     if args.by_session && requests.iter().all(|request| request.row.session.is_none()) {
-        warn(&args.file, "--by-session has no effect: no row has a field named `session`");
+        warn(&args.file, format_args!("--by-session has no effect: no row has a field named `{}`", CONVERSATION.join("`, `")));
     }
     Ok(())
 }

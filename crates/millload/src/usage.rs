@@ -1,7 +1,7 @@
 //! The rules of a usage log, in JSON Lines or CSV: a request counts once, and a row that is skipped gets a warning.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use millrace_files::warn;
 
@@ -24,6 +24,10 @@ pub(crate) const MESSAGE_ID: &str = "message.id";
 pub(crate) const OTHER_ID: [&str; 5] = ["response.id", "response.body.id", "request_id", "requestId", "id"];
 pub(crate) const CONVERSATION: [&str; 4] = ["session", "sessionId", "session_id", "conversation_id"];
 pub(crate) const MODEL: [&str; 4] = ["model", "message.model", "response.model", "response.body.model"];
+/// Names of a sub-agent, which has a history of its own within its conversation.
+pub(crate) const SUBAGENT: [&str; 2] = ["agentId", "agent_id"];
+/// Names of the time from a request to the end of its response.
+pub(crate) const DURATION_MS: [&str; 3] = ["duration_ms", "durationMs", "latency_ms"];
 /// How data frames and spreadsheets write a number that they do not have, in lower case.
 const NOT_AVAILABLE: [&str; 7] = ["nan", "n/a", "#n/a", "na", "<na>", "-", "undefined"];
 /// Rows with one [`Id::Other`] that are further apart are different requests.
@@ -37,7 +41,11 @@ pub(crate) struct Details {
     /// The row has something else than a count where its cached tokens belong.
     pub has_unknown_cached_tokens: bool,
     pub conversation: Option<String>,
+    pub subagent: Option<String>,
     pub model: Option<String>,
+    /// The row has no `delay_ms`.
+    pub lacks_pause: bool,
+    pub duration_ms: Option<f64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -62,9 +70,32 @@ pub(crate) enum Skip {
 pub(crate) struct Log {
     pub requests: Vec<Request>,
     skipped: Vec<(Skip, usize, Option<Id>)>,
+    /// The files of a folder, each with the lines before it. Line numbers count on from one file to the next.
+    files: Vec<(usize, PathBuf)>,
+    lines: usize,
 }
 
 impl Log {
+    /// Adds the rows of a folder's next file.
+    pub(crate) fn append(&mut self, mut next: Self, file: PathBuf) {
+        let before = self.lines;
+        let skipped_lines = next.skipped.iter_mut().map(|(_, line, _)| line);
+        for line in next.requests.iter_mut().map(|request| &mut request.line).chain(skipped_lines) {
+            *line += before;
+            self.lines = self.lines.max(*line);
+        }
+        self.files.push((before, file));
+        self.requests.append(&mut next.requests);
+        self.skipped.append(&mut next.skipped);
+    }
+
+    /// Warns of `count` rows, by the file and line of the first.
+    fn warn(&self, path: &Path, line: usize, what: &str, count: usize) {
+        let file = self.files.iter().rfind(|(before, _)| *before < line);
+        let (before, path) = file.map_or((0, path), |(before, file)| (*before, file));
+        warn(path, format_args!("line {}: {what} ({count} in total)", line - before));
+    }
+
     pub(crate) fn skip(&mut self, cause: Skip, line: usize, id: Option<Id>) {
         self.skipped.push((cause, line, id));
     }
@@ -97,7 +128,7 @@ impl Log {
         let unknown = self.requests.iter().filter(|request| request.details.has_unknown_cached_tokens);
         if let Some(line) = unknown.clone().map(|request| request.line).min() {
             let what = "a count of cached tokens is not a whole number, so it is taken as unknown";
-            warn(path, format_args!("line {line}: {what} ({} in total)", unknown.count()));
+            self.warn(path, line, what, unknown.count());
         }
     }
 
@@ -116,7 +147,7 @@ impl Log {
                 Skip::ZeroTokens => "skipped a row with 0 prompt or output tokens",
                 Skip::Repeat => "merged a row into another with the same id, so that the request counts once",
             };
-            warn(path, format_args!("line {}: {what} ({} in total)", lines[0], lines.len()));
+            self.warn(path, lines[0], what, lines.len());
         }
     }
 }

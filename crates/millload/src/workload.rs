@@ -147,7 +147,7 @@ pub enum Workload {
     },
     /// Chats of several turns behind one system prompt; every turn carries all before it
     Sessions(SessionArgs),
-    /// Agents: a few long system prompts, many short turns, a tool's delay between them
+    /// Agents: a small workload with prompts of about 1,800 tokens; coding-agents has real sizes and pauses
     Agents(SessionArgs),
     /// A trace of prompts as ids of blocks (Mooncake's form)
     Trace(TraceArgs),
@@ -156,22 +156,22 @@ pub enum Workload {
 /// What sessions look like. What is absent has a value that fits the kind.
 #[derive(Args, Clone, Debug)]
 pub struct SessionArgs {
-    /// Different system prompts
+    /// Different system prompts [default: 1, or 4 for agents]
     #[arg(long)]
     pub systems: Option<u32>,
-    /// Tokens of a system prompt
+    /// Tokens of a system prompt [default: 256, or 1024 for agents]
     #[arg(long)]
     pub system: Option<Lengths>,
-    /// Turns of a session
+    /// Turns of a session [default: about 4, or 12 for agents]
     #[arg(long)]
     pub turns: Option<Lengths>,
-    /// New tokens of each turn
+    /// New tokens of each turn [default: about 64, or 96 for agents]
     #[arg(long)]
     pub prompt: Option<Lengths>,
-    /// Output tokens
+    /// Output tokens [default: about 64, or 48 for agents]
     #[arg(long)]
     pub output: Option<Lengths>,
-    /// Milliseconds between a response and the next turn
+    /// Milliseconds between a response and the next turn [default: about 2000, or 300 for agents]
     #[arg(long)]
     pub think_ms: Option<Lengths>,
     /// What holds for every workload

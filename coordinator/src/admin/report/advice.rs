@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::journal::cache::miss::{Name, part_name, place_of_change};
 
-const MONTH_MS: f64 = 30.0 * 24.0 * 3_600_000.0;
+/// The month of `--prices`.
+const MONTH_MS: f64 = 730.0 * 3_600_000.0;
 const HOUR_US: f64 = 3.6e9;
 const GIB: f64 = (1u64 << 30) as f64;
 /// The names in one sentence.
@@ -20,11 +21,13 @@ pub(crate) struct Prices {
     gpu_hour: Option<f64>,
     memory_gib_month: Option<f64>,
     disk_gib_month: Option<f64>,
+    /// Without it, shared storage has the disks' price.
+    shared_gib_month: Option<f64>,
 }
 
 impl Prices {
     pub(super) fn check(&self) -> Result<(), String> {
-        let mut all = [self.gpu_hour, self.memory_gib_month, self.disk_gib_month].into_iter().flatten();
+        let mut all = [self.gpu_hour, self.memory_gib_month, self.disk_gib_month, self.shared_gib_month].into_iter().flatten();
         if all.all(|price| price >= 0.0) { Ok(()) } else { Err("usage: a price cannot be negative".into()) }
     }
 }
@@ -45,15 +48,19 @@ impl Advisor<'_> {
     pub fn view(&self, actions: &[Action]) -> Value {
         let saved_us: u64 = self.totals.saved_prefill_us().map(|(_, us)| us).sum();
         let money = self.price_of(saved_us as f64).map(|saved| json!({"saved": saved, "saved_per_month": self.per_month(saved)}));
-        json!({"advice": actions.iter().map(|action| self.action_view(action)).collect::<Value>(), "money": money})
+        let mut advice: Vec<Value> = actions.iter().map(|action| self.action_view(action)).collect();
+        rank(&mut advice);
+        json!({"advice": advice, "money": money})
     }
 
     fn action_view(&self, Action { remedy, gain, .. }: &Action) -> Value {
         let saved_us = self.totals.token_us().map(|token_us| token_us * gain * self.totals.prompt_tokens as f64);
         let saving = saved_us.and_then(|us| self.price_of(us)).map(|saved| self.per_month(saved));
+        let cost = self.cost_per_month(remedy);
         let view = json!({
             "text": self.sentence(remedy), "gain": gain, "saved_prefill_us": saved_us.map(|us| us as u64),
-            "saving_per_month": saving, "cost_per_month": self.cost_per_month(remedy),
+            "saving_per_month": saving, "cost_per_month": cost,
+            "net_saving_per_month": saving.zip(cost).map(|(saving, cost)| saving - cost),
         });
         crate::admin::view::with(self.details(remedy), view)
     }
@@ -118,7 +125,7 @@ impl Advisor<'_> {
         match place {
             Place::Memory => {
                 let flags = "--kv-cache-size, or --kv-host-size on a GPU";
-                format!("Or raise each node's KV pool to {size} ({flags}). That adds {added} of memory.")
+                format!("Raise each node's KV pool to {size} ({flags}). That adds {added} of memory.")
             }
             _ if !self.full_file_systems.is_empty() => {
                 let nodes = listed(&self.full_file_systems);
@@ -138,6 +145,9 @@ impl Advisor<'_> {
             Remedy::Grow { place: Place::Memory, added_bytes, .. } => {
                 Some(self.prices.memory_gib_month? * *added_bytes as f64 / GIB)
             }
+            Remedy::Grow { place: Place::Shared, added_bytes, .. } => {
+                Some(self.prices.shared_gib_month.or(self.prices.disk_gib_month)? * *added_bytes as f64 / GIB)
+            }
             Remedy::Grow { added_bytes, .. } => Some(self.prices.disk_gib_month? * *added_bytes as f64 / GIB),
             _ => None,
         }
@@ -150,6 +160,18 @@ impl Advisor<'_> {
 
     fn per_month(&self, in_period: f64) -> f64 {
         in_period * MONTH_MS / self.period_ms.max(1) as f64
+    }
+}
+
+/// Sorts actions by their net saving. Those without one keep their order, between those that pay and those that do not.
+fn rank(advice: &mut [Value]) {
+    let net = |action: &Value| action["net_saving_per_month"].as_f64().unwrap_or(0.0);
+    advice.sort_by(|a, b| net(b).total_cmp(&net(a)));
+    // The second way to grow has the same gain as the first.
+    if let Some(other) = advice.iter_mut().filter(|action| action["action"] == "grow").nth(1)
+        && let Some((initial, rest)) = other["text"].as_str().and_then(|text| text.split_at_checked(1))
+    {
+        other["text"] = json!(format!("Or {}{rest}", initial.to_lowercase()));
     }
 }
 
@@ -197,5 +219,24 @@ pub(super) fn listed(names: &[String]) -> String {
         [only] => only.clone(),
         [first @ .., last] if names.len() <= NAMES_MAX => format!("{} and {last}", first.join(", ")),
         _ => format!("{} and {} more", names[..NAMES_MAX].join(", "), names.len() - NAMES_MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prices_rank_the_advice_by_net_saving() {
+        let ranked = |nets: [Option<f64>; 3]| {
+            let actions = [("grow", "Give"), ("grow", "Raise"), ("mend_storage", "Repair")].into_iter().zip(nets);
+            let mut advice: Vec<Value> =
+                actions.map(|((action, text), net)| json!({"action": action, "text": text, "net_saving_per_month": net})).collect();
+            rank(&mut advice);
+            advice.iter().map(|action| action["text"].clone()).collect::<Vec<_>>()
+        };
+        assert_eq!(ranked([None; 3]), ["Give", "Or raise", "Repair"]);
+        assert_eq!(ranked([Some(-158.0), Some(-17.0), None]), ["Repair", "Raise", "Or give"]);
+        assert_eq!(ranked([Some(5.0), Some(9.0), None]), ["Raise", "Or give", "Repair"]);
     }
 }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use millrace_control::history::BlockRun;
+use millrace_core::sampling::mix;
 use serde::Serialize;
 
 use super::Prompt;
@@ -18,6 +19,7 @@ const RUN_IDS: usize = 2;
 #[derive(Debug, Serialize)]
 pub(crate) struct Row {
     pub timestamp: u64,
+    pub duration_ms: u64,
     pub input_length: u32,
     pub output_length: u32,
     #[serde(flatten)]
@@ -32,11 +34,19 @@ pub(crate) struct Sharing {
     hash_ids: Vec<u64>,
     fine_blocks: Vec<BlockRun>,
     cached_tokens: u32,
+    /// Tells the sessions of all tenants apart. The recorder writes a serial number in its place.
+    session: Option<u64>,
 }
 
 impl Sharing {
-    pub(super) fn of(Prompt { summary, survey, found, .. }: &Prompt) -> Self {
-        Self { hash_ids: survey.hash_ids(summary), fine_blocks: survey.fine_blocks(summary), cached_tokens: found.cached_tokens }
+    pub(super) fn of(Prompt { summary, survey, found, session, .. }: &Prompt) -> Self {
+        let session = (*session != 0).then(|| mix(session ^ summary.owner));
+        Self {
+            hash_ids: survey.hash_ids(summary),
+            fine_blocks: survey.fine_blocks(summary),
+            cached_tokens: found.cached_tokens,
+            session,
+        }
     }
 
     fn ids(&self) -> usize {
@@ -91,9 +101,10 @@ mod tests {
         let (mut recording, now) = (Recording::default(), Instant::now());
         let row = || Row {
             timestamp: 0,
+            duration_ms: 0,
             input_length: 1,
             output_length: 1,
-            sharing: Sharing { hash_ids: vec![0; IDS_MAX / 2], fine_blocks: Vec::new(), cached_tokens: 0 },
+            sharing: Sharing { hash_ids: vec![0; IDS_MAX / 2], fine_blocks: Vec::new(), cached_tokens: 0, session: None },
             model: String::new(),
             tenant: String::new(),
         };

@@ -1,6 +1,6 @@
 //! `millctl cache record`: writes the cluster's traffic as a Mooncake trace.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use crate::table::{Page, list, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The fields of a gateway's row that go into the file unchanged. A gateway of 0.4.0 sends only the first three.
-const COPIED_FIELDS: [&str; 5] = ["input_length", "output_length", "hash_ids", "cached_tokens", "fine_blocks"];
+const COPIED_FIELDS: [&str; 6] = ["input_length", "output_length", "hash_ids", "cached_tokens", "fine_blocks", "duration_ms"];
 
 #[derive(Args, Debug)]
 pub struct Record {
@@ -46,6 +46,14 @@ struct Written {
     dropped: u64,
     /// Gateways that missed a poll.
     missing: BTreeSet<String>,
+    /// By the gateways' key.
+    sessions: HashMap<u64, Session>,
+}
+
+struct Session {
+    number: usize,
+    /// When its last response ended, in Unix time.
+    end_ms: u64,
 }
 
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
@@ -57,7 +65,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
 
 pub(super) async fn run(args: Record) -> Result<()> {
     let written = Line::with(&args.which, async |line| record(&args, line).await).await?;
-    let Written { requests, dropped, missing } = written;
+    let Written { requests, dropped, missing, .. } = written;
     let page = Page::new().line(format_args!("{}: {requests} recorded, {dropped} dropped", args.file.display()));
     let page = missing
         .iter()
@@ -91,7 +99,9 @@ async fn record(args: &Record, line: &mut Line) -> Result<Written> {
 
 impl Written {
     fn add(&mut self, answer: &Value, start_ms: u64, file: &mut impl Write) -> std::io::Result<()> {
-        for row in list(&answer["rows"]) {
+        let mut rows = Vec::from_iter(list(&answer["rows"]));
+        rows.sort_by_key(|row| row["timestamp"].as_u64());
+        for row in rows {
             let timestamp = row["timestamp"].as_u64().unwrap_or(0).saturating_sub(start_ms);
             let mut line = json!({"timestamp": timestamp});
             for name in COPIED_FIELDS {
@@ -99,6 +109,7 @@ impl Written {
                     line[name] = value.clone();
                 }
             }
+            self.add_turn(row, &mut line);
             writeln!(file, "{line}")?;
             self.requests += 1;
         }
@@ -106,11 +117,35 @@ impl Written {
         self.missing.extend(list(&answer["missing"]).iter().map(text));
         file.flush()
     }
+
+    /// Gives the line of a request with a session id its session's number, and the pause before it.
+    fn add_turn(&mut self, row: &Value, line: &mut Value) {
+        let Some(key) = row["session"].as_u64() else { return };
+        let arrived_ms = row["timestamp"].as_u64().unwrap_or(0);
+        let number = self.sessions.len();
+        let session = self.sessions.entry(key).or_insert(Session { number, end_ms: arrived_ms });
+        line["session"] = json!(session.number);
+        line["delay_ms"] = json!(arrived_ms.saturating_sub(session.end_ms));
+        session.end_ms = session.end_ms.max(arrived_ms + row["duration_ms"].as_u64().unwrap_or(0));
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn turns_from_several_gateways_get_their_session_and_pause() {
+        let row = |at_ms: u64, session: Option<u64>| json!({"timestamp": at_ms, "duration_ms": 30, "session": session});
+        let mut written = Written::default();
+        let mut file = Vec::new();
+        for rows in [[row(1100, Some(u64::MAX)), row(1000, Some(u64::MAX))], [row(1200, None), row(1300, Some(7))]] {
+            written.add(&json!({"rows": rows}), 1000, &mut file).unwrap();
+        }
+        let lines = serde_json::Deserializer::from_slice(&file).into_iter::<Value>().map(Result::unwrap);
+        let turns: Value = lines.map(|line| json!([line["session"], line["delay_ms"]])).collect();
+        assert_eq!(turns, json!([[0, 0], [0, 70], [null, null], [1, 0]]));
+    }
 
     #[test]
     fn a_duration_is_seconds_or_has_a_unit() {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use millrace_options::PriceList;
 use serde_json::{Value, json};
 
 use super::record::duration;
@@ -23,13 +24,16 @@ pub struct Report {
     /// Only the last seconds, or a time such as 15m, 1h or 7d [default: since the gateways started]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     period: Option<Duration>,
-    /// The price of one GPU for an hour, in any currency; savings are then also shown in money
+    /// Rank the advice by net saving, at prices such as gpu=2.5/hour,host=3/GiB/month,disk=80/TB/month; `shared` prices shared storage
+    #[arg(long, value_name = "LIST", conflicts_with_all = ["gpu_price", "memory_price", "disk_price"])]
+    prices: Option<PriceList>,
+    /// The same as --prices gpu=PRICE/hour
     #[arg(long, value_name = "PRICE", value_parser = price, allow_negative_numbers = true)]
     gpu_price: Option<f64>,
-    /// The price of 1 GiB of memory for a month
+    /// The same as --prices host=PRICE/GiB/month
     #[arg(long, value_name = "PRICE", value_parser = price, allow_negative_numbers = true)]
     memory_price: Option<f64>,
-    /// The price of 1 GiB of disk or shared storage for a month
+    /// The same as --prices disk=PRICE/GiB/month
     #[arg(long, value_name = "PRICE", value_parser = price, allow_negative_numbers = true)]
     disk_price: Option<f64>,
     #[command(flatten)]
@@ -61,10 +65,18 @@ const CURVE: &[Column] = &[
 ];
 
 pub(super) async fn run(args: Report) -> Result<()> {
-    let prices = json!({"gpu_hour": args.gpu_price, "memory_gib_month": args.memory_price, "disk_gib_month": args.disk_price});
+    let given = args.prices.unwrap_or_default();
+    let gib_month = |byte_hour: f64| byte_hour * bytesize::GIB as f64 * PriceList::MONTH_HOURS;
+    let prices = json!({
+        "gpu_hour": given.gpu_hour.or(args.gpu_price),
+        "memory_gib_month": given.host_byte_hour.map(gib_month).or(args.memory_price),
+        "disk_gib_month": given.disk_byte_hour.map(gib_month).or(args.disk_price),
+        "shared_gib_month": given.shared_byte_hour.map(gib_month),
+    });
     let period_ms = args.period.map(|period| u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
     let query = args.model.select(json!({"q": "cache_report", "tenant": args.tenant, "period_ms": period_ms, "prices": prices}));
-    let has_options = period_ms.is_some() || args.gpu_price.or(args.memory_price).or(args.disk_price).is_some();
+    let has_options =
+        period_ms.is_some() || args.prices.is_some() || args.gpu_price.or(args.memory_price).or(args.disk_price).is_some();
     let question = async |line: &mut Line| {
         let report = line.ask(&query).await?;
         if has_options && report["period_ms"].is_null() {
@@ -153,6 +165,9 @@ fn with_advice(mut page: Page, actions: &[Value]) -> Page {
         effects.extend(action["saved_prefill_us"].as_f64().map(|us| format!("{:.1} s less prefill", us / 1e6)));
         effects.extend(action["saving_per_month"].as_f64().map(|saving| format!("saves {} a month", money(saving))));
         effects.extend(action["cost_per_month"].as_f64().map(|cost| format!("costs {} a month", money(cost))));
+        if action["net_saving_per_month"].as_f64().is_some_and(|net| net < 0.0) {
+            effects.push("so it does not pay".into());
+        }
         page = page.line(format_args!("{number}. {}", text(&action["text"]))).line(format_args!("   {}", effects.join(", ")));
     }
     page

@@ -18,14 +18,14 @@ use clap::{Args, value_parser};
 use millload::command::Verdict;
 use millload::plan::Plan;
 use millrace_files::text::Lines;
-use millrace_simulator::Setup;
+use millrace_simulator::{Pool, Setup};
 
 use self::estimate::Estimate;
 use self::load::Load;
 use self::report::Report;
 use self::search::{Candidate, Question};
 use self::trial::Runner;
-use super::layouts::{Family, Mode};
+use super::layouts::{Family, Mode, Search, describe_ranks};
 use super::size::SizeArgs;
 use super::workload::WorkloadArgs;
 
@@ -74,6 +74,7 @@ impl AgentArgs {
     /// The workload's plan. With `--sessions`, the turns of a trace are joined into their sessions.
     pub fn plan(&self, workload: &WorkloadArgs) -> Result<Plan> {
         let mut workload = workload.clone();
+        workload.is_compact = true;
         if self.sessions.is_some() && !is_plan(&workload)? {
             workload.max_concurrency = Some(1);
         }
@@ -116,13 +117,31 @@ pub fn main(args: &SizeArgs, goal: Goal, plan: &Plan, base: &Setup) -> Result<Ve
     if let Some(prices) = &args.prices {
         prices.check_tiers(base, question.searches_disk())?;
     }
+    if !args.quiet {
+        question.show_estimates()?;
+    }
     let findings = question.answer()?;
     // `simulate` cannot change the users of a plan.
     let shared_flags = if is_plan(workload)? { None } else { commands::shared_flags() };
-    let report = Report::new(&question, &findings, shared_flags);
+    let mut report = Report::new(&question, &findings, shared_flags);
+    report.warnings.extend(question.limits(findings.first())?);
     report.files().save(&args.out)?;
     println!("{}\nwritten {}", report.text(), args.out.join("size.html").display());
     Ok(if findings.is_empty() { Verdict::Fails } else { Verdict::Holds })
+}
+
+/// Prints the GPUs that arithmetic expects a request rate to need, on nodes like those of `pool`.
+pub fn show_rate_estimate(search: &Search<'_>, pool: &Pool) -> Result<()> {
+    let trace = search.plan;
+    let load = Load { trace, sessions: vec![trace.requests.iter().collect()], warnings: Vec::new() };
+    let mut setup = search.base.clone();
+    setup.decode = *pool;
+    let per_replica = Estimate::new(&load, &setup, &search.workload.slo)?.turns_per_s * pool.parallel.data as f64;
+    let rate = search.rate() * search.workload.speed;
+    let gpus = (rate / per_replica).ceil() * pool.parallel.world() as f64;
+    let ranks = describe_ranks(pool);
+    eprintln!("estimate: a {ranks} node serves {per_replica:.2} requests/s, so {rate:.2} need {gpus} x {}", setup.device.name);
+    Ok(())
 }
 
 /// One for each mode, parallel size and step that the flags allow. Both pools have the same parallel size.

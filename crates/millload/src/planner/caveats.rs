@@ -1,13 +1,16 @@
 //! Reasons to doubt the layout that `millload size` recommends.
 
+use std::sync::PoisonError;
+
 use anyhow::Result;
 use millload::report::text::{ms, percent};
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::tier::TierConfig;
-use millrace_simulator::Setup;
+use millrace_simulator::{Pool, Setup};
 
 use super::layouts::{Search, Trial};
 use super::length::{CHANGE_MAX, Settled};
+use super::limits;
 
 /// A winner barely passes if it fails with this much more load, or has this share of the misses that are allowed.
 const HEADROOM: f64 = 0.05;
@@ -15,23 +18,36 @@ const MISSES_SHARE: f64 = 0.8;
 /// A queue still grows if a run of twice the length has this many times the TTFT. It would be 2 under a steady overload.
 const TTFT_GROWTH: f64 = 1.5;
 
-const UNMEASURED: &str =
-    "the time of the exchange between data-parallel ranks is unmeasured, and experts are taken to be evenly loaded";
+/// The exchange between data-parallel ranks was measured on up to so many GPUs.
+const MEASURED_GPUS_MAX: usize = 8;
+const UNMEASURED: &str = "the experts' exchange is unmeasured beyond 8 GPUs; it is taken to be as fast between hosts as within one";
 
 /// The warnings about the winner. `is_limit` says that the search was for the highest rate.
 pub fn warnings(search: &Search<'_>, settled: &Settled, is_limit: bool) -> Result<Vec<String>> {
-    let Some((_, Some(best))) = settled.found.first() else { return Ok(Vec::new()) };
+    let Some((_, Some(best))) = settled.found.first() else { return of_limits(search, None) };
     let margin = match is_limit {
         true => Some("this rate is the layout's limit, so it barely passes; plan for less".into()),
         false => margin(search, best)?,
     };
-    Ok(margin.into_iter().chain(length(best, settled)).chain(of_cluster(&best.layout.setup(search.base))).collect())
+    let limits = of_limits(search, Some(best))?;
+    Ok(margin.into_iter().chain(length(best, settled)).chain(limits).chain(of_cluster(&best.layout.setup(search.base))).collect())
+}
+
+fn of_limits(search: &Search<'_>, best: Option<&Trial>) -> Result<Vec<String>> {
+    let failed = search.failed.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let Some(Trial { layout, speed, .. }) = limits::nearest(failed, best, |trial| (trial.layout, trial.speed)) else {
+        return Ok(Vec::new());
+    };
+    let success = format!("{} serves {:.2} requests/s", layout.name(), search.rate() * speed);
+    limits::warnings(&layout.setup(search.base), &success, |base| {
+        Ok(Search { base, shows_progress: false, ..*search }.run(layout, speed)?.summary.is_some())
+    })
 }
 
 /// The warnings that hold for a cluster under any load.
 pub fn of_cluster(setup: &Setup) -> Vec<String> {
-    let has_groups = [setup.prefill, setup.decode].iter().any(|pool| pool.replicas > 0 && pool.parallel.data > 1);
-    has_groups.then(|| UNMEASURED.into()).into_iter().chain(index(setup)).collect()
+    let spans_hosts = |pool: &Pool| pool.replicas > 0 && pool.parallel.data > 1 && pool.parallel.world() > MEASURED_GPUS_MAX;
+    [setup.prefill, setup.decode].iter().any(spans_hosts).then(|| UNMEASURED.into()).into_iter().chain(index(setup)).collect()
 }
 
 /// Whether a run has most of the misses that the required attainment allows.

@@ -17,7 +17,7 @@ const BLOCK_TOKENS: u16 = 64;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Simulated nodes")]
 pub struct NodeArgs {
-    /// llama-8b, llama-70b, qwen3-32b, qwen3.5-9b, gemma-3-12b, gpt-oss-20b, a model directory or its config.json, a GGUF file, or a Hugging Face id; no weights are read
+    /// llama-8b, llama-70b, qwen3-32b, qwen3.5-9b, gemma-3-12b, gpt-oss-20b, qwen3-235b, deepseek-v3.2, a model directory or its config.json, a GGUF file, or a Hugging Face id; no weights are read
     #[arg(long, default_value = "llama-8b")]
     pub model: String,
     /// h100, h200, a100, rtx-pro-6000, rtx-4090, or a file from `millload timing fit`
@@ -54,9 +54,9 @@ pub struct NodeArgs {
     /// A node's bandwidth to its disk, and to shared storage, in gigabits a second
     #[arg(long, default_value_t = 40.0, value_name = "GBPS", value_parser = positive)]
     pub storage_gbps: f64,
-    /// A node's network bandwidth in each direction, in gigabits a second
-    #[arg(long, default_value_t = 100.0, value_name = "GBPS", value_parser = positive)]
-    pub link_gbps: f64,
+    /// The rate of a node's KV transfers in each direction, in gigabits a second [default: 40 for each of its GPUs, which its default data connections carry]
+    #[arg(long, value_name = "GBPS", value_parser = positive)]
+    pub link_gbps: Option<f64>,
     /// Coordinators that take requests in turn, each with its own queue
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub gateways: u32,
@@ -92,8 +92,13 @@ impl NodeArgs {
         (setup.device_blocks, setup.host_bytes) = (self.kv_blocks, self.kv_host_size.map(|size| size.as_u64()));
         [setup.disk_bytes, setup.shared_bytes] =
             [self.kv_disk_size, self.kv_shared_size].map(|size| size.unwrap_or_default().as_u64());
-        [setup.storage_bytes_per_s, setup.link_bytes_per_s] = [self.storage_gbps, self.link_gbps].map(|gbps| gbps * 1e9 / 8.0);
-        ensure!(self.kv_write_delay.is_none() || setup.disk_bytes > 0, "--kv-write-delay needs --kv-disk-size");
+        setup.storage_bytes_per_s = self.storage_gbps * 1e9 / 8.0;
+        match self.link_gbps {
+            Some(gbps) => setup.link_bytes_per_s = gbps * 1e9 / 8.0,
+            None => setup.has_default_connections = true,
+        }
+        let has_storage = setup.disk_bytes > 0 || setup.shared_bytes > 0;
+        ensure!(self.kv_write_delay.is_none() || has_storage, "--kv-write-delay needs --kv-disk-size or --kv-shared-size");
         (setup.write_delay_us, setup.index_share) =
             (self.kv_write_delay.map(|seconds| u64::from(seconds) * 1_000_000), self.kv_index_share);
         (setup.gateways, setup.serves_late, setup.kv_offload) = (self.gateways, self.serve_late, self.kv_offload);

@@ -5,7 +5,7 @@ use std::fmt::{self, Display, Formatter};
 
 use millrace_files::escape::terminal;
 use millrace_simulator::{Pool, Setup};
-use millrace_timing::{Precision, Shape, Work};
+use millrace_timing::{Precision, Work};
 use serde_json::json;
 
 use super::flags::NodeArgs;
@@ -125,11 +125,12 @@ impl<'a> Values<'a> {
 
     /// Enough for the KV that a prefill node computes at full speed, as far as its link carries it.
     fn data_connections(&self) -> u32 {
-        let (Setup { model, device, link_bytes_per_s, .. }, pool) = (&self.setup, self.layout.prefill);
-        let (shape, mut work) = (Shape::new(model, pool.parallel.tensor).with_data(pool.parallel.data), Work::default());
+        let (Setup { device, .. }, pool) = (&self.setup, self.layout.prefill);
+        let (shape, mut work) = (self.setup.shape(&pool), Work::default());
         work.prefill(&shape, 0.0, pool.step_tokens.into(), true);
         let step_bytes = self.setup.history_bytes(pool.step_tokens.into()) as f64;
-        let bytes_per_s = (step_bytes * 1e6 * pool.parallel.pipeline as f64 / shape.step_us(device, &work)).min(*link_bytes_per_s);
+        let bytes_per_s =
+            (step_bytes * 1e6 * pool.parallel.pipeline as f64 / shape.step_us(device, &work)).min(self.setup.link_rate(&pool));
         ((bytes_per_s / CONNECTION_BYTES_PER_S).ceil() as u32).clamp(1, CONNECTIONS_MAX)
     }
 

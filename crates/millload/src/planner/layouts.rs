@@ -3,6 +3,7 @@
 //! Both assume that more nodes or less load never hurt. A run stops as soon as too many requests have missed the SLO.
 
 use std::ops::ControlFlow;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::Result;
 use clap::ValueEnum;
@@ -16,7 +17,7 @@ use millrace_options::StepFlags;
 use millrace_simulator::{Pool, Setup, Simulator};
 
 use super::prices::{Cost, Prices};
-use super::progress::Progress;
+use super::progress::{Progress, Runs};
 use super::replay::Replay;
 use super::workload::WorkloadArgs;
 
@@ -73,6 +74,9 @@ pub struct Search<'a> {
     pub attainment: f64,
     pub prices: Option<Prices>,
     pub shows_progress: bool,
+    pub runs: &'a Runs,
+    /// The runs that have failed so far.
+    pub failed: &'a Mutex<Vec<Trial>>,
 }
 
 impl Trial {
@@ -167,7 +171,7 @@ impl Search<'_> {
         let (mut simulator, about) = (Simulator::new(layout.setup(self.base))?, self.workload.about(self.plan, speed));
         let (mut missed, misses_max) = (0.0, (1.0 - self.attainment) * self.plan.requests.len() as f64 + 1e-9);
         let name = self.shows_progress.then(|| format!("{} at {:.2} requests/s", layout.name(), self.rate() * speed));
-        let mut progress = Progress::new(name, self.plan.requests.len());
+        let mut progress = Progress::new(self.runs, name, self.plan.requests.len());
         let count = |record: &Record| {
             progress.request_ended();
             missed += f64::from(about.counts(record) && !good(record, &about.slo(record.class)));
@@ -176,9 +180,13 @@ impl Search<'_> {
         let records = Replay::new(&mut simulator, self.plan, &self.workload.options(speed)).run(count);
         let counted = records.iter().filter(|record| about.counts(record)).count() as f64;
         let passes = missed <= misses_max && missed <= (1.0 - self.attainment) * counted + 1e-9;
-        progress.show(if passes { "passes" } else { "fails" });
+        progress.end(if passes { "passes" } else { "fails" });
         let served = if passes { Served::new(&about, self.plan, &records) } else { Served::default() };
-        Ok(Trial { layout, speed, summary: passes.then(|| summarise(about, self.plan, &records)), served })
+        let trial = Trial { layout, speed, summary: passes.then(|| summarise(about, self.plan, &records)), served };
+        if !passes {
+            self.failed.lock().unwrap_or_else(PoisonError::into_inner).push(trial.clone());
+        }
+        Ok(trial)
     }
 
     /// The family's smallest layout that meets the SLO, within `devices_max`.

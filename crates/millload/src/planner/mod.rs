@@ -9,6 +9,7 @@ mod flags;
 mod helm;
 mod layouts;
 mod length;
+mod limits;
 mod measurements;
 mod output;
 mod prices;
@@ -18,6 +19,7 @@ mod replay;
 mod simulate;
 mod size;
 mod timing;
+mod traffic;
 mod workload;
 
 use std::sync::Mutex;

@@ -1,14 +1,10 @@
 //! `--prices`: what GPUs, host memory and storage cost, and from that what a cluster costs for each hour.
 
 use anyhow::{Result, ensure};
-use bytesize::ByteSize;
+use millrace_options::PriceList;
 use millrace_simulator::Setup;
 use serde::Serialize;
 use serde_json::{Value, json};
-
-const EXAMPLE: &str = "gpu=2.5/hour,host=3/GiB/month,disk=80/TB/month";
-/// Larger prices are taken for mistakes.
-const PRICE_MAX: f64 = 1e12;
 
 /// In any one currency.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -30,22 +26,9 @@ pub struct Cost {
 }
 
 impl Prices {
-    /// Reads a list such as [`EXAMPLE`].
+    /// Reads a [`PriceList`] that has the prices of GPUs and of host memory.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let [mut gpu, mut host, mut disk, mut shared] = [None; 4];
-        for part in text.split(',').map(str::trim) {
-            let (name, value) = part.split_once('=').ok_or_else(|| format!("{part:?}: expected NAME=PRICE, as in {EXAMPLE}"))?;
-            let (place, price) = match name.trim() {
-                "gpu" => (&mut gpu, gpu_price(value)),
-                "host" => (&mut host, byte_price(value)),
-                "disk" => (&mut disk, byte_price(value)),
-                "shared" => (&mut shared, byte_price(value)),
-                other => return Err(format!("{other:?}: expected gpu, host, disk or shared")),
-            };
-            if place.replace(price.map_err(|cause| format!("{part:?}: {cause}"))?).is_some() {
-                return Err(format!("{name} has two prices"));
-            }
-        }
+        let PriceList { gpu_hour: gpu, host_byte_hour: host, disk_byte_hour: disk, shared_byte_hour: shared, .. } = text.parse()?;
         Ok(Self {
             gpu_hour: gpu.ok_or("no price for gpu; add one such as gpu=2.5/hour")?,
             host_byte_hour: host
@@ -121,43 +104,4 @@ pub fn money(amount: f64) -> String {
     }
     let decimals = (2.0 - amount.log10().floor()).clamp(2.0, 9.0) as usize;
     format!("{amount:.decimals$}")
-}
-
-/// Reads `PRICE/TIME`, or a price for an hour.
-fn gpu_price(text: &str) -> Result<f64, String> {
-    let (price, time) = text.split_once('/').unwrap_or((text, "hour"));
-    let price = number(price)? / hours(time)?;
-    if price > 0.0 { Ok(price) } else { Err("a GPU's price must be above 0".into()) }
-}
-
-/// Reads `PRICE/SIZE/TIME` or `PRICE/SIZE-TIME`. A price of 0 needs no units.
-fn byte_price(text: &str) -> Result<f64, String> {
-    let (price, units) = text.split_once('/').unwrap_or((text, ""));
-    let price = number(price)?;
-    if price == 0.0 && units.is_empty() {
-        return Ok(0.0);
-    }
-    let (size, time) = units.split_once(['/', '-']).ok_or("expected PRICE/SIZE/TIME, such as 3/GiB/month")?;
-    let size = size.trim();
-    let unknown = || format!("{size:?} is no unit of size, such as GB, GiB or TB");
-    if !size.starts_with(char::is_alphabetic) {
-        return Err(unknown());
-    }
-    let bytes: ByteSize = format!("1{size}").parse().map_err(|_| unknown())?;
-    Ok(price / bytes.as_u64() as f64 / hours(time)?)
-}
-
-fn number(text: &str) -> Result<f64, String> {
-    let price = text.trim().parse().ok().filter(|price| (0.0..=PRICE_MAX).contains(price));
-    price.ok_or_else(|| format!("{text:?} is no price; expected a number from 0 to 1e12, without a currency"))
-}
-
-fn hours(unit: &str) -> Result<f64, String> {
-    match unit.trim() {
-        "h" | "hr" | "hour" => Ok(1.0),
-        "day" => Ok(24.0),
-        "month" => Ok(730.0),
-        "year" => Ok(8760.0),
-        other => Err(format!("{other:?} is no unit of time; expected hour, day, month or year")),
-    }
 }

@@ -217,6 +217,7 @@ fn devices(summary: &Summary, setup: &Setup, simulator: &Simulator) -> String {
                 writeln!(out, "{name:<14}{busy:>8}{steps:>12}{prefill_tokens:>16}{decode_tokens:>15}{sent:>14.1}{preemptions:>13}");
         }
     }
+    out += &super::traffic::text(simulator);
     if !setup.zones.members.is_empty() {
         let bytes = nodes.iter().map(|node| node.cross_zone_bytes).sum::<u64>() as f64;
         let gbps = bytes * 8e-3 / simulator.now_us().max(1) as f64;

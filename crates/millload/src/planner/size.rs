@@ -2,6 +2,7 @@
 //! them for sessions.
 
 use std::path::PathBuf;
+use std::sync::Mutex;
 
 use anyhow::{Result, ensure};
 use clap::{Args, value_parser};
@@ -18,6 +19,7 @@ use super::layouts::{Family, Mode, Search, Trial};
 use super::length::{Found, Lengths, settle};
 use super::map_parallel;
 use super::prices::Prices;
+use super::progress::Runs;
 use super::recommendation::Recommendation;
 use super::workload::WorkloadArgs;
 
@@ -27,6 +29,8 @@ const PARALLEL_SIZES: [(usize, usize); 7] = [(1, 1), (2, 1), (4, 1), (8, 1), (8,
 const DATA_SIZES: [usize; 6] = [2, 4, 8, 16, 32, 64];
 /// So many of the smallest of each list that fit are tried.
 const SIZES_TRIED: usize = 2;
+/// About so many runs find a family's best layout.
+pub const RUNS_PER_FAMILY: usize = 6;
 const MODES: [Mode; 3] = [Mode::Elastic, Mode::Aggregated, Mode::Disaggregated];
 
 #[derive(Args, Debug)]
@@ -110,13 +114,19 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
         attainment: args.attainment,
         prices: args.prices,
         shows_progress: !args.quiet,
+        runs: &Runs::new(),
+        failed: &Mutex::default(),
     };
     ensure!(search.rate().is_finite(), "sizing needs requests that arrive over time; give --rate, or --sessions");
     if let Some(prices) = &args.prices {
         prices.check_tiers(&base, false)?;
     }
     let lengths = plan.requests.iter().map(|request| request.prompt_tokens() + u64::from(request.out));
-    let families = args.families(&MODES, &args.pools(&base, lengths.max().unwrap_or(0))?);
+    let pools = args.pools(&base, lengths.max().unwrap_or(0))?;
+    if !args.quiet {
+        pools.iter().try_for_each(|pool| agents::show_rate_estimate(&search, pool))?;
+    }
+    let families = args.families(&MODES, &pools);
     let again = |search: &Search<'_>, winner: &Trial| match args.devices {
         None => Ok(Some(search.run(winner.layout, winner.speed)?).filter(|trial| trial.summary.is_some())),
         Some(_) => search.fastest(&[winner.layout], Some(winner.speed)),
@@ -134,6 +144,7 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
 
 impl SizeArgs {
     fn search(&self, search: &Search<'_>, families: &[Family]) -> Result<Found> {
+        search.runs.expect(RUNS_PER_FAMILY * families.len());
         let Some(devices) = self.devices else {
             return map_parallel(families, self.jobs, |family| Ok((*family, search.fewest_devices(*family, self.devices_max)?)));
         };

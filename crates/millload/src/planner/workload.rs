@@ -7,7 +7,7 @@ use clap::Args;
 use millload::behavior::Behavior;
 use millload::plan::{Plan, Slo};
 use millload::summary::About;
-use millload::trace::{TraceArgs, plan_with};
+use millload::trace::{TraceArgs, compact_plan, plan_with};
 use millload::workload::{ArrivalKind, Workload};
 use millrace_files::text::Lines;
 
@@ -16,7 +16,7 @@ use super::replay::Options;
 
 #[derive(Args, Clone, Debug)]
 pub struct WorkloadArgs {
-    /// A trace in Mooncake's form (JSON lines), agent sessions (a file or a folder), a usage log, an Azure, BurstGPT or Vidur table,
+    /// A trace in Mooncake's form (JSON lines), agent sessions or usage logs (a file or a folder), an Azure, BurstGPT or Vidur table,
     /// or a plan from `millload plan`
     #[arg(value_name = "TRACE")]
     pub file: PathBuf,
@@ -42,6 +42,9 @@ pub struct WorkloadArgs {
     #[arg(long, visible_alias = "users", value_name = "N", conflicts_with = "rate", help_heading = "Workload")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub max_concurrency: Option<u32>,
+    /// Shorten longer pauses between a session's turns to this. Implies --by-session
+    #[arg(long, value_name = "SECONDS", value_parser = seconds, help_heading = "Workload")]
+    pause_max: Option<f64>,
     /// The max_tokens that requests state; outputs still end at their recorded length. 0 states that length, as `millload run` does
     #[arg(long, default_value_t = 32_000, value_name = "N", help_heading = "Workload")]
     max_tokens: u32,
@@ -53,13 +56,16 @@ pub struct WorkloadArgs {
     /// Seconds of the trace, before --speed, that are left out of the results
     #[arg(long, default_value_t = 0.0, value_parser = seconds, help_heading = "Workload")]
     warm_up: f64,
+    /// The plan need not be the one that `millload plan trace` makes.
+    #[arg(skip)]
+    pub is_compact: bool,
 }
 
 impl WorkloadArgs {
     pub fn plan(&self) -> Result<Plan> {
         let first = if self.file.is_dir() { None } else { Lines::open(&self.file)?.next().transpose()? };
         let first = first.map(|line| line.text).unwrap_or_default();
-        let plan = if first.contains("\"millload_plan\"") {
+        let mut plan = if first.contains("\"millload_plan\"") {
             let untouched = self.rate.is_none() && self.requests.is_none() && !self.by_session && !self.spread;
             ensure!(untouched, "--rate, --requests, --by-session and --spread apply to a trace; give them to `millload plan`");
             ensure!(self.max_concurrency.is_none(), "--max-concurrency applies to a trace; give `millload plan` --arrivals closed");
@@ -67,6 +73,11 @@ impl WorkloadArgs {
         } else {
             self.of_trace()?
         };
+        if let Some(seconds) = self.pause_max {
+            for request in &mut plan.requests {
+                request.after_ms = request.after_ms.min((seconds * 1e3) as u32);
+            }
+        }
         let last_s = plan.requests.iter().map(|request| request.due_ns).max().unwrap_or(0) as f64 / 1e9;
         ensure!(!plan.requests.is_empty(), "{}: no requests", self.file.display());
         let has_rest = self.warm_up <= last_s || plan.header.users.is_some();
@@ -84,8 +95,9 @@ impl WorkloadArgs {
             (common.arrivals, common.users) = (Some(ArrivalKind::Closed), users);
         }
         let (file, trace_block, by_session) =
-            (self.file.clone(), self.trace_block, self.by_session || self.max_concurrency.is_some());
-        plan_with(TraceArgs { file, trace_block, output_scale: None, by_session, common }, true)
+            (self.file.clone(), self.trace_block, self.by_session || self.max_concurrency.is_some() || self.pause_max.is_some());
+        let args = TraceArgs { file, trace_block, output_scale: None, by_session, common };
+        if self.is_compact { compact_plan(args) } else { plan_with(args, true) }
     }
 
     /// How its clients behave at `speed`.

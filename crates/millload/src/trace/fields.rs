@@ -12,7 +12,9 @@ use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Vis
 use serde_json::{Map, Value};
 
 use crate::time_unit;
-use crate::usage::{CACHED, CACHED_INPUT, CONVERSATION, Details, Id, MESSAGE_ID, MODEL, OTHER_ID, is_not_available};
+use crate::usage::{
+    CACHED, CACHED_INPUT, CONVERSATION, DURATION_MS, Details, Id, MESSAGE_ID, MODEL, OTHER_ID, SUBAGENT, is_not_available,
+};
 
 /// Where a line may have a response: as itself, or in a field.
 const RESPONSES: [&str; 4] = ["", "response", "message", "response.body"];
@@ -118,13 +120,17 @@ impl Fields {
     }
 
     pub(super) fn details(&self) -> Details {
+        let duration = DURATION_MS.iter().find_map(|name| Lenient::<f64>::deserialize(self.get(name)?).ok());
         Details {
             // A trace has one line for each request, whatever its ids.
             id: if self.has("input_length") { None } else { self.id() },
             cached_tokens: CACHED.iter().find_map(|name| self.count(name).ok().flatten()),
             has_unknown_cached_tokens: CACHED.iter().chain(&CACHED_INPUT).any(|name| self.count(name).is_err()),
             conversation: self.text(&CONVERSATION),
+            subagent: self.text(&SUBAGENT),
             model: self.text(&MODEL),
+            duration_ms: duration.map(|Lenient(ms)| ms).filter(|ms| *ms >= 0.0),
+            ..Details::default()
         }
     }
 
@@ -141,7 +147,8 @@ fn whole_number(value: &Value) -> Result<u64> {
 
 fn is_kept(name: &str) -> bool {
     static NAMES: LazyLock<HashSet<&str>> = LazyLock::new(|| {
-        let lists: [&[&str]; 8] = [&KEPT, &RESPONSES, &CREATED, &CACHED, &CACHED_INPUT, &OTHER_ID, &CONVERSATION, &MODEL];
+        let lists: [&[&str]; 10] =
+            [&KEPT, &DURATION_MS, &SUBAGENT, &RESPONSES, &CREATED, &CACHED, &CACHED_INPUT, &OTHER_ID, &CONVERSATION, &MODEL];
         let paths = lists.into_iter().flatten().copied().chain(time_unit::NAMED.map(|(name, _)| name));
         paths.flat_map(|path| path.split('.')).collect()
     });

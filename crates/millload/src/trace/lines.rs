@@ -74,17 +74,34 @@ impl SessionNames {
     }
 }
 
-/// The file's first `rows_max` requests, with their times in milliseconds.
+/// The first `rows_max` requests of a file or a folder, with their times in milliseconds.
 pub(super) fn read(path: &Path, rows_max: usize) -> Result<Vec<Request>> {
-    let mut log = read_rows(path, rows_max)?;
+    let is_folder = path.is_dir();
+    let mut log = Log::default();
+    let mut session_names = SessionNames::default();
+    if is_folder {
+        for file in super::folder::logs(path)? {
+            log.append(read_file(&file, usize::MAX, &mut session_names)?, file);
+        }
+    } else {
+        log = read_file(path, rows_max, &mut session_names)?;
+    }
+    let mut requests = log.finish(path);
+    if is_folder {
+        requests.sort_by(|a, b| a.row.timestamp.total_cmp(&b.row.timestamp));
+    }
+    requests.truncate(rows_max);
+    Ok(requests)
+}
+
+fn read_file(path: &Path, rows_max: usize, session_names: &mut SessionNames) -> Result<Log> {
+    let mut log = read_rows(path, rows_max, session_names)?;
     let ms = time_unit::seconds(path, log.requests.iter().map(|request| request.row.timestamp), 1e-3) * 1e3;
     for Request { line, row, .. } in &mut log.requests {
         row.timestamp *= ms;
         ensure!(row.timestamp.abs() * 1e6 < i64::MAX as f64, "{}: line {line}: {}", path.display(), out_of_range(row.timestamp));
     }
-    let mut requests = log.finish(path);
-    requests.truncate(rows_max);
-    Ok(requests)
+    Ok(log)
 }
 
 /// One row for each of the first `rows_max` lines, none merged or skipped, with times in the file's own unit.
@@ -103,9 +120,8 @@ pub(super) fn read_every_line(path: &Path, rows_max: usize) -> Result<Vec<TraceR
 }
 
 /// Reads until it has at least `rows_max` requests, and the lines that repeat them.
-fn read_rows(path: &Path, rows_max: usize) -> Result<Log> {
+fn read_rows(path: &Path, rows_max: usize, session_names: &mut SessionNames) -> Result<Log> {
     let mut log = Log::default();
-    let mut session_names = SessionNames::default();
     let mut ids = HashSet::new();
     let mut distinct = 0;
     for line in json::lines(path)? {
@@ -151,8 +167,10 @@ fn classify(fields: &Fields, mut trace: TraceFields, line: usize) -> Result<Pars
     }
     let runs = trace.fine_blocks.take().unwrap_or_default();
     let session_name = trace.session.as_ref().map(session_name);
+    let lacks_pause = trace.delay_ms.is_none();
     let mut request = Request::new(line, row(fields, trace)?);
     request.details = fields.details();
+    request.details.lacks_pause = lacks_pause;
     request.blocks = fine_blocks(&runs, prompt).context("fine_blocks")?;
     request.fine_block_size = runs.first().map(|run| run.block_size.0);
     Ok(Parsed::Request(Box::new(request), session_name))

@@ -1,5 +1,6 @@
 //! Published agent sessions: one JSON file for each, with the requests of its sub-agents nested in its own.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -7,9 +8,10 @@ use millrace_files::json::{self, Lenient};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::{Recorded, Request, TraceRow};
+use super::sharing::Block;
+use super::{Recorded, Request, TraceRow, folder};
 use crate::plan::PROMPT_TOKENS_MAX;
-use crate::rng::prf;
+use crate::rng::{mix, prf};
 
 #[derive(Deserialize)]
 #[serde(expecting = "an agent session with block_size and requests")]
@@ -38,13 +40,12 @@ pub(super) fn files(path: &Path) -> Result<Option<Vec<PathBuf>>> {
     if !path.is_dir() {
         return Ok(is_session(path)?.then(|| vec![path.into()]));
     }
-    let entries = std::fs::read_dir(path).and_then(|dir| dir.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>, _>>());
-    let mut files = entries.with_context(|| path.display().to_string())?;
-    let is_hidden = |file: &Path| file.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
-    files.retain(|file| !is_hidden(file) && file.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("json")));
-    files.sort();
-    let hint = "join usage logs into one file with `cat`";
-    ensure!(!files.is_empty(), "{}: no .json files of agent sessions in this folder; {hint}", path.display());
+    let files = folder::files(path, "json", 0)?;
+    let has_session = files.iter().any(|file| is_session(file).unwrap_or(false));
+    if !has_session && !folder::logs(path)?.is_empty() {
+        return Ok(None);
+    }
+    ensure!(!files.is_empty(), "{}: no .json files of agent sessions and no .jsonl logs in this folder", path.display());
     Ok(Some(files))
 }
 
@@ -64,7 +65,7 @@ fn is_session(path: &Path) -> Result<bool> {
 }
 
 /// Each session begins at time 0. Its sub-agents' requests are turns of it too, in the order in which they began.
-pub(super) fn read(files: &[PathBuf], rows_max: usize) -> Result<Recorded> {
+pub(super) fn read(files: &[PathBuf], rows_max: usize, joins_blocks: bool) -> Result<Recorded> {
     let mut recorded = Recorded::default();
     for (number, path) in (0..).zip(files) {
         if recorded.requests.len() >= rows_max {
@@ -77,9 +78,37 @@ pub(super) fn read(files: &[PathBuf], rows_max: usize) -> Result<Recorded> {
         ensure!(block == block_size, "{}: block_size {block_size} differs from {block} before", path.display());
         let rows = rows(&session, number).with_context(|| path.display().to_string())?;
         let room = rows_max - recorded.requests.len();
-        recorded.requests.extend(rows.into_iter().take(room).map(|row| Request::new(1, row)));
+        let mut requests: Vec<_> = rows.into_iter().take(room).map(|row| Request::new(1, row)).collect();
+        if joins_blocks && session.hash_id_scope.as_deref() != Some("global") {
+            join_blocks(&mut requests, block_size);
+        }
+        recorded.requests.append(&mut requests);
     }
     Ok(recorded)
+}
+
+/// Replaces a session's hash ids by blocks that end only where its prompts part. That keeps the sharing in far less memory.
+fn join_blocks(requests: &mut [Request], block_tokens: u32) {
+    let mut seen = HashSet::new();
+    let mut forks = HashSet::new();
+    for request in requests.iter_mut() {
+        let ids = &mut request.row.hash_ids;
+        let mut before = 0;
+        for id in ids.iter_mut() {
+            *id = mix(before ^ *id);
+            before = *id;
+        }
+        let shared = ids.partition_point(|id| seen.contains(id));
+        forks.extend(ids[..shared].last().copied());
+        seen.extend(ids[shared..].iter().copied());
+    }
+    for request in requests {
+        let tokens = request.row.input_length;
+        let ids = std::mem::take(&mut request.row.hash_ids);
+        let blocks = ids.into_iter().zip(1..).map(|(id, count)| Block { id, end: tokens.min(count * u64::from(block_tokens)) });
+        request.blocks = blocks.filter(|block| block.end == tokens || forks.contains(&block.id)).collect();
+        request.has_joined_blocks = true;
+    }
 }
 
 fn rows(session: &Session, number: u32) -> Result<Vec<TraceRow>> {

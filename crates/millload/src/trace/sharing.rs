@@ -41,7 +41,7 @@ impl Source {
         let finest = requests.iter().filter_map(|request| request.fine_block_size).min();
         match finest {
             Some(tokens) if !is_scaled => Self::FineBlocks(tokens),
-            _ if requests.iter().any(|request| !request.row.hash_ids.is_empty()) => Self::HashIds,
+            _ if requests.iter().any(|request| request.has_joined_blocks || !request.row.hash_ids.is_empty()) => Self::HashIds,
             _ if requests.iter().any(|request| request.details.cached_tokens > Some(0)) => Self::CachedTokens,
             _ => Self::Nothing,
         }
@@ -81,7 +81,7 @@ pub(super) fn assign(requests: &mut [Request], source: Source, scale: Scale) -> 
         infer(requests, if scale.is_scaled() { scale.recorded } else { CACHED_BLOCK_TOKENS });
         return Ok(());
     }
-    for (index, request) in requests.iter_mut().enumerate() {
+    for (index, request) in requests.iter_mut().enumerate().filter(|(_, request)| !request.has_joined_blocks) {
         if source == Source::HashIds || request.fine_block_size.is_none() {
             let blocks = of_hash_ids(request, scale.recorded);
             request.blocks = blocks.with_context(|| format!("line {} (row {} by time), hash_ids", request.line, index + 1))?;
@@ -108,7 +108,8 @@ fn infer(requests: &mut [Request], block_tokens: u32) {
         let details = &requests[index].details;
         let tokens = requests[index].row.input_length;
         let cached = details.cached_tokens.unwrap_or(0).min(tokens);
-        let groups = [(details.model.clone(), details.conversation.clone()), (details.model.clone(), None)];
+        let history = details.conversation.clone().map(|name| (name, details.subagent.clone()));
+        let groups = [(details.model.clone(), history), (details.model.clone(), None)];
         let mut blocks = Vec::new();
         if let Some((length, parent)) = groups.iter().find_map(|group| closest(earlier.get(group)?, cached)) {
             let shared = cached.min(length) / u64::from(block_tokens) * u64::from(block_tokens);

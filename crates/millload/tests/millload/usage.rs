@@ -244,3 +244,54 @@ fn a_plan_of_release_0_4_0_verifies_against_its_log() {
         }
     }
 }
+
+/// The pause of each request in the plan of `log`, by session.
+fn turns(dir: &TempDir) -> Vec<Vec<u32>> {
+    run(dir, 0, "plan -o plan trace log --by-session --block-tokens 512");
+    run(dir, 0, "plan verify plan --against log");
+    let plan = Plan::load(&dir.path().join("plan")).unwrap();
+    plan.units().iter().map(|unit| unit.iter().map(|i| plan.requests[*i as usize].after_ms).collect()).collect()
+}
+
+#[test]
+fn every_name_of_a_conversation_makes_sessions_whose_pauses_follow_from_the_times() {
+    let rows = [(0, "a"), (5, "b"), (30, "a"), (31, "a")];
+    for name in ["session", "sessionId", "session_id", "conversation_id"] {
+        let json = lines(&rows.map(|(at, id)| json!({"timestamp_s": at, name: id, "input_tokens": 900, "output_tokens": 100})));
+        let cells = rows.map(|(at, id)| format!("{at},{id},900,100\n")).concat();
+        for log in [json, format!("timestamp_s,{name},input_tokens,output_tokens\n{cells}")] {
+            assert_eq!(turns(&with_log(&log)), [vec![0, 28_000, 0], vec![0]], "{log}");
+        }
+    }
+    let stated = "timestamp_s,session,input_tokens,output_tokens,duration_ms,delay_ms\n0,a,9,9,500,\n30,a,9,9,,\n60,a,9,9,,7\n";
+    assert_eq!(turns(&with_log(stated)), [[0, 29_500, 7]]);
+    let (capped, _) = replayed(stated, " --pause-max 2");
+    assert!((2000..2200).contains(&capped[1].0), "{capped:?}");
+}
+
+#[test]
+fn a_recording_without_ids_has_a_session_for_each_growing_history() {
+    let row = |second: u32, ids: &[u32]| {
+        let blocks = json!([{"block_size": 16, "hash_ids": ids}]);
+        json!({"timestamp_s": second, "duration_ms": 100, "input_length": ids.len() * 16 - 1, "output_length": 5, "fine_blocks": blocks})
+    };
+    let rows = [row(0, &[1, 2, 90]), row(1, &[1, 3, 4, 91]), row(4, &[1, 2, 5, 92]), row(9, &[1, 2, 5, 6, 93])];
+    assert_eq!(turns(&with_log(&lines(&rows))), [vec![0, 3900, 4900], vec![0]]);
+}
+
+#[test]
+fn a_folder_of_logs_is_read_with_its_subagents() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
+    fs::create_dir_all(log.join("project/s/subagents")).unwrap();
+    let first = assistant(0, "a", [0, 1600, 50]);
+    let mut subagent = assistant(10, "b", [0, 800, 50]);
+    subagent["agentId"] = json!("x");
+    fs::write(log.join("sessions-index.json"), "{}").unwrap();
+    fs::write(log.join("project/s.jsonl"), lines(&[first.clone(), assistant(30, "c", [1600, 90, 50])])).unwrap();
+    fs::write(log.join("project/s/subagents/agent-x.jsonl"), lines(&[subagent])).unwrap();
+    fs::write(log.join("project/t.jsonl"), lines(&[first])).unwrap();
+    assert_eq!(turns(&dir), [[0, 9000, 19_000]]);
+    let (_, text) = simulated(&dir, "log");
+    assert!(text.contains("t.jsonl: line 1: merged a row"), "{text}");
+}

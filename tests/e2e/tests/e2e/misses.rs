@@ -173,7 +173,7 @@ async fn a_recording_has_no_text_and_millload_reads_it() {
     })
     .await;
     assert_eq!(recorder.stop("INT").await.code, Some(0));
-    let fields = ["timestamp", "input_length", "output_length", "hash_ids", "cached_tokens", "fine_blocks"];
+    let fields = ["timestamp", "input_length", "output_length", "hash_ids", "cached_tokens", "fine_blocks", "duration_ms"];
     assert_eq!(rows[0].as_object().unwrap().keys().collect::<Vec<_>>(), fields);
     assert_eq!(rows.iter().map(|row| row["hash_ids"].to_string()).collect::<std::collections::BTreeSet<_>>().len(), 2);
     let plan = Launch::new("millload").words("plan").flag("-o", cluster.scratch().join("plan.jsonl"));

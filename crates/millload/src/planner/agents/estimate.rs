@@ -1,5 +1,5 @@
 //! What arithmetic says about sessions on one kind of node: their memory, their length, and how many a node can compute for.
-//! It only decides where a search starts and how long a run is.
+//! It is printed before a search, and decides where that starts and how long a run is.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashSet};
@@ -25,6 +25,8 @@ pub struct Estimate {
     pub longest_bytes: u64,
     /// The agents that one node's GPUs can compute for, if no history is lost.
     pub sessions_per_node: f64,
+    /// The turns a second that it then serves.
+    pub turns_per_s: f64,
     /// The share of that node's time that goes to prompts.
     pub prefill_share: f64,
     /// How long each session takes on an idle node.
@@ -50,8 +52,7 @@ struct Steps<'a> {
 impl Estimate {
     /// For the decode nodes of `setup`.
     pub fn new(load: &Load<'_>, setup: &Setup, slo: &Slo) -> Result<Self> {
-        let parallel = setup.decode.parallel;
-        let steps = Steps { setup, shape: Shape::new(&setup.model, parallel.tensor).with_data(parallel.data) };
+        let steps = Steps { setup, shape: setup.shape(&setup.decode) };
         let count = load.turns() as f64;
         let mut mean = Turn::default();
         let mut cached_pieces = HashSet::new();
@@ -81,6 +82,7 @@ impl Estimate {
             session_bytes: setup.history_bytes((resident_token_us / lifetimes_us.iter().sum::<u64>() as f64).ceil() as u64),
             longest_bytes: setup.history_bytes(load.longest_tokens()),
             sessions_per_node,
+            turns_per_s: 1e6 * prefill_share / mean.prefill_us,
             prefill_share,
             lifetimes_us,
         })

@@ -47,7 +47,7 @@ pub struct Report<'a> {
     findings: &'a [Finding],
     /// See [`commands::shared_flags`].
     shared_flags: Option<String>,
-    warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// The rates of a complete run. Those that it lacks are NaN.

@@ -12,8 +12,9 @@ use super::trial::{Cluster, Run, Runner, Trial};
 use super::{Goal, SESSIONS_MAX};
 use crate::planner::layouts::{Family, Mode};
 use crate::planner::length::CHANGE_MAX;
-use crate::planner::map_parallel;
 use crate::planner::prices::Cost;
+use crate::planner::size::RUNS_PER_FAMILY;
+use crate::planner::{limits, map_parallel};
 
 /// Numbers of agents are found to within this factor, and sizes of memory to within the other.
 const SESSIONS_RESOLUTION: f64 = 1.05;
@@ -130,8 +131,42 @@ impl Question<'_> {
         Some(self.runner.args.prices?.cost(&cluster.setup(self.runner.base)))
     }
 
+    /// Prints what arithmetic expects of each candidate.
+    pub fn show_estimates(&self) -> Result<()> {
+        for candidate in &self.candidates {
+            let cluster = match self.goal {
+                Goal::Most => self.as_stated(candidate.layout(candidate.replicas_max))?,
+                Goal::Exactly(sessions) => {
+                    self.with_ample_memory(candidate, self.expected_replicas(candidate, sessions)?, sessions)?
+                }
+            };
+            let agents = self.expected_sessions(candidate, &cluster);
+            eprintln!("estimate: {} with {} holds about {agents:.0} agents", cluster.layout.name(), cluster.memory());
+        }
+        Ok(())
+    }
+
+    /// Warnings if faster links or storage would hold more agents for each GPU than the best finding.
+    pub fn limits(&self, best: Option<&Finding>) -> Result<Vec<String>> {
+        let Runner { args, base, load, .. } = *self.runner;
+        let failed = self.runner.trials().iter().rev().filter(|trial| !trial.holds()).map(|trial| trial.run).collect();
+        let nearest = limits::nearest(failed, best.map(|best| &best.trial.run), |run| (run.cluster.layout, run.sessions.into()));
+        let Some(run) = nearest else { return Ok(Vec::new()) };
+        let pool = run.cluster.layout.with(0, 0).decode;
+        let Some(candidate) = self.candidates.iter().find(|candidate| candidate.family.decode == pool) else {
+            return Ok(Vec::new());
+        };
+        let success = format!("{} holds {} agents", run.cluster.layout.name(), run.sessions);
+        limits::warnings(&run.cluster.setup(base), &success, |faster| {
+            let mut runner = Runner::new(args, faster, load);
+            runner.label = "with faster links or storage: ";
+            Ok(runner.judge(run, &candidate.estimate)?.holds())
+        })
+    }
+
     /// The clusters that hold their agents, best first.
     pub fn answer(&self) -> Result<Vec<Finding>> {
+        self.runner.runs.expect((RUNS_PER_FAMILY + CURVE_POINTS.len()) * self.candidates.len());
         let jobs = self.runner.args.jobs;
         let all: Vec<usize> = (0..self.candidates.len()).collect();
         let mut findings: Vec<Finding> = map_parallel(&all, jobs, |at| self.search(*at, None))?.into_iter().flatten().collect();
@@ -267,15 +302,21 @@ impl Question<'_> {
         Ok(cluster)
     }
 
-    fn fewest_nodes(&self, candidate: &Candidate, sessions: u32, failed: Option<Run>) -> Result<Option<Trial>> {
-        let min = failed.map_or(candidate.replicas_min(), |run| replicas(&run.cluster.layout));
-        let mut first = min;
-        while failed.is_none() && first < candidate.replicas_max {
-            if self.expected_sessions(candidate, &self.with_ample_memory(candidate, first, sessions)?) >= sessions.into() {
+    /// The fewest nodes that arithmetic expects to hold so many agents.
+    fn expected_replicas(&self, candidate: &Candidate, sessions: u32) -> Result<u32> {
+        let mut replicas = candidate.replicas_min();
+        while replicas < candidate.replicas_max {
+            if self.expected_sessions(candidate, &self.with_ample_memory(candidate, replicas, sessions)?) >= sessions.into() {
                 break;
             }
-            first += 1;
+            replicas += 1;
         }
+        Ok(replicas)
+    }
+
+    fn fewest_nodes(&self, candidate: &Candidate, sessions: u32, failed: Option<Run>) -> Result<Option<Trial>> {
+        let min = failed.map_or(candidate.replicas_min(), |run| replicas(&run.cluster.layout));
+        let first = if failed.is_some() { min } else { self.expected_replicas(candidate, sessions)? };
         let bracket = Bracket {
             range: min.into()..=candidate.replicas_max.into(),
             first: first.into(),

@@ -13,7 +13,7 @@ use super::estimate::Estimate;
 use super::load::Load;
 use super::tally::{Counts, Length, Shortfall, Tally};
 use crate::planner::layouts::Family;
-use crate::planner::progress::Progress;
+use crate::planner::progress::{Progress, Runs};
 use crate::planner::replay::Replay;
 use crate::planner::size::SizeArgs;
 
@@ -54,6 +54,9 @@ pub struct Runner<'a> {
     pub args: &'a SizeArgs,
     pub base: &'a Setup,
     pub load: &'a Load<'a>,
+    pub runs: Runs,
+    /// Begins each line of progress.
+    pub label: &'static str,
     trials: Mutex<Vec<Trial>>,
 }
 
@@ -113,7 +116,7 @@ impl Trial {
 
 impl<'a> Runner<'a> {
     pub fn new(args: &'a SizeArgs, base: &'a Setup, load: &'a Load<'a>) -> Self {
-        Self { args, base, load, trials: Mutex::default() }
+        Self { args, base, load, runs: Runs::new(), label: "", trials: Mutex::default() }
     }
 
     /// All so far, in an order that does not depend on the threads.
@@ -168,8 +171,8 @@ impl<'a> Runner<'a> {
         let length = self.length(run, estimate);
         let plan = self.load.plan(sessions, length.warm_up + length.measured + sessions as usize)?;
         let about = self.args.workload.about(&plan, 1.0);
-        let name = format!("{} with {}, {sessions} sessions", cluster.layout.name(), cluster.memory());
-        let mut progress = Progress::new((!self.args.quiet).then_some(name), plan.requests.len());
+        let name = format!("{}{} with {}, {sessions} sessions", self.label, cluster.layout.name(), cluster.memory());
+        let mut progress = Progress::new(&self.runs, (!self.args.quiet).then_some(name), plan.requests.len());
         let mut tally = Tally::new(&plan, &about, length, self.args.attainment);
         let mut simulator = Simulator::new(cluster.setup(self.base))?;
         let options = self.args.workload.options(1.0);
@@ -182,7 +185,7 @@ impl<'a> Runner<'a> {
         let figures = if tally.is_complete() { Sessions::new(&measured, &plan, &records) } else { None };
         let (counts, shortfall) = tally.finish(&records);
         let trial = Trial { run, shortfall, counts, figures };
-        progress.show(trial.verdict());
+        progress.end(trial.verdict());
         self.trials.lock().unwrap_or_else(PoisonError::into_inner).push(trial.clone());
         Ok(trial)
     }

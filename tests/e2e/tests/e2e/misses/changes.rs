@@ -116,10 +116,11 @@ async fn moving_the_time_gains_what_the_report_promised() {
     for request in 0..12 {
         client.send(chat(&(time(request) + &text(1, 770)), &text(10 + request, 40))).await;
     }
-    let before = client.cluster.ctl("cache report --gpu-price 3600").await["models"][0].take();
+    let before = client.cluster.ctl("cache report --prices gpu=3600/hour").await["models"][0].take();
     let action = &before["advice"][0];
     assert_eq!([&action["action"], &action["part"], &action["tenant"]], ["keep_prefix", "system", "default"], "{before}");
     assert_eq!(action["cost_per_month"], 0.0);
+    assert_eq!(action["net_saving_per_month"], action["saving_per_month"]);
     let shown = client.cluster.millctl(&["cache", "report", "--gpu-price", "2"]).await.stdout;
     assert!(shown.contains("1. Tenant default: Move what changes in the system prompt"), "{shown}");
 
