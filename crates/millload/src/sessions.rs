@@ -77,6 +77,13 @@ impl Sessions {
     /// `None` for a plan without sessions. `plan` must be the one that was run.
     #[must_use]
     pub fn new(about: &About, plan: &Plan, records: &[Record]) -> Option<Self> {
+        Self::until(about, plan, records, None)
+    }
+
+    /// The same for a run that is known to have had its full load until `end_ns`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn until(about: &About, plan: &Plan, records: &[Record], end_ns: Option<u64>) -> Option<Self> {
         if plan.requests.iter().all(|request| request.session.is_none()) {
             return None;
         }
@@ -88,6 +95,7 @@ impl Sessions {
         let counted: Vec<&Record> = served.iter().copied().filter(|record| about.counts(record)).collect();
         let computed = |record: &&Record| Some(u64::from(record.prompt_tokens.saturating_sub(record.cached_tokens?)));
         let tpots = Waits::of(counted.iter().filter_map(|record| record.tpot_ms()).collect());
+        let end_ns = end_ns.or_else(|| full_load_end_ns(about, plan, &units));
         Some(Self {
             offered: offered.len(),
             begun: begun.len(),
@@ -95,7 +103,7 @@ impl Sessions {
             finished: begun.iter().filter(|unit| unit.last.is_some_and(Record::ok)).count(),
             failed: begun.iter().filter(|unit| unit.last.is_some_and(|last| !last.ok())).count(),
             first_turn_ttft_ms: Waits::of(begun.iter().filter_map(|unit| unit.first.ttft_ms()).collect()),
-            steady: full_load_end_ns(about, plan, &units).and_then(|end_ns| Steady::of(&served, about.warm_up_s, end_ns)),
+            steady: end_ns.and_then(|end_ns| Steady::of(&served, about.warm_up_s, end_ns)),
             computed_tokens: counted.iter().map(computed).sum(),
             unbounded_computed_tokens: unbounded_computed_tokens(plan, records, &counted),
             user_tokens_per_s_p90: tpots.map(|tpots| 1e3 / tpots.p90).filter(|rate| rate.is_finite()),

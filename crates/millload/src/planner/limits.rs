@@ -7,7 +7,7 @@ use millrace_simulator::Setup;
 
 use super::layouts::{Family, Mode};
 
-const SPEEDUP: f64 = 10.0;
+const SPEEDUP: f64 = 100.0;
 /// The repeated run has at least this many times the winner's load for each GPU, so that it does not pass by chance.
 const LOAD_MARGIN: f64 = 1.1;
 
@@ -26,18 +26,17 @@ pub fn nearest<T>(failed: Vec<T>, winner: Option<&T>, of: impl Fn(&T) -> (Family
 
 /// A warning for each limit of the `failed` cluster. `passes` repeats its run on another setup, and `success` says what that would mean.
 pub fn warnings(failed: &Setup, success: &str, passes: impl Fn(&Setup) -> Result<bool>) -> Result<Vec<String>> {
-    let gbps = |bytes_per_s: f64| (bytes_per_s * 8e-6).round() / 1e3;
     let mut warnings = Vec::new();
     let mut links = failed.clone();
     links.link_bytes_per_s = SPEEDUP * failed.link_rate(&failed.decode);
     links.has_default_connections = false;
     if failed.prefill.nodes() + failed.decode.nodes() > 1 && passes(&links)? {
-        warnings.push(format!("links are the limit: with --link-gbps {}, {success}", gbps(links.link_bytes_per_s)));
+        warnings.push(format!("links are the limit: at {SPEEDUP} times their rate, {success}; try a higher --link-gbps"));
     }
     let mut storage = failed.clone();
     storage.storage_bytes_per_s *= SPEEDUP;
     if failed.disk_bytes.max(failed.shared_bytes) > 0 && passes(&storage)? {
-        warnings.push(format!("storage is the limit: with --storage-gbps {}, {success}", gbps(storage.storage_bytes_per_s)));
+        warnings.push(format!("storage is the limit: at {SPEEDUP} times its rate, {success}; try a higher --storage-gbps"));
     }
     Ok(warnings)
 }

@@ -160,7 +160,11 @@ impl<'a> Recommendation<'a> {
         let _ = writeln!(out, "\n{}", self.answer());
         if let Some(best) = self.best() {
             self.length_check(best).iter().for_each(|line| _ = writeln!(out, "{line}"));
-            self.warnings.iter().for_each(|warning| _ = writeln!(out, "warning: {warning}"));
+        }
+        for warning in &self.warnings {
+            let _ = writeln!(out, "warning: {warning}");
+        }
+        if let Some(best) = self.best() {
             let _ = writeln!(out, "\n{}\n{}", best.served.text(), self.host_memory(best));
         }
         out

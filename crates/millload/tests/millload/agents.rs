@@ -58,6 +58,10 @@ fn a_cluster_holds_the_agents_whose_histories_fit_and_each_layout_has_a_curve() 
     let agents = small["sessions"].as_u64().unwrap();
     assert!((5..=12).contains(&agents) && small["half_length"].is_object(), "{text}");
     assert!(list(&found["runs"]).iter().any(|run| run["sessions"] == agents + 1 && run["holds"] == false), "{text}");
+    for point in list(&small["curve"]) {
+        let unrated_s = number(&point["counts"]["seconds"]) - number(&point["figures"]["steady"]["seconds"]);
+        assert!(unrated_s.abs() < 1e-3, "rates are of the whole measured time: {point}");
+    }
     let rate = |run: &Value| number(&run["figures"]["steady"]["turns_per_s"]) / number(&run["sessions"]);
     assert!((rate(&small["half_length"]) / rate(small) - 1.0).abs() < 0.03, "{text}");
     assert!(list(&found["runs"]).len() <= 12, "the search starts near its answer: {text}");
@@ -217,4 +221,11 @@ fn flags_that_make_no_sense_together_are_refused_by_name() {
         let text = run(&dir, 2, &format!("size {words} {SLO}"));
         assert!(text.contains(cause), "{words}: {text}");
     }
+}
+
+#[test]
+fn slow_storage_is_named_as_the_limit() {
+    let cluster = "--decode 1 --modes aggregated --kv-host-size 4GiB --kv-disk-size 1TB --storage-gbps 4 --gateways 1";
+    let text = run(&with_sessions(), 1, &format!("size s.jsonl {SLO} --sessions 16 {cluster} {NODES}"));
+    assert!(text.contains("storage is the limit") && !text.contains("links are"), "{text}");
 }

@@ -88,3 +88,18 @@ fn a_device_may_be_utf16() {
     });
     assert_eq!(narrow, wide);
 }
+
+#[test]
+fn a_table_of_experts_changes_no_dense_coefficient_and_needs_a_model_with_experts() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("t.csv"), "expert_tokens,ms\n1,0.2\n4,0.5\n16,1\n64,1.2\n512,1.3\n4096,4\n").unwrap();
+    let fit = "timing fit t.csv --held-out t.csv --device h100 --model";
+    assert!(run(&dir, 0, &format!("{fit} gpt-oss-20b")).contains("held out t.csv: 6 measurements"));
+    let path = dir.path().join("device.json");
+    let [before, after] = ["h100", path.to_str().unwrap()].map(|name| millrace_timing::Device::open(name).unwrap().coefficients);
+    assert!(
+        after.expert_bandwidth < 0.7 * before.expert_bandwidth && after.weight_bandwidth == before.weight_bandwidth,
+        "{after:?}"
+    );
+    assert!(run(&dir, 2, &format!("{fit} llama-8b")).contains("routed experts, which this model lacks"));
+}

@@ -119,3 +119,37 @@ fn drafts_that_cannot_be_simulated_are_refused_by_name() {
         assert!(text.contains(cause), "{config}: {text}");
     }
 }
+
+#[test]
+fn slow_links_are_named_as_the_limit_and_slow_gpus_are_not() {
+    let dir = tempfile::tempdir().unwrap();
+    run(&dir, 0, "plan -o plan random --requests 10 --prompt 2000 --output 4 --rate 2");
+    let size = "size plan --modes disaggregated --tensor-parallel-size 1 --devices-max 2 --link-gbps 1";
+    let text = run(&dir, 1, &format!("{size} --slo ttft=1s,tpot=100ms"));
+    assert!(text.contains("estimate: a TP1 node serves") && text.contains("links are the limit"), "{text}");
+    assert!(!run(&dir, 1, &format!("{size} --slo ttft=10ms")).contains("the limit"));
+}
+
+#[test]
+fn the_default_link_grows_with_a_nodes_gpus_and_the_traffic_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    run(&dir, 0, "plan -o plan random --requests 1 --prompt 7680 --output 2");
+    let traffic = |flags: &str| {
+        let text = run(&dir, 0, &format!("simulate plan --prefill 1 --route split --tensor-parallel-size 2{flags}"));
+        text.lines().filter(|line| line.contains("KV sent:") || line.contains("cores for")).collect::<String>()
+    };
+    let default = traffic("");
+    assert!(default.contains("KV sent: 1.0 GB") && default.contains("cores for"), "{default}");
+    assert_eq!(default, traffic(" --link-gbps 80"));
+    assert_ne!(default, traffic(" --link-gbps 40"));
+}
+
+#[test]
+fn smaller_steps_are_advised_where_they_leave_memory_for_kv() {
+    let dir = tempfile::tempdir().unwrap();
+    run(&dir, 0, "plan -o plan random --requests 1 --output 2");
+    let simulate = "simulate plan --gpu-memory-utilization 0.22";
+    let text = run(&dir, 2, simulate);
+    let flags = text.split_once("give ").and_then(|(_, rest)| rest.split_once(',')).expect(&text).0;
+    run(&dir, 0, &format!("{simulate} {flags}"));
+}

@@ -182,7 +182,8 @@ impl<'a> Runner<'a> {
             if stops_early && tally.early_shortfall().is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         let measured = About { warm_up_s: tally.warm_up_s(), ..about.clone() };
-        let figures = if tally.is_complete() { Sessions::new(&measured, &plan, &records) } else { None };
+        let end_ns = Some(simulator.now_us() * 1000);
+        let figures = if tally.is_complete() { Sessions::until(&measured, &plan, &records, end_ns) } else { None };
         let (counts, shortfall) = tally.finish(&records);
         let trial = Trial { run, shortfall, counts, figures };
         progress.end(trial.verdict());
