@@ -61,6 +61,8 @@ about.mock-cluster = SLO attainment of real processes with a mock engine, beside
 run.mock-cluster = $(call script,mock_cluster,--traces $(traces) --out "$(target_dir)/mock-cluster" $(MOCK_ARGS))
 about.mock-sessions = agent sessions in overfull pools on real processes, beside the simulator, also when a gateway or a node dies (TRACES=folder)
 run.mock-sessions = $(call script,mock_sessions,--traces $(traces) --out "$(target_dir)/mock-sessions")
+about.moe-timing = the timing model's error for MoE, MLA and sparse attention (ARGS=the wheel of aiconfigurator-core 0.12.0; needs pyarrow)
+run.moe-timing = $(call script,moe_timing,--out "$(target_dir)/moe-timing")
 about.parallel = speed and memory of two CPU ranks against one process, with SmolLM2-1.7B (fetches 3.4 GB once)
 run.parallel = $(call script,parallel)
 about.placement = a gateway's placement of one request among up to 1,000 nodes
@@ -131,7 +133,7 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity data-parallel disk dozen engines goodput images isolation memory migration mock-cluster parallel): programs
-$(addprefix bench-,mock-sessions responses roles scale shared-host speculation tiers tracing turns wan weights): programs
+$(addprefix bench-,mock-sessions moe-timing responses roles scale shared-host speculation tiers tracing turns wan weights): programs
 $(addprefix bench-,disk draft-head goodput lora matmul sparse sweep turns): setup
 $(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda

@@ -1,7 +1,7 @@
-"""Fits the timing of experts, their exchange, MLA and sparse attention to AIConfigurator's Hopper tables, and reports held-out errors.
+"""Fits the timing of experts, their exchange, MLA and sparse attention to AIConfigurator's Hopper tables.
 
 Needs pyarrow, and the wheel from `pip download --no-deps aiconfigurator-core==0.12.0` (Apache-2.0, copyright NVIDIA).
-Whole models or parallel sizes are held out, so no held-out row has a fitted neighbour.
+The reported errors are those of models or parallel sizes that the fit did not see.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ use millrace_core::ids::Time;
 
 use crate::Simulator;
 
-/// A cluster runs so long after its last request or fault, which ends the leases of dead nodes, and so long after a jump.
-const SETTLE_US: u64 = 10_000_000;
+/// A cluster runs so long after its last request or fault, so that its leases, loads and roles settle, and so long after a jump.
+const SETTLE_US: u64 = 60_000_000;
 const AWAKE_US: u64 = 2_000_000;
 
 #[derive(Default)]

@@ -127,11 +127,14 @@ fn shared_storage_is_written_after_the_delay_and_gives_a_prefix_that_ends_inside
     setup.storage_bytes_per_s = 2e10;
     let block_bytes = setup.block_bytes();
     let mut simulator = Simulator::new(setup).unwrap();
-    simulator.submit(0, request(1, 6400, 2)).unwrap();
-    finish(&mut simulator, 1);
-    assert_eq!(simulator.node_stats()[0].shared_written_bytes, 0);
+    // A node delays no write until it has measured one.
+    for (number, topic) in [(2, 2), (0, 1)] {
+        simulator.submit(number, request(topic, 6400, 2)).unwrap();
+        finish(&mut simulator, 1);
+        assert_eq!(simulator.node_stats()[0].shared_written_bytes, 100 * block_bytes);
+    }
     simulator.run_until(40_000_000);
-    assert_eq!(simulator.node_stats()[0].shared_written_bytes, 100 * block_bytes);
+    assert_eq!(simulator.node_stats()[0].shared_written_bytes, 200 * block_bytes);
     simulator.inject("decode-1", Fault::Kill);
     simulator.inject("decode-1", Fault::Start);
     simulator.run_until(50_000_000);
@@ -158,9 +161,9 @@ fn skipped_idle_time_changes_no_hit_and_no_write() {
         (usage.cached_tokens, usage.timings.ttft_us, simulator.node_stats())
     };
     // A caller that comes back each second leaves nothing to skip.
-    let unskipped = after_pause(100, 1);
+    let unskipped = after_pause(300, 1);
     assert!(unskipped.0 > 1900 && unskipped.2[0].disk_written_bytes > 0);
-    assert_eq!(after_pause(100, 100), unskipped);
+    assert_eq!(after_pause(300, 300), unskipped);
     assert_eq!(after_pause(100_000_000, 100_000_000), unskipped);
 }
 

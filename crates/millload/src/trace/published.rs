@@ -1,6 +1,6 @@
 //! Published agent sessions: one JSON file for each, with the requests of its sub-agents nested in its own.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -90,7 +90,8 @@ pub(super) fn read(files: &[PathBuf], rows_max: usize, joins_blocks: bool) -> Re
 /// Replaces a session's hash ids by blocks that end only where its prompts part. That keeps the sharing in far less memory.
 fn join_blocks(requests: &mut [Request], block_tokens: u32) {
     let mut seen = HashSet::new();
-    let mut forks = HashSet::new();
+    // The position and the id of each block after which two prompts part.
+    let mut forks = BTreeSet::new();
     for request in requests.iter_mut() {
         let ids = &mut request.row.hash_ids;
         let mut before = 0;
@@ -99,14 +100,15 @@ fn join_blocks(requests: &mut [Request], block_tokens: u32) {
             before = *id;
         }
         let shared = ids.partition_point(|id| seen.contains(id));
-        forks.extend(ids[..shared].last().copied());
+        forks.extend(shared.checked_sub(1).map(|at| (at, ids[at])));
         seen.extend(ids[shared..].iter().copied());
     }
     for request in requests {
         let tokens = request.row.input_length;
         let ids = std::mem::take(&mut request.row.hash_ids);
-        let blocks = ids.into_iter().zip(1..).map(|(id, count)| Block { id, end: tokens.min(count * u64::from(block_tokens)) });
-        request.blocks = blocks.filter(|block| block.end == tokens || forks.contains(&block.id)).collect();
+        let last = ids.len() - 1;
+        let ends = forks.range(..(last, 0)).filter(|(at, id)| ids[*at] == *id).map(|(at, _)| *at).chain([last]);
+        request.blocks = ends.map(|at| Block { id: ids[at], end: tokens.min((at as u64 + 1) * u64::from(block_tokens)) }).collect();
         request.has_joined_blocks = true;
     }
 }
