@@ -35,6 +35,8 @@ about.dozen = the history that twelve long agent sessions compute again, on real
 run.dozen = $(call script,dozen,--out "$(target_dir)/dozen")
 about.draft-head = decode steps with an MTP head against plain ones, on a random model of 1B parameters (writes 2.6 GB)
 run.draft-head = $(call example,draft_head,$(DRAFT_HEAD_ARGS))
+about.dualpath = DualPath's rollouts on simulated DeepSeek-V3.2 by one storage path and both, with a plot; layouts; mock nodes
+run.dualpath = $(call script,dualpath,--out "$(target_dir)/dualpath")
 about.engines = our engine beside vLLM, llama.cpp and OpenVINO on SmolLM2-1.7B (MODEL=; installs 28 GB once)
 run.engines = $(call install_peers,$(or $(own_model),HuggingFaceTB/SmolLM2-1.7B-Instruct)) && $(call script,peers/engines,$(peers) $(ENGINES_ARGS))
 about.goodput = requests/s within an SLO beside vLLM, as a table and a plot (TRACES=folder)
@@ -133,7 +135,7 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity data-parallel disk dozen engines goodput images isolation memory migration mock-cluster parallel): programs
-$(addprefix bench-,mock-sessions moe-timing responses roles scale shared-host speculation tiers tracing turns wan weights): programs
+$(addprefix bench-,dualpath mock-sessions moe-timing responses roles scale shared-host speculation tiers tracing turns wan weights): programs
 $(addprefix bench-,disk draft-head goodput lora matmul sparse sweep turns): setup
 $(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda

@@ -28,6 +28,10 @@ pub enum Trouble {
     CannotSend { node: String, receivers: Vec<String> },
     /// The fastest node would miss `setting` with nothing else to do.
     SloUnmeetable { model: String, setting: String, limit_us: u64, least_us: u64 },
+    /// Recent requests waited for KV from other nodes for this share of their time, and this long on average.
+    LinkBound { model: String, percent: u32, wait_us: u64 },
+    /// Recent requests waited likewise for KV from disks or shared storage.
+    StorageBound { model: String, percent: u32, wait_us: u64 },
 }
 
 /// What a usable node has reported.
@@ -48,6 +52,7 @@ impl Gateway {
             let reports: Vec<Report> = gateway.pool(&cluster).filter_map(|node| self.report(now, node)).collect();
             troubles.extend(reports.iter().filter_map(|own| own.stalled().or_else(|| own.slow(&reports))));
             troubles.extend(unmeetable(&cluster, gateway.served.name(), &reports));
+            troubles.extend(gateway.served.io_waits.lock().troubles(now, gateway.served.name()));
         }
         troubles
     }

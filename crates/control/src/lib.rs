@@ -30,6 +30,7 @@ pub mod hash_cache;
 pub mod health;
 #[doc(hidden)]
 pub mod history;
+mod io_waits;
 #[doc(hidden)]
 pub mod join;
 #[doc(hidden)]

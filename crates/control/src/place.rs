@@ -144,7 +144,9 @@ impl Gateway {
         self.routing.placed(now, &names, hot.hot, decision);
         self.charge_zones(now, &route, tokens.len());
         if attempt.attempt == 0 {
-            self.served.splitter.lock().admit(tokens.len() as u32);
+            let mut splitter = self.served.splitter.lock();
+            splitter.admit(question.tokens);
+            splitter.note_prompt(decision.prefill_cached_blocks.saturating_mul(self.block_tokens() as u32)..question.tokens);
         }
         tracing::debug!(
             target: LOG, %attempt, prefill = prefill.name, decode = decode.as_ref().map(|peer| peer.name.as_str()),
@@ -196,7 +198,8 @@ impl Gateway {
         // Not the decision's word: that counts what is still being computed, for which the request has to wait.
         let held = nodes.iter().find(|node| node.view.node == decision.prefill).map_or(0, |node| node.view.prefix_blocks);
         let held_blocks = held.max(reads.reach.map_or(0, |reach| reach.blocks()));
-        if reads.decode_percent.is_some() {
+        let will_be_reported = request.session().is_some() && nodes.iter().all(|node| node.cache.is_some());
+        if reads.decode_percent.is_some() && !will_be_reported {
             self.routing.stored.lock().add(names);
         }
         let (prefill, decode) = peers(&cluster, decision).ok_or(NoPlace::NoNodes)?;
@@ -322,9 +325,9 @@ impl Gateway {
     fn decide(&self, config: &Settings, nodes: &mut [Candidate], placing: Placing) -> Result<(Route, Outlook), NoPlace> {
         let (Placing { names, ask, goal, policy, turn }, costs) = (placing, config.costs(CostModel::default()));
         route::reads::plan(nodes, &costs, &ask);
-        // No index lists shared storage, so this is a guess. It keeps a stored history from being refused for the SLO.
-        let stored = ask.slo.map_or(0, |_| self.routing.stored.lock().prefix(names));
-        let guessed = (stored > 0).then(|| reads::with_shared(nodes, &ask, stored));
+        // No index lists shared storage, so this is a guess. What a node still holds may not be written yet.
+        let stored = self.routing.stored.lock().prefix(names);
+        let guessed = nodes.iter().all(|node| node.view.prefix_blocks < stored).then(|| reads::with_shared(nodes, &ask, stored));
         let mut query = Query::new(guessed.as_deref().unwrap_or(nodes), costs, ask);
         (query.policy, query.turn) = (policy, turn);
         let outlook = query.outlook(&goal)?;

@@ -7,7 +7,7 @@ use millrace_core::cluster::{Cluster, Node, NodeState};
 use millrace_core::holders;
 use millrace_core::identity::Owner;
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::message::{Reads, Source, Tier, TierLoad};
+use millrace_core::message::{Reads, SessionReport, Source, Tier, TierLoad};
 use millrace_core::route::reads::{Reach, decode_percent};
 use millrace_core::route::{Ask, Candidate, Decision};
 
@@ -27,10 +27,10 @@ pub struct ReadPlan {
     pub(crate) holder: Option<(NodeId, u32)>,
 }
 
-/// Prompts in each of the two generations of [`StoredPrompts`].
-const STORED_PROMPTS_MAX: usize = 1 << 16;
+/// Blocks in each of the two generations of [`StoredPrompts`].
+const STORED_PROMPTS_MAX: usize = 1 << 18;
 
-/// The last blocks of the prompts that this gateway lately sent to nodes with shared storage, which no index lists.
+/// The last blocks of the prompts that nodes with shared storage have served lately. No index lists that storage.
 #[derive(Default)]
 pub(crate) struct StoredPrompts {
     newer: HashSet<BlockHash>,
@@ -43,6 +43,15 @@ impl StoredPrompts {
             self.older = std::mem::take(&mut self.newer);
         }
         self.newer.extend(names.last());
+    }
+
+    /// A node with shared storage has reported turns, whichever gateway placed them.
+    pub(crate) fn hear(&mut self, reports: &[SessionReport]) {
+        for report in reports.iter().filter(|report| report.idle_us.is_some()) {
+            for (mark, _) in &report.turn.marks {
+                self.add(&[*mark]);
+            }
+        }
     }
 
     /// Blocks of the longest such prompt that `names` begins with.

@@ -101,7 +101,7 @@ impl Gateway {
         let mut caches = Caches::default();
         for node in nodes {
             match self.nodes.cache(node) {
-                Some(cache) => caches.add(node.role, self.may_decode(node), &cache),
+                Some(cache) => caches.add(node.role, self.takes_sequences(node), &cache),
                 None => caches.is_incomplete = true,
             }
         }
@@ -124,6 +124,12 @@ impl Gateway {
     /// Whether a node may be given sequences while a decode node is usable.
     pub(crate) fn may_decode(&self, node: &Node) -> bool {
         node.role == Role::Decode || self.role_report(node).is_some_and(|report| !report.pinned) && self.nodes.work(node).is_some()
+    }
+
+    /// Whether a node takes the sequences that the decode nodes have no capacity for. The ranks of a prefill group do not.
+    fn takes_sequences(&self, node: &Node) -> bool {
+        let is_prefill_rank = self.role_of(node) == Role::Prefill && self.nodes.data_parallel(&node.name, node.epoch).is_some();
+        self.may_decode(node) && !is_prefill_rank
     }
 
     /// Gives each node its role for the next request. Roles stay as certified, and there is no split, while a node of an older release is
@@ -181,7 +187,7 @@ impl Gateway {
             // Only a missed SLO is reason enough to try a node that has never decoded.
             let work = self.nodes.work(node).filter(|work| slo_us.is_some() || work.times.knows_decode);
             let is_fast = work.is_some_and(|work| work.token_us(1, tokens as u64) <= better_us);
-            is_fast && self.may_decode(node) && self.has_room(now, node, tokens)
+            is_fast && self.takes_sequences(node) && self.has_room(now, node, tokens)
         };
         is_slow && usable().any(is_better) && usable().all(|node| self.nodes.work(node).is_some()) && self.nodes.take_relief(own)
     }

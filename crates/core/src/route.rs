@@ -34,7 +34,8 @@ pub use speed::{CostModel, Speed};
 use alloc::vec::Vec;
 
 use crate::ids::{Epoch, NodeId};
-use crate::message::{CacheLoad, Load, Role, RoleReport, Work};
+use crate::internal::StepCurve;
+use crate::message::{CacheLoad, Load, Role, RoleReport, StepTimes, Work};
 use crate::planted::{Bug, planted};
 use correct::Correction;
 use hot::Hot;
@@ -86,6 +87,12 @@ impl NodeView {
     /// The tokens and attention pairs of the prompts that wait there or are on their way.
     const fn queued(&self) -> (u64, u64) {
         (self.load.queued_tokens.saturating_add(self.inflight_tokens), self.load.queued_pairs.saturating_add(self.inflight_pairs))
+    }
+
+    /// The time of those prompts on a node with these step times.
+    fn queued_us(&self, times: &StepTimes) -> u64 {
+        let (tokens, pairs) = self.queued();
+        StepCurve::from(times).prompt_us(tokens as f64, pairs as f64) as u64
     }
 
     /// Whether its role is one that requests go to.

@@ -79,6 +79,8 @@ pub struct Setup {
     pub serves_late: bool,
     /// Prefill nodes do not decode, and all decode nodes do.
     pub pins_roles: bool,
+    /// Decode nodes read shared storage for prefill nodes too.
+    pub has_dual_path: bool,
     /// Keys and values, as for `millctl config set`. A later one wins.
     pub settings: Vec<(String, String)>,
     /// Tenants beside the default one, with their weights.
@@ -130,6 +132,7 @@ impl Setup {
             policy: Policy::Auto,
             serves_late: false,
             pins_roles: false,
+            has_dual_path: true,
             settings: Vec::new(),
             tenants: Vec::new(),
             sequences_max: step.sequences,
@@ -249,6 +252,7 @@ impl Setup {
         let mut config = TierConfig::of_node(&sizes, windows.as_ref());
         (config.disk, config.shared) = (limits(self.disk_bytes), limits(self.shared_bytes));
         config.record_bytes = record_bytes;
+        config.forwards = self.has_dual_path;
         if windows.is_some() {
             let nominal = RecordBytes::new(self, self.nominal_layout());
             config.bare_record_bytes = Some(nominal.bare);

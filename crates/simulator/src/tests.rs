@@ -1,6 +1,7 @@
 //! Whole clusters with a few requests, whose times follow from the timing model and the bandwidths.
 
 mod groups;
+mod io_limits;
 mod placement;
 mod places;
 mod roles;

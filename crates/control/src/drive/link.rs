@@ -237,6 +237,9 @@ impl NodeLink {
             Frame::CacheUse(mut cache) => {
                 let sessions = std::mem::take(&mut cache.sessions);
                 let losses = std::mem::take(&mut cache.losses);
+                if cache.shared_capacity_blocks > 0 {
+                    self.shared.gateway.routing.stored.lock().hear(&sessions);
+                }
                 nodes.reported_cache(name, self.id, cache);
                 if let Some((node, epoch)) = self.member() {
                     self.shared.gateway.hear_sessions(now, node, sessions);

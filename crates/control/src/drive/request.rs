@@ -172,7 +172,7 @@ impl Request {
     fn act(&mut self, now: Instant, observer: &mut impl Observer) {
         while let Some(action) = self.state.poll() {
             match action {
-                Action::Deliver(output) => self.deliver(output),
+                Action::Deliver(output) => self.deliver(now, output),
                 // A node without a link has noticed by itself that this gateway is gone.
                 Action::Cancel(peer, attempt) => self.gateway.nodes.cancel(&peer.name, attempt),
                 Action::BeginTrial(peer, attempt) => {
@@ -205,10 +205,10 @@ impl Request {
         sent.inspect_err(|_| observer.unsent(&self.state, attempt))
     }
 
-    fn deliver(&mut self, output: Output) {
+    fn deliver(&mut self, now: Instant, output: Output) {
         match &output {
             Output::Token { index, .. } => self.gateway.tell_first_token(&self.state, *index),
-            Output::Finished { .. } => self.gateway.served.answers.add(self.state.delivered()),
+            Output::Finished { stats, .. } => self.gateway.note_finished(now, &self.state, stats),
             _ => {}
         }
         // A client that leaves is no fault of the cluster.

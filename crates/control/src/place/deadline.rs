@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use crate::gateway::Gateway;
 use crate::queue::Offer;
 use crate::request::RequestState;
+use crate::types::RequestStats;
 
 /// A new answer counts one in this many.
 const ANSWERS: f32 = 32.0;
@@ -70,6 +71,13 @@ impl Gateway {
         goal.is_late = request.and_then(RequestState::offer).is_some_and(|offer| offer.is_last);
         goal.holder = request.and_then(RequestState::holder);
         goal
+    }
+
+    /// Learns from a request that has its whole answer.
+    pub(crate) fn note_finished(&self, now: Instant, request: &RequestState, stats: &RequestStats) {
+        self.served.answers.add(request.delivered());
+        self.served.splitter.lock().note_answer(request.delivered());
+        self.note_io_waits(now, stats);
     }
 
     /// Whether the request is served late instead of being refused. A client that names its own SLO wants the refusal.

@@ -12,7 +12,7 @@
 //! sequences save up time for a later one. The budget is time, not tokens, because a token deep in a context costs more.
 //!
 //! The sequences of other data-parallel ranks wait for this one's step too. Their deadlines are not known here, so while they decode,
-//! each step keeps to the time of one token.
+//! each step keeps to the time of one token. While they only compute prompts, it keeps to the time of their steps.
 
 use super::schedule::{ROW_TOKENS_MAX, chunk};
 use super::sequence::{Phase, Sequence};
@@ -20,7 +20,7 @@ use super::{Batch, Rank};
 use crate::engine::RoundLoad;
 use crate::ids::{AttemptId, Time};
 use crate::internal::{StepCurve, StepShape};
-use crate::message::Assignment;
+use crate::message::{Assignment, StepTimes};
 use crate::planted::{ScheduleBug, planted_schedule};
 use crate::pool::largest;
 use crate::route::TPOT_AIM;
@@ -124,7 +124,9 @@ impl Batch {
     pub(super) fn chunk_budget(&self, decoding: &[(Rank, usize)], shape: StepShape, is_overdue: bool) -> Option<ChunkBudget> {
         let Pace { tpot_slo_us, step_target_us, ttft_slo_us, .. } = self.pace;
         let decodes = !decoding.is_empty() || self.other_ranks_decode();
-        let curve = self.pace.curve.filter(|_| tpot_slo_us > 0 || ttft_slo_us > 0 || step_target_us > 0 && decodes)?;
+        let shares_round = !decodes && self.pace.other_ranks.prompt_tokens > 0;
+        let curve =
+            self.pace.curve.filter(|_| shares_round || tpot_slo_us > 0 || ttft_slo_us > 0 || step_target_us > 0 && decodes)?;
         let mut budget = ChunkBudget {
             curve,
             shape,
@@ -139,7 +141,17 @@ impl Batch {
         } else if step_target_us > 0 && decodes {
             (budget.limit_us, budget.sure_tokens) = (step_target_us as f64, UNPROMISED_TOKENS.max(budget.sure_tokens));
         }
+        if shares_round {
+            budget.limit_us = budget.limit_us.min(self.even_round_us(&curve));
+        }
         Some(budget)
+    }
+
+    /// The time that a step may take while other ranks compute prompts too: that of their longest last step, or of a chunk at full speed.
+    fn even_round_us(&self, curve: &StepCurve) -> f64 {
+        let RoundLoad { prompt_tokens, pairs, .. } = self.pace.other_ranks;
+        let others = StepShape { prompt_tokens: prompt_tokens as f64, pairs: pairs as f64, ..StepShape::default() };
+        curve.step_us(others).max(curve.step_us(StepShape::default().with_chunk(0, StepTimes::FULL_TOKENS)))
     }
 
     /// The time of a step that only decodes, on this rank or on a slower one of its group.

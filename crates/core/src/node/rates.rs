@@ -82,7 +82,7 @@ impl Rates {
             tokens => shape.with_chunk(row.start as usize, tokens),
         };
         let draft_rows = step.rows.windows(2).filter(|pair| pair[0].attempt == pair[1].attempt).count();
-        self.steps.push_back(Shape { step: step.rows.iter().fold(StepShape::default(), add), draft_rows, is_background: false });
+        self.steps.push_back(Shape { step: step.rows.iter().fold(StepShape::default(), add), draft_rows, ..Shape::default() });
     }
 
     /// The prompt of the step that has just begun is background work.
@@ -131,6 +131,7 @@ impl Rates {
             }
             self.decode_us.push_back(elapsed_us);
         }
+        shape.others = StepShape::decoding(self.other_ranks.sequences as f64, self.other_ranks.context_tokens as f64);
         self.meter.stepped(now, shape, accepted_drafts, elapsed_us);
     }
 

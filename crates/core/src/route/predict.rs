@@ -15,6 +15,8 @@
 //!
 //! A node that paces its steps to a TPOT SLO lets a prompt stall its sequences for one step at most, so `harm` fades as that limit binds.
 //!
+//! On a data-parallel rank, `sequences` are those of the whole group, and `growth` is the time by which the rank is slower than most.
+//!
 //! A sequence that is larger than an offloading node's device adds the upload of the rest to each step there.
 //!
 //! `spread` is 0 while as many nodes are computing the hot prefix as hold it, so copies double and do not come in bursts. It never
@@ -25,6 +27,8 @@ use alloc::vec::Vec;
 use super::correct::Ratio;
 use super::deadline::Goal;
 use super::evict::Eviction;
+use super::groups::RoleRanks;
+use super::reads::{second_path_saves_us, shared_read};
 use super::speed::{CostModel, Speed, percent, term};
 use super::zones::Zone;
 use super::{Ask, Candidate, LINK_HEADROOM, NodeView, Query};
@@ -34,14 +38,19 @@ use crate::internal::StepCurve;
 use crate::message::{Load, Role, Work};
 use crate::planted::{ScheduleBug, planted_schedule};
 
-/// Sequences that a prompt counts as stalling, at most, on a node that sizes its chunks by time.
+/// Sequences that a prompt counts as stalling, at most, on a node that sizes its chunks by time. In a data-parallel group all count,
+/// because the other ranks idle meanwhile.
 const STALLED_MAX: u64 = 8;
+/// A stall of a full group counts this many times. That group limits the throughput, and prefill nodes queue only because of it.
+const FULL_GROUP_STALLS: u64 = 8;
 /// Under a TPOT SLO, a prompt stalls them for one step, which takes at most so many periods.
 const STALLED_PERIODS: f64 = 2.0;
 /// A KV transfer pauses its sequence, and a short answer may then miss the TPOT SLO. A pause that doubles the TPOT counts as this late.
 const PAUSE_US: f64 = 750_000.0;
 /// The factor on the predicted time of a fetch, which also waits for whatever else its holder sends.
 const FETCH_HEADROOM: u64 = 2;
+/// Decoding ranks count as even while their steps take at most this share of the mean.
+const EVEN_PERCENT: u32 = 105;
 /// The share of a cache above which its sessions crowd it.
 const CROWDED_PERCENT: u32 = 70;
 /// The weight of a wait for blocks. The sequences that hold them tend to have the longer answers.
@@ -154,6 +163,8 @@ pub(super) struct Context<'a> {
     per_token: f64,
     ttft_aim_us: u64,
     has_link_rate: bool,
+    prefill_ranks: RoleRanks,
+    decode_ranks: RoleRanks,
 }
 
 impl<'a> Context<'a> {
@@ -171,8 +182,18 @@ impl<'a> Context<'a> {
             steps: u64::from(ask.max_new.min(answer).saturating_sub(1)),
             per_token: goal.per_token.max(1.0 / f64::from(ask.max_new.saturating_sub(1).max(1))),
             ttft_aim_us: goal.left_us.or(ask.slo.map(|slo| slo.ttft_us)).unwrap_or(u64::MAX),
+            prefill_ranks: RoleRanks::of(query.nodes, Role::Prefill),
+            decode_ranks: RoleRanks::of(query.nodes, Role::Decode),
             has_link_rate: query.nodes.iter().any(|node| node.view.load.send_bytes_per_s > 0),
         }
+    }
+
+    /// The charge for taking a history to a rank that has only `memory_blocks` of it, from another rank of the same role. Like a fetch,
+    /// it is half the time to compute the rest. Ranks differ little, so histories would otherwise move with nearly every turn.
+    fn move_us(&self, node: &Candidate, memory_blocks: u64, speed: &Speed) -> u64 {
+        let ranks = if node.view.role == Role::Decode { &self.decode_ranks } else { &self.prefill_ranks };
+        let [own, held] = [memory_blocks, ranks.held_blocks.into()].map(|blocks| blocks * u64::from(self.ask.block_tokens));
+        if node.group.is_some() && own < held { speed.prompt_us(own, held) / 2 } else { 0 }
     }
 }
 
@@ -212,6 +233,16 @@ impl Steps {
             inbound_bytes: work.inbound_bytes,
             used_blocks: Some(work.used_blocks.into()),
         }
+    }
+
+    /// What one more sequence costs the others in each step, in sum. A group waits only for ranks that are slower than most.
+    fn delay_us(&self, node: &Candidate, context: &Context) -> u64 {
+        if node.group.is_none() || node.timed().is_none() {
+            return self.growth_us.saturating_mul(self.sequences);
+        }
+        let even_us = percent(context.decode_ranks.mean_step_us, EVEN_PERCENT);
+        let excess_us = (self.step_us - self.growth_us).saturating_sub(even_us);
+        excess_us.saturating_mul(self.sequences + node.other_ranks.sequences)
     }
 
     /// Adds the time for the blocks of this prompt that the node would stream in each step, and returns it.
@@ -280,6 +311,8 @@ pub(super) struct Terms<'a> {
     gap_us: u64,
     decode_us: u64,
     join_us: u64,
+    /// See [`Context::move_us`].
+    move_us: u64,
     missing_bytes: u64,
     /// Whether it has the blocks for the prompt, and whether it has a row and the time for the sequence.
     pub has_blocks: bool,
@@ -337,11 +370,13 @@ impl<'a> Terms<'a> {
         let is_fetched = reach.peer_blocks > 0 && candidate.timed().is_some();
         let (fetch_us, inbound_us) =
             (speed.transfer_us(u64::from(reach.peer_blocks) * ask.block_bytes), speed.transfer_us(steps.inbound_bytes));
-        let (loaded_us, fetch_us) = if is_fetched { (FETCH_HEADROOM * (load_us + inbound_us), fetch_us) } else { (load_us, 0) };
+        let (loaded_us, fetch_us) =
+            if is_fetched { (FETCH_HEADROOM * (load_us + inbound_us) - reach.shared_us, fetch_us) } else { (load_us, 0) };
         // A decode node is kept free for one sequence that is not there yet, unless it has all blocks of the prompt.
         let is_kept_free = view.role == Role::Decode && memory_blocks < (tokens / block_tokens).max(1);
         let stalled = steps.sequences + candidate.other_ranks.sequences + u64::from(is_kept_free);
-        let stalled = stalled.min(if candidate.work.is_some() { STALLED_MAX } else { u64::MAX });
+        let stalled = stalled.min(if candidate.work.is_some() && candidate.group.is_none() { STALLED_MAX } else { u64::MAX });
+        let stalled = stalled * if candidate.other_ranks.is_full { FULL_GROUP_STALLS } else { 1 };
         let compute = |blocks: u64| {
             let full_speed_us = speed.prompt_us(blocks * block_tokens, tokens).max(upload_us);
             let paced_us = term((full_speed_us as f64 / steps.share) as u64);
@@ -368,7 +403,10 @@ impl<'a> Terms<'a> {
         let added_blocks = ask.blocks(1) - cached_blocks;
         let eviction = |cache| Eviction::of(&cache, added_blocks, ask.blocks(1), goal.is_session);
         let eviction = candidate.cache.map(eviction).unwrap_or_default();
-        let recompute_us = speed.prompt_us(0, tokens) as f64;
+        // An evicted history is read again if shared storage has it.
+        let reread =
+            candidate.tiers.as_ref().and_then(|tiers| shared_read(&tiers.load, ask.blocks(1).saturating_mul(ask.block_bytes)));
+        let recompute_us = speed.prompt_us(0, tokens).min(reread.map_or(u64::MAX, |read| read.own_us)) as f64;
         Self {
             candidate,
             evict_passing_us: term((eviction.passing * recompute_us) as u64),
@@ -391,7 +429,8 @@ impl<'a> Terms<'a> {
             one_ends_us,
             gap_us,
             decode_us: percent(steps.step_us.saturating_mul(context.steps), costs.tbt_percent),
-            join_us: percent(steps.growth_us.saturating_mul(context.steps).saturating_mul(steps.sequences), costs.tbt_percent),
+            join_us: percent(steps.delay_us(candidate, context).saturating_mul(context.steps), costs.tbt_percent),
+            move_us: context.move_us(candidate, memory_blocks, &speed),
             missing_bytes: (ask.blocks(1) - memory_blocks).saturating_mul(ask.block_bytes),
             has_blocks,
             has_row_and_time: rows_lacking == 0 && is_fast,
@@ -434,7 +473,12 @@ impl<'a> Terms<'a> {
 
     /// The part of a plan's cost that is the prefill node's alone, at its least.
     pub(super) const fn as_prefill_us(&self) -> u64 {
-        self.queue_us + self.copy_us + self.evict_passing_us + self.compute_hot.prefill_us + self.compute_hot.stall_us
+        self.queue_us
+            + self.copy_us
+            + self.move_us
+            + self.evict_passing_us
+            + self.compute_hot.prefill_us
+            + self.compute_hot.stall_us
     }
 
     /// The part that is the decode node's alone, without the KV transfer.
@@ -444,7 +488,7 @@ impl<'a> Terms<'a> {
 
     /// A KV transfer to it, at its own link's rate.
     pub(super) fn receive_us(&self) -> u64 {
-        self.speed.transfer_us(self.missing_bytes)
+        self.speed.transfer_us(self.missing_bytes) + self.move_us
     }
 
     /// How long one that comes here has to wait.
@@ -487,8 +531,12 @@ pub(super) fn predict(prefill: &Terms, decode: &Terms, context: &Context, spread
     let saved_us = if side.percent == 0 { 0 } else { all_us(own).saturating_sub(all_us(&prefill.compute_hot)) };
     // The first token goes out before the KV transfer is done, and so without waiting for a row at `decode`.
     let prompt_wait_us = if is_aggregated || !prefill.has_blocks { prefill.wait_us } else { 0 };
-    let ttft_us = queue_us + own.prefill_us + prompt_wait_us;
-    let evict_us = decode.evict_staying_us + if is_aggregated { 0 } else { prefill.evict_passing_us };
+    let forwarded_us =
+        if is_aggregated { 0 } else { second_path_saves_us(prefill.candidate, decode.candidate, ask, &decode.speed) };
+    let prefill_us = own.prefill_us.saturating_sub(forwarded_us).max(own.paced_us);
+    let ttft_us = queue_us + prefill_us + prompt_wait_us;
+    let evict_us =
+        decode.evict_staying_us + if is_aggregated { 0 } else { prefill.evict_passing_us + prefill.move_us + decode.move_us };
     let is_paused = !is_aggregated && decode.candidate.timed().is_some();
     let pause_us = if is_paused { (tail_us(own) + decode.steps.step_us / 2) as f64 * context.per_token } else { 0.0 };
     let tpot_us = term(decode.steps.step_us + pause_us as u64);
@@ -496,7 +544,7 @@ pub(super) fn predict(prefill: &Terms, decode: &Terms, context: &Context, spread
     let risk_us = (PAUSE_US * pause_us / context.period_us) as u64;
     let cost = Breakdown {
         queue_us,
-        prefill_us: own.prefill_us,
+        prefill_us,
         tail_us: tail_us(own),
         wait_us: decode.wait_us.max(decode.block_wait_us()).max(prefill.block_wait_us()),
         decode_us: decode.decode_us,

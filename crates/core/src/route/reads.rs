@@ -8,8 +8,8 @@
 //! because prompts that are computed instead would queue for the engine. A holder's disk is held to the same rule as a node's own: a disk
 //! that the router avoids is not measured again, so a stricter rule would let one slow moment keep it unread.
 //!
-//! Shared storage is not in the index and is the same from every node, so it does not change a placement; [`decode_percent`]
-//! divides its reads between the two nodes (DualPath, arXiv 2602.21548, section 6).
+//! Shared storage has the same blocks for every node, but each has its own read queue. [`decode_percent`] divides a read between
+//! the two nodes of a plan, which is priced by the time that both paths take (DualPath, arXiv 2602.21548, section 6).
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -71,6 +71,8 @@ pub struct Reach {
     pub holder: Option<NodeId>,
     /// Predicted time of both.
     pub load_us: u64,
+    /// The part of that time which is for shared storage, if this node reads it alone.
+    pub(super) shared_us: u64,
     /// Predicted time to compute them instead.
     pub recompute_us: u64,
     /// Charged on top for the second copy that a fetch makes, so that a conversation stays on its node until that one is busy.
@@ -102,9 +104,10 @@ impl Reach {
     #[must_use]
     pub fn with_shared(mut self, load: &TierLoad, ask: &Ask, blocks: u32) -> Self {
         let blocks = blocks.min(ask.tokens.saturating_sub(1) / ask.block_tokens.max(1)).saturating_sub(self.blocks());
-        if let Some(shared) = load.shared.as_ref().filter(|shared| shared.up && blocks > 0) {
-            let bytes = shared.queued_read_bytes.saturating_add(u64::from(blocks).saturating_mul(ask.block_bytes));
-            (self.shared_blocks, self.load_us) = (blocks, term(self.load_us + time_us(bytes, rate(shared))));
+        if let Some(read) = shared_read(load, u64::from(blocks).saturating_mul(ask.block_bytes)).filter(|_| blocks > 0) {
+            self.shared_blocks = blocks;
+            self.shared_us = read.total_us();
+            self.load_us = term(self.load_us + self.shared_us);
         }
         self
     }
@@ -126,10 +129,10 @@ pub fn plan(nodes: &mut [Candidate], costs: &CostModel, ask: &Ask) {
     nodes.iter_mut().zip(reaches).for_each(|(node, reach)| node.reach = reach);
 }
 
-/// The time to read blocks from a disk.
+/// The time to read blocks from storage.
 #[derive(Default)]
-struct DiskRead {
-    own_us: u64,
+pub(super) struct DiskRead {
+    pub own_us: u64,
     /// The time of the reads that wait already.
     queue_us: u64,
 }
@@ -214,6 +217,61 @@ impl<'a> Store<'a> {
     }
 }
 
+/// The time for a node to read `bytes` from shared storage; `None` if it has none that is up.
+pub(super) fn shared_read(load: &TierLoad, bytes: u64) -> Option<DiskRead> {
+    let shared = load.shared.as_ref().filter(|shared| shared.up)?;
+    Some(DiskRead { own_us: time_us(bytes, rate(shared)), queue_us: time_us(shared.queued_read_bytes, rate(shared)) })
+}
+
+/// How much sooner `prefill` has its blocks from shared storage if `decode`, whose speed is `speed`, reads its share.
+pub(super) fn second_path_saves_us(prefill: &Candidate, decode: &Candidate, ask: &Ask, speed: &Speed) -> u64 {
+    let Some(reach) = prefill.reach.as_ref().filter(|reach| reach.shared_blocks > 0) else { return 0 };
+    let (Some(own), Some(other), None) = (&prefill.tiers, &decode.tiers, decode.zone.link_to(&prefill.zone)) else { return 0 };
+    let lacked_blocks = (reach.blocks() - reach.shared_blocks).saturating_sub(decode.view.prefix_blocks);
+    let bytes = [reach.shared_blocks, lacked_blocks].map(|blocks| u64::from(blocks).saturating_mul(ask.block_bytes));
+    Paths::new(&own.load, &other.load, speed.send_bytes_per_s, bytes.into()).map_or(0, |paths| paths.saved_us())
+}
+
+/// The times of one read from shared storage through either node alone.
+struct Paths {
+    prefill: DiskRead,
+    decode: DiskRead,
+}
+
+impl Paths {
+    /// `None` unless the decode node reads the same storage for others.
+    fn new(prefill: &TierLoad, decode: &TierLoad, link_bytes_per_s: u64, (bytes, lacks): (u64, u64)) -> Option<Self> {
+        let own = prefill.shared.as_ref()?;
+        let other = decode.shared.as_ref().filter(|other| decode.forwards && other.up && other.id == own.id)?;
+        // A path that has not been measured is taken to be as fast as the other, or it would never be tried.
+        let [own_rate, other_rate] =
+            [(own, other), (other, own)].map(|(a, b)| if a.read_bytes_per_s > 0 { rate(a) } else { rate(b) });
+        Some(Self {
+            prefill: DiskRead { own_us: time_us(bytes, own_rate), queue_us: time_us(own.queued_read_bytes, own_rate) },
+            decode: DiskRead {
+                own_us: time_us(bytes, other_rate) + time_us(bytes, link_bytes_per_s),
+                queue_us: time_us(other.queued_read_bytes.saturating_add(lacks), other_rate),
+            },
+        })
+    }
+
+    fn decode_percent(&self) -> u8 {
+        match self.prefill.total_us().saturating_sub(self.decode.queue_us) * 100 / (self.prefill.own_us + self.decode.own_us).max(1)
+        {
+            ..SHARE_MIN => 0,
+            percent if percent > 100 - SHARE_MIN => 100,
+            percent => percent as u8,
+        }
+    }
+
+    fn saved_us(&self) -> u64 {
+        match self.decode_percent() {
+            100 => self.prefill.total_us().saturating_sub(self.decode.total_us()),
+            percent => self.prefill.own_us * u64::from(percent) / 100,
+        }
+    }
+}
+
 /// The decode node's share of reading `bytes` from shared storage, such that both paths end together. Its path also includes the link
 /// to the prefill node, and `lacks` bytes that come before the shared part. `None` unless the prefill node has shared storage.
 #[must_use]
@@ -223,20 +281,9 @@ pub fn decode_percent(
     link_bytes_per_s: u64,
     (bytes, lacks): (u64, u64),
 ) -> Option<u8> {
-    let own = prefill.shared.as_ref().filter(|own| own.up)?;
-    let other = decode.filter(|decode| decode.forwards).and_then(|decode| decode.shared.as_ref());
-    let Some(other) = other.filter(|other| other.up && other.id == own.id) else { return Some(0) };
-    // A path that has not been measured is taken to be as fast as the other, or it would never be tried.
-    let [own_rate, other_rate] = [(own, other), (other, own)].map(|(a, b)| if a.read_bytes_per_s > 0 { rate(a) } else { rate(b) });
-    let own_us = time_us(bytes, own_rate);
-    let other_us = time_us(bytes, other_rate) + time_us(bytes, link_bytes_per_s);
-    let wait_us = time_us(other.queued_read_bytes.saturating_add(lacks), other_rate);
-    let alone_us = time_us(own.queued_read_bytes, own_rate) + own_us;
-    Some(match alone_us.saturating_sub(wait_us) * 100 / (own_us + other_us).max(1) {
-        ..SHARE_MIN => 0,
-        percent if percent > 100 - SHARE_MIN => 100,
-        percent => percent as u8,
-    })
+    prefill.shared.as_ref().filter(|own| own.up)?;
+    let paths = decode.and_then(|decode| Paths::new(prefill, decode, link_bytes_per_s, (bytes, lacks)));
+    Some(paths.map_or(0, |paths| paths.decode_percent()))
 }
 
 /// Whether storage is read, for the router and for nodes.

@@ -11,11 +11,18 @@
 //!
 //! [`Splitter`] follows a moving mean of that count. Without a TPOT SLO all nodes decode, unless the load is light: the
 //! certificates then hold, and steps aim at the shortest time that leaves prompts enough speed.
+//!
+//! A data-parallel group takes its role as a whole, and a prompt between its steps idles the other ranks. So a cluster with groups takes
+//! the `k` with the highest `throughput`, with or without an SLO.
+
+mod throughput;
 
 use alloc::vec::Vec;
+use core::ops::Range;
 
+use self::throughput::{Forecast, Traffic};
 use super::order::Servers;
-use super::{Candidate, HOLD_US, LINK_HEADROOM, TPOT_AIM};
+use super::{Candidate, HOLD_US, LINK_HEADROOM, TPOT_AIM, groups};
 use crate::ids::Time;
 use crate::internal::{StepCurve, StepShape};
 use crate::message::{Role, StepTimes, Work};
@@ -48,6 +55,10 @@ const TARGET_GROWTH: f64 = 1.15;
 const TARGETS: usize = 16;
 /// Differences between step times below this factor are noise.
 const SLOWER_MAX: f64 = 1.03;
+/// A group that changes its role moves all its histories. So the throughput of the count in use is taken times this, and likewise
+/// that of the certificates' count.
+const IN_USE_FAVOUR: f64 = 1.05;
+const CERTIFIED_FAVOUR: f64 = 1.05;
 
 /// The outcome for one model's nodes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -70,7 +81,11 @@ pub struct Splitter {
     /// Requests and prompt tokens that have arrived lately, and those that were placed.
     offered: [f64; 2],
     placed: [f64; 2],
+    traffic: Traffic,
 }
+
+/// The nodes that take a role together: the ranks of a data-parallel group, or any other node by itself.
+type Unit<'a> = &'a [&'a Candidate];
 
 /// The sums over some nodes.
 #[derive(Clone, Copy, Default)]
@@ -80,6 +95,9 @@ struct Group {
     tokens_per_step: f64,
     rows: f64,
     blocks: f64,
+    /// The blocks that their caches hold, and those of their sessions that shared storage does not keep.
+    cache_blocks: f64,
+    session_blocks: f64,
     /// Prompt tokens a microsecond.
     rate: f64,
 }
@@ -99,6 +117,11 @@ struct Pool {
     offered: [f64; 2],
     /// The link time of one token's KV; 0 until a link is measured.
     send_us: f64,
+    /// The mean number of other ranks that a node steps with.
+    other_ranks: f64,
+    /// The mean step times of the nodes that do each phase now.
+    decode_curve: StepCurve,
+    prefill_curve: StepCurve,
 }
 
 impl Split {
@@ -121,11 +144,26 @@ impl Splitter {
         self.placed = [self.placed[0] + 1.0, self.placed[1] + f64::from(tokens)];
     }
 
+    /// Counts a placed prompt, of which the positions `computed` are not cached.
+    pub fn note_prompt(&mut self, computed: Range<u32>) {
+        self.traffic.add_prompt(computed);
+    }
+
+    /// Counts an answer that has ended.
+    pub fn note_answer(&mut self, tokens: u32) {
+        self.traffic.add_answer(tokens);
+    }
+
     /// [`Split::assign`], by the offered load and with a steady count. `block` has the tokens and the bytes of a KV block.
     pub fn assign(&mut self, now: Time, nodes: &mut [Candidate], tpot_slo_us: Option<u64>, block: [u64; 2]) -> Option<Split> {
         let (passed_us, [block_tokens, block_bytes]) = (now.since(self.at) as f64, block.map(|size| size.max(1) as f64));
         self.at = self.at.max(now);
         self.offered.iter_mut().chain(&mut self.placed).for_each(|sum| *sum *= OFFERED_US / (OFFERED_US + passed_us));
+        self.traffic.fade(passed_us);
+        let groups = groups::ranks(nodes);
+        for ranks in groups.values() {
+            groups::pool_times(nodes, ranks);
+        }
         share_times(nodes)?;
         let may_decode = |node: &Candidate| !is_pinned(node) || planted_role(RoleBug::PinIgnored);
         let place = |node: &Candidate| match node.view.role {
@@ -134,22 +172,39 @@ impl Splitter {
         };
         let mut order: Vec<_> =
             (0..nodes.len()).filter(|at| nodes[*at].view.usable).filter_map(|at| Some((place(&nodes[at])?, at))).collect();
-        order.sort_by_key(|(place, _)| *place);
+        let first_rank = |at: usize| nodes[at].group.map_or(at, |group| groups[&group][0]);
+        order.sort_by_key(|(place, at)| (*place, first_rank(*at)));
         let [pinned, certified] = [1, 2].map(|end| order.partition_point(|(place, _)| *place < end));
-        let decoders = order.iter().map(|(_, at)| &nodes[*at]);
-        let pool = Pool::new(nodes, decoders, [pinned, certified], block_bytes / block_tokens);
+        let decoders: Vec<_> = order.iter().map(|(_, at)| &nodes[*at]).collect();
+        let units: Vec<Unit> = decoders.chunk_by(|a, b| a.group.is_some() && a.group == b.group).collect();
+        let pool = Pool::new(nodes, &units, [pinned, certified], block_bytes / block_tokens);
         let offered = [0, 1].map(|at| (self.offered[at] / self.placed[at].max(1.0)).clamp(1.0, OFFERED_MAX));
         let pool = Pool { used_blocks: pool.used_blocks.min(pool.load.context / block_tokens), offered, ..pool };
-        let (count, period_us) = match tpot_slo_us.map(|slo_us| TPOT_AIM * slo_us as f64) {
-            Some(period_us) => (pool.balanced(period_us), Some(period_us)),
+        let slo_period_us = tpot_slo_us.map(|slo_us| TPOT_AIM * slo_us as f64);
+        let period_us = slo_period_us.or_else(|| pool.light_period_us(certified));
+        let ends: Vec<usize> = units
+            .iter()
+            .scan(0, |end, unit| {
+                *end += unit.len();
+                Some(*end)
+            })
+            .collect();
+        // A unit is in use if it has its share of the sequences. All gateways see that alike.
+        let is_in_use =
+            |at: usize| units.get(at).is_some_and(|unit| 2.0 * mean_sequences(unit) * ends[at] as f64 > pool.load.sequences);
+        let count = match slo_period_us {
+            _ if pool.other_ranks > 0.0 => {
+                let in_use = (0..units.len()).rfind(|at| is_in_use(*at)).map_or(0, |at| ends[at]);
+                self.fastest(&pool, slo_period_us, [certified, in_use])
+            }
+            Some(period_us) => pool.balanced(period_us),
             // Requests that come one at a time run as the operator laid the cluster out.
-            None if pool.load.sequences <= 1.0 && certified > 0 => (Some(certified), pool.light_period_us(certified)),
-            None => pool.light_period_us(certified).map(|period_us| (certified, period_us)).unzip(),
+            None if pool.load.sequences <= 1.0 && certified > 0 => Some(certified),
+            None => period_us.map(|_| certified),
         };
-        let sequences = |position: usize| order.get(position).and_then(|(_, at)| nodes[*at].work).map_or(0, |work| work.sequences);
-        // The node in doubt keeps decoding if it has its share of the sequences. All gateways see that alike.
-        let is_in_use = |position: usize| 2.0 * f64::from(sequences(position)) * (position + 1) as f64 > pool.load.sequences;
-        let count = self.steady(passed_us, count.unwrap_or(order.len()), is_in_use).max(pinned);
+        let wanted_units = ends.partition_point(|end| *end <= count.unwrap_or(usize::MAX));
+        let steady_units = self.steady(passed_us, wanted_units, is_in_use);
+        let count = units.iter().take(steady_units).map(|unit| unit.len()).sum::<usize>().max(pinned);
         for (position, (_, at)) in order.iter().enumerate() {
             let decodes = position < count;
             (nodes[*at].view.role, nodes[*at].lends) = (if decodes { Role::Decode } else { Role::Prefill }, !decodes);
@@ -159,12 +214,46 @@ impl Splitter {
         Some(Split { period_us: period_us.map(|us| us as u64), servers: servers(usable(), times, period_us), times: *times })
     }
 
+    /// The count with the highest throughput. Until the traffic is known, and for one request at a time, the certificates hold.
+    fn fastest(&self, pool: &Pool, period_us: Option<f64>, [certified, in_use]: [usize; 2]) -> Option<usize> {
+        if pool.load.sequences <= 1.0 || !self.traffic.is_known() {
+            return (certified > 0).then_some(certified);
+        }
+        let forecast = Forecast { pool, traffic: self.traffic, period_us };
+        let favoured = |first: &Group| {
+            let count = first.nodes as usize;
+            let favour = |own: usize, factor: f64| if count == own { factor } else { 1.0 };
+            (count, forecast.throughput(first) * favour(in_use, IN_USE_FAVOUR) * favour(certified, CERTIFIED_FAVOUR))
+        };
+        pool.firsts.iter().map(favoured).max_by(|a, b| a.1.total_cmp(&b.1)).map(|(count, _)| count)
+    }
+
+    /// The moving mean of `count`. The unit in doubt keeps decoding if it is in use.
     fn steady(&mut self, passed_us: f64, count: usize, is_in_use: impl Fn(usize) -> bool) -> usize {
         let (count, before) = (count as f64, self.mean.unwrap_or(count as f64));
         let time_us = if count > before { UP_US } else { DOWN_US };
         let mean = *self.mean.insert(before + (count - before) * (passed_us / time_us).min(1.0));
         (mean + 0.5 + if is_in_use(mean as usize) { HYSTERESIS } else { -HYSTERESIS }) as usize
     }
+}
+
+fn mean_sequences(unit: Unit) -> f64 {
+    unit.iter().filter_map(|node| node.work.as_ref()).map(|work| f64::from(work.sequences)).sum::<f64>() / unit.len() as f64
+}
+
+/// The mean step times of the usable nodes. One without any `weight` counts only a little, since its times may be old or borrowed.
+fn weighted_curve(nodes: &[Candidate], weight: impl Fn(&Candidate) -> Option<u32>) -> StepCurve {
+    let mut sums = [0.0; StepTimes::TERMS];
+    let mut total = 0.0;
+    for node in nodes.iter().filter(|node| node.view.usable) {
+        let Some(work) = &node.work else { continue };
+        let weight = f64::from(weight(node).unwrap_or(0)) + 1e-3;
+        total += weight;
+        for (sum, term) in sums.iter_mut().zip(StepCurve::from(&work.times).0) {
+            *sum += weight * term;
+        }
+    }
+    StepCurve(sums.map(|sum| sum / total))
 }
 
 fn is_pinned(node: &Candidate) -> bool {
@@ -193,8 +282,7 @@ fn share_times(nodes: &mut [Candidate]) -> Option<()> {
             times.terms_ps[StepTimes::PROMPT] = times.terms_ps[StepTimes::PROMPT].saturating_sub(times.terms_ps[StepTimes::FLOOR]);
         }
         if !times.knows_prefill {
-            let (tokens, pairs) = view.queued();
-            *backlog_us = StepCurve::from(&*times).prompt_us(tokens as f64, pairs as f64) as u64;
+            *backlog_us = view.queued_us(times);
         }
         (times.knows_decode, times.knows_prefill) = (true, true);
     }
@@ -222,6 +310,11 @@ impl Group {
         self.tokens_per_step += work.tokens_per_step();
         self.rows += f64::from(node.report.map_or(u32::MAX, |report| report.sequences_max));
         self.blocks += f64::from(node.view.load.total_blocks);
+        let cache = node.cache.unwrap_or_default();
+        self.cache_blocks += cache.capacity_blocks as f64;
+        if node.tiers.as_ref().is_none_or(|tiers| tiers.load.shared.is_none()) {
+            self.session_blocks += cache.working_set_blocks as f64;
+        }
     }
 
     fn mean_curve(&self) -> StepCurve {
@@ -231,20 +324,24 @@ impl Group {
 
 impl Pool {
     /// The counts from `pinned` on are compared, and `certified` is among them.
-    fn new<'a>(
-        nodes: &[Candidate],
-        decoders: impl ExactSizeIterator<Item = &'a Candidate>,
-        [pinned, certified]: [usize; 2],
-        token_bytes: f64,
-    ) -> Self {
-        let (last, mut first, mut firsts) = (decoders.len(), Group::default(), Vec::new());
-        for (count, node) in (1..).zip(decoders) {
-            first.add(node);
-            if count >= pinned && ((last - count).is_multiple_of(last.div_ceil(COUNTS_MAX)) || count == certified) {
-                firsts.push(first);
+    fn new(nodes: &[Candidate], units: &[Unit], [pinned, certified]: [usize; 2], token_bytes: f64) -> Self {
+        let mut pool = Self::default();
+        let mut first = Group::default();
+        for (later_units, unit) in (0..units.len()).rev().zip(units) {
+            for node in *unit {
+                first.add(node);
+                pool.other_ranks += (unit.len() - 1) as f64;
+            }
+            let count = first.nodes as usize;
+            if count >= pinned && (later_units.is_multiple_of(units.len().div_ceil(COUNTS_MAX)) || count == certified) {
+                pool.firsts.push(first);
             }
         }
-        let mut pool = Self { firsts, ..Self::default() };
+        if pool.other_ranks > 0.0 {
+            pool.other_ranks /= first.nodes;
+            pool.decode_curve = weighted_curve(nodes, |node| Some(node.work?.sequences));
+            pool.prefill_curve = weighted_curve(nodes, |node| Some(node.report?.prefill_permille));
+        }
         let (mut links, mut bytes_per_s) = (0.0, 0.0);
         for (node, work) in nodes.iter().filter(|node| node.view.usable).filter_map(|node| Some((node, node.work.as_ref()?))) {
             let rate_before = pool.all.rate;

@@ -33,6 +33,7 @@ mod node_pair;
 mod pool_model;
 mod route_correct;
 mod route_deadline;
+mod route_groups;
 mod route_place;
 mod route_policy;
 mod route_spread;

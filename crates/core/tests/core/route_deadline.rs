@@ -7,10 +7,10 @@ use millrace_core::route::deadline::{Goal, Outlook};
 use millrace_core::route::split::{Split, Splitter};
 use millrace_core::route::{Ask, Candidate, CostModel, NodeView, Query};
 
-const BLOCK_BYTES: u64 = 1 << 20;
+pub const BLOCK_BYTES: u64 = 1 << 20;
 
 /// `p` and `d` are prefill and decode nodes, and capitals are pinned. The last has all the sequences.
-fn nodes(roles: &str, sequences: u32, link_bytes_per_s: u64) -> Vec<Candidate> {
+pub fn nodes(roles: &str, sequences: u32, link_bytes_per_s: u64) -> Vec<Candidate> {
     let node = |(at, letter): (u32, char)| {
         let role = if letter.eq_ignore_ascii_case(&'p') { Role::Prefill } else { Role::Decode };
         let load = Load { total_blocks: 10_000, free_blocks: 10_000, send_bytes_per_s: link_bytes_per_s, ..Load::default() };
@@ -48,7 +48,7 @@ fn outlook(mut nodes: Vec<Candidate>, tpot_ms: u64, (tokens, max_new): (u32, u32
     Query::new(&nodes, CostModel::default(), ask(tokens, max_new)).outlook(&goal).unwrap()
 }
 
-fn ask(tokens: u32, max_new: u32) -> Ask<'static> {
+pub fn ask(tokens: u32, max_new: u32) -> Ask<'static> {
     let (block_tokens, block_bytes, layers) = (16, BLOCK_BYTES, 32);
     Ask { tokens, max_new, block_tokens, block_bytes, layers, seed: 1, exclude: &[], slo: None, hot: None, copying: &[] }
 }

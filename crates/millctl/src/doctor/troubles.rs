@@ -1,4 +1,4 @@
-//! What the gateways have noticed of engines, KV transfers, SLOs and the response store.
+//! What the gateways have noticed of engines, KV transfers, storage, SLOs and the response store.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,10 @@ use serde_json::Value;
 
 use super::checks::{Check, Verdict};
 use crate::table::{list, text};
+
+const LINK_CURE: &str =
+    "raise --data-connections or use faster links; with more --kv-host-size, prefill nodes keep their histories and less KV moves";
+const STORAGE_CURE: &str = "add host memory (--kv-host-size) or faster storage, and remove any --kv-read-rate or --no-dual-path";
 
 /// One finding for each trouble that any of the coordinators in `members` reports.
 pub(super) fn checks(members: &[Value]) -> Vec<Check> {
@@ -53,8 +57,20 @@ fn of_trouble(trouble: &Value) -> Option<Check> {
                 format!("`millctl config set {setting}={:.0}` or more, or use faster nodes", (2.0 * least_ms).ceil()),
             )
         }
+        "link_bound" => io_limit("transfers", "the links between nodes are", trouble, LINK_CURE),
+        "storage_bound" => io_limit("storage", "storage is", trouble, STORAGE_CURE),
         _ => return None,
     })
+}
+
+fn io_limit(name: &str, subject: &str, trouble: &Value, cure: &str) -> Check {
+    let wait_s = trouble["wait_us"].as_u64().unwrap_or(0) as f64 / 1e6;
+    let detail = format!(
+        "{subject} the limit of {}: requests wait {wait_s:.1} s for KV, {} % of their time on the nodes",
+        text(&trouble["model"]),
+        text(&trouble["percent"])
+    );
+    Check { verdict: Verdict::Warn, ..bad(name, detail, cure.into()) }
 }
 
 fn store_fault(member: &Value) -> Option<Check> {

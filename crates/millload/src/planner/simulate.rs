@@ -64,6 +64,9 @@ pub struct SimulateArgs {
     /// Keep every node in its role
     #[arg(long, help_heading = "Layout")]
     pin_roles: bool,
+    /// Decode nodes do not read shared storage on behalf of prefill nodes
+    #[arg(long, requires = "kv_shared_size", help_heading = "Layout")]
+    no_dual_path: bool,
     /// Put nodes at another site than the coordinators, such as east=prefill or east=prefill-1,decode-2; may be repeated
     #[arg(long, value_name = "NAME=NODES", value_parser = zone, help_heading = "Zones")]
     zone: Vec<(String, Vec<String>)>,
@@ -130,6 +133,7 @@ impl SimulateArgs {
         setup.prefill = pool(self.prefill, self.prefill_tensor_parallel_size, self.prefill_data_parallel_size);
         setup.decode = pool(self.decode, None, None);
         (setup.policy, setup.pins_roles) = (self.route, self.pin_roles);
+        setup.has_dual_path = !self.no_dual_path;
         let zones = &mut setup.zones;
         (zones.members, zones.bytes_per_s, zones.rtt_us) = (self.zone.clone(), self.zone_gbps * 1e9 / 8.0, self.zone_rtt_ms * 1000);
         zones.cap_bytes_per_s = self.max_cross_zone_gbps.map(|gbps| gbps * 1e9 / 8.0);

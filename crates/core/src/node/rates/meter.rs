@@ -13,6 +13,8 @@ const SHARE_US: f64 = 4e6;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Shape {
     pub(super) step: StepShape,
+    /// The largest batch that another data-parallel rank decodes in the same round. The step waits for it.
+    pub(super) others: StepShape,
     /// Those of its decoding rows that verify a draft token.
     pub(super) draft_rows: usize,
     /// Its prompt is background work, which is no load.
@@ -33,9 +35,12 @@ pub(in crate::node) struct Meter {
 
 impl Meter {
     /// `accepted` counts the step's draft tokens that were confirmed.
-    pub(super) fn stepped(&mut self, now: Time, Shape { step, draft_rows, is_background }: Shape, accepted: u64, elapsed_us: u64) {
+    pub(super) fn stepped(&mut self, now: Time, shape: Shape, accepted: u64, elapsed_us: u64) {
+        let Shape { step, others, draft_rows, is_background } = shape;
         let (elapsed, sequences) = (elapsed_us.max(1) as f64, step.sequences - draft_rows as f64);
-        self.fit.add(step, elapsed);
+        let round =
+            StepShape { sequences: step.sequences.max(others.sequences), context: step.context.max(others.context), ..step };
+        self.fit.add(round, elapsed);
         if sequences > 0.0 {
             self.sequence_context.add(step.context / step.sequences);
             self.draft_rows.add(draft_rows as f64 / sequences);
@@ -138,7 +143,7 @@ mod tests {
         let mut meter = Meter::default();
         for (step, sequences) in (0..200).zip([2.0, 10.0].into_iter().cycle()) {
             let shape =
-                Shape { step: StepShape::decoding(3.0 * sequences, 0.0), draft_rows: 2 * sequences as usize, is_background: false };
+                Shape { step: StepShape::decoding(3.0 * sequences, 0.0), draft_rows: 2 * sequences as usize, ..Shape::default() };
             meter.stepped(Time(step), shape, sequences as u64, 7_000 + 300 * sequences as u64);
         }
         let step_us = StepCurve::from(&meter.times(1)).decode_us(10.0, 0.0);
