@@ -92,3 +92,24 @@ fn a_trial_that_can_convict_runs_on_a_groups_first_rank() {
     assert!(finish(&mut simulator, 2).iter().all(|answer| answer.tokens.len() == 3));
     assert_eq!(prefilled(&simulator)[4..], [40_000, 0]);
 }
+
+#[test]
+fn a_long_prompt_takes_shorter_steps_while_another_rank_computes_short_ones() {
+    let mut setup = groups(1);
+    setup.decode.step_tokens = 8192;
+    let mut simulator = Simulator::new(setup).unwrap();
+    let steps = |simulator: &Simulator| Vec::from_iter(simulator.node_stats().iter().map(|rank| rank.steps));
+    let mut long_steps = |topic: u32, short_prompts: u32| {
+        let (steps_before, tokens_before) = (steps(&simulator), prefilled(&simulator));
+        for number in topic..=topic + short_prompts {
+            simulator.submit(number.into(), request(number, if number == topic { 30_000 } else { 100 }, 1)).unwrap();
+            run_for(&mut simulator, 30_000);
+        }
+        run_for(&mut simulator, 3_000_000);
+        let rank = usize::from(prefilled(&simulator)[0] - tokens_before[0] < 30_000);
+        steps(&simulator)[rank] - steps_before[rank]
+    };
+    assert_eq!(long_steps(1, 0), 4);
+    let beside = long_steps(100, 15);
+    assert!(beside >= 6, "{beside}");
+}
