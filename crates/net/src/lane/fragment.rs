@@ -179,6 +179,33 @@ impl<'a> Run<'a> {
     }
 }
 
+/// Packets of one size at the start of a buffer.
+pub(super) struct Joined {
+    pub(super) bytes: usize,
+    pub(super) packet_bytes: usize,
+}
+
+/// Removes the headers from a GRO batch that has only [`Run`]s of one size. That touches no memory beyond what the kernel
+/// has just written. Any other batch stays as it is.
+pub(super) fn join_in_place(from: SocketAddr, batch: &mut [u8], datagram_bytes: usize) -> Option<Joined> {
+    let (first, mut rest) = Run::split(from, batch, datagram_bytes)?;
+    let Key { packet_bytes, stride, .. } = first.key;
+    while !rest.is_empty() {
+        let (run, after) = Run::split(from, rest, datagram_bytes)?;
+        if run.key.packet_bytes != packet_bytes || run.key.stride != stride {
+            return None;
+        }
+        rest = after;
+    }
+    let mut bytes = 0;
+    for start in (HEADER_BYTES..batch.len()).step_by(datagram_bytes) {
+        let payload_bytes = stride.min(packet_bytes - bytes % packet_bytes);
+        batch.copy_within(start..start + payload_bytes, bytes);
+        bytes += payload_bytes;
+    }
+    Some(Joined { bytes, packet_bytes })
+}
+
 /// A reassembled packet, or one in the making.
 #[derive(Debug, Default)]
 pub(super) struct Packet {
@@ -336,6 +363,29 @@ pub(super) mod tests {
             let mut changed = ours.clone();
             changed[at].clone_from(other);
             assert!(!is_run(&changed));
+        }
+    }
+
+    #[test]
+    fn only_whole_runs_of_one_size_are_joined_in_place() {
+        let size = ETHERNET_DATAGRAM_BYTES;
+        let batch_of = |packets: &[Vec<u8>]| {
+            let mut batch = Vec::new();
+            for packet in packets {
+                split(packet, size, &mut batch);
+            }
+            batch
+        };
+        for bytes in [40, ETHERNET_STRIDE, ETHERNET_STRIDE + 1, 31_980, 31_988] {
+            let packets = [packet(1, bytes), packet(2, bytes)];
+            let mut batch = batch_of(&packets);
+            let uneven = batch_of(&[packet(1, bytes), packet(2, bytes - 1)]);
+            for other in [&uneven[..], &batch[..batch.len() - 1]] {
+                let mut kept = other.to_vec();
+                assert!(join_in_place(sender(1), &mut kept, size).is_none() && kept == other);
+            }
+            let joined = join_in_place(sender(1), &mut batch, size).unwrap();
+            assert!(joined.packet_bytes == bytes && batch[..joined.bytes] == packets.concat());
         }
     }
 

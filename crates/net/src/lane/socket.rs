@@ -139,7 +139,15 @@ impl AsyncUdpSocket for FragmentSocket {
         }
         // Unfragmented packets are copied too, to keep the order: QUIC takes reordering for loss.
         let (mut reassembler, mut out) = (self.reassembler.lock(), Batches { bufs, meta, count: 0 });
-        for (buf, about) in received.iter().zip(about) {
+        for (buf, about) in received.iter_mut().zip(about) {
+            // quinn reads the copies last, so no batch after a copied one may stay in place.
+            if out.count == 0
+                && let Some(joined) = fragment::join_in_place(about.addr, &mut buf[..about.len], about.stride.max(1))
+            {
+                about.len = joined.bytes;
+                about.stride = joined.packet_bytes;
+                continue;
+            }
             out.take(&buf[..about.len], about, &mut reassembler);
             about.len = 0;
         }
