@@ -23,6 +23,7 @@ fn main() -> ExitCode {
 
 fn run(config: ReplicaConfig) -> anyhow::Result<()> {
     millrace_memory::fit_allocator_to_limits();
+    millrace_memory::keep_request_buffers();
     telemetry::init(config.flags.log)?;
     otlp::start("millrace-coordinator", &config.flags.name);
     millrace_api::seeds::start(config.flags.api.defaults.seed, config.flags.id);

@@ -211,7 +211,7 @@ impl Pause {
         let context = gateway.context(&client, &served);
         let has_reasoning = answer.has_reasoning();
         let answered = Answered { prompt: &prompt, images: &prompt_images, answer: &tokens, has_reasoning, is_marked, timings };
-        let asked = Asked { api, context: &context, keeps_states: rules.keeps_states(&served) };
+        let asked = Asked { api, context: &context, prompt: &prompt, keeps_states: rules.keeps_states(&served) };
         let is_rewritten = |next: &[TokenId]| answered.is_rewritten(next, context.block_tokens as usize);
         let Some(history) = pause::history(asked, read_body, &answer, is_rewritten) else {
             return rules.routing.pauses.count(outcome);

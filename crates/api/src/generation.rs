@@ -28,6 +28,7 @@ use crate::request::Rules;
 use crate::transcript::Finish;
 
 pub use grammar::GrammarCheck;
+pub(crate) use rendered::common_length;
 
 /// Choices of one request: prompts times `n`.
 pub const CHOICES_MAX: usize = 128;

@@ -3,6 +3,8 @@
 //! The request's body gets the answer and a probe question, as a client would add them, and goes through its adapter again. Two
 //! different probes have the history in common. So every field and template counts as it will for the real question.
 
+mod excerpt;
+
 use millrace_core::ids::TokenId;
 use millrace_core::message::{Breakpoint, PromptImages};
 use serde_json::{Value, json};
@@ -39,6 +41,8 @@ pub struct History {
 pub struct Asked<'a> {
     pub api: Api,
     pub context: &'a Context<'a>,
+    /// The tokens that the request had.
+    pub prompt: &'a [TokenId],
     /// Whether the model needs breakpoints.
     pub keeps_states: bool,
 }
@@ -80,14 +84,18 @@ pub fn may_be_continued(api: Api, body: &Object, generation: &Generation) -> boo
 }
 
 /// The history after a request has got `answer`. `None` if the next request would be refused, or unless `is_wanted` holds for a prompt
-/// that begins with the history. Reads and renders the body once, and again if the history is wanted.
+/// that begins with the history. Renders the body once unless an excerpt of it decides, and again if the history is wanted.
 pub fn history(
     asked: Asked,
     mut read_body: impl FnMut() -> Option<Object>,
     answer: &Answer,
-    is_wanted: impl FnOnce(&[TokenId]) -> bool,
+    is_wanted: impl Fn(&[TokenId]) -> bool,
 ) -> Option<History> {
-    let mut first = with_question(asked, read_body()?, answer, PROBES[0])?;
+    let mut body = read_body()?;
+    if excerpt::grown_prompt(asked, &mut body, answer).is_some_and(|next| !is_wanted(&next)) {
+        return None;
+    }
+    let mut first = with_question(asked, body, answer, PROBES[0])?;
     let mut tokens = first.prompts.pop().filter(|tokens| is_wanted(tokens))?;
     let second = with_question(asked, read_body()?, answer, PROBES[1])?;
     tokens.truncate(tokens.iter().zip(&second.prompts[0]).take_while(|(own, other)| own == other).count());

@@ -10,7 +10,7 @@ mod fair_cache;
 mod limit;
 
 #[doc(hidden)]
-pub use allocator::fit_allocator_to_limits;
+pub use allocator::{fit_allocator_to_limits, keep_request_buffers};
 pub use budget::{Budget, Hold, Reservation};
 #[doc(hidden)]
 pub use fair_cache::FairCache;

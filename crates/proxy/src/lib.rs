@@ -191,6 +191,7 @@ struct Unanswered {
 
 impl Front {
     fn new(gateways: watch::Receiver<Vec<Gateway>>) -> Self {
+        millrace_memory::keep_request_buffers();
         let client = http_client();
         let health = Health::watch(client.clone(), gateways.clone());
         Self(Arc::new(Inner {

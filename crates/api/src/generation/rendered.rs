@@ -106,7 +106,8 @@ pub(super) fn shared_bytes(first: &str, second: &str) -> usize {
     first.floor_char_boundary(common_length(first.as_bytes(), second.as_bytes()))
 }
 
-fn common_length<T: PartialEq>(first: &[T], second: &[T]) -> usize {
+/// Items that two slices begin with.
+pub(crate) fn common_length<T: PartialEq>(first: &[T], second: &[T]) -> usize {
     // Slices are compared much faster than their items.
     const CHUNK: usize = 256;
     let equal_chunks = first.chunks_exact(CHUNK).zip(second.chunks_exact(CHUNK)).take_while(|(a, b)| a == b).count();

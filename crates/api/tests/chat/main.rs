@@ -13,6 +13,7 @@ mod fitting;
 mod limits;
 mod meant;
 mod openai_fields;
+mod pause;
 mod prefixes;
 mod prompts;
 mod scores;
