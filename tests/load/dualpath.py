@@ -13,6 +13,7 @@ experts are a quarter of that, or an eighth for `paths`. Histories, KV pools and
 from __future__ import annotations
 
 import argparse
+import csv
 import json
 import sys
 from dataclasses import dataclass
@@ -33,9 +34,8 @@ SLO = "--slo=ttft=4s,tpot=50ms"
 LINK_GBPS = 400
 STORAGE_GBPS = 50
 NO_IO_COST = "--link-gbps=100000 --storage-gbps=100000"
-# A GPU's KV pool of 14 GB. The host has a copy of it, and the paper's 10 GB.
+# A GPU's KV pool of 14 GB. Host memory includes a copy of it.
 POOL_BLOCKS = 1280
-HOST_MB = 24_000
 # As in the paper, the roles are fixed and all agents run at once.
 PAPER = "--route=split --no-sessions"
 
@@ -65,9 +65,17 @@ class Experiment:
         model.write_text(json.dumps(config))
         context, system, task = (tokens // self.shorter for tokens in (64_000, 2048, 3200))
         plan = self.plan(agents, f"--context={context} --system={system} --task=~{task}:0.4")
-        pools = f"--kv-blocks={POOL_BLOCKS // self.shorter} --kv-host-size={HOST_MB // self.shorter}MB"
+        pools = f"--kv-blocks={POOL_BLOCKS // self.shorter} --kv-host-size={self.args.host_mb // self.shorter}MB"
         words = f"{NODES} {pools} --kv-shared-size=100TB {flags}".split()
         return self.result("simulate", plan, "--model", model, *words)
+
+    def steady_rate(self) -> float:
+        """Turns a second between 20 % and 70 % of the last run's. Its end waits for the longest rollout."""
+        with (self.args.out / "last/requests.csv").open() as file:
+            served = [turn for turn in csv.DictReader(file) if turn["outcome"] == "ok"]
+        ends = sorted(float(turn["due_s"]) + float(turn["e2e_ms"]) / 1e3 for turn in served)
+        first, last = len(ends) * 2 // 10, len(ends) * 7 // 10
+        return (last - first) / (ends[last] - ends[first])
 
     def groups(self, count: int = 1) -> str:
         sizes = f"--prefill-data-parallel-size={16 // self.narrower} --data-parallel-size={32 // self.narrower}"
@@ -118,11 +126,12 @@ class Experiment:
             row(name, f"{plain['requests_per_s']:.1f}", f"{plain['times']['tpot']['mean']:.0f}", f"{goodput:.1f}")
 
     def scale(self) -> None:
-        head("Groups", "Agents", "Turns/s", "Ratio")
+        head("Groups", "Agents", "Steady turns/s", "Ratio")
         rates = []
         for count in (1, 4):
             agents = count * self.args.layout_agents // self.narrower
-            rates.append(self.simulate(agents, f"{self.groups(count)} {self.bandwidths()}")["requests_per_s"])
+            self.simulate(agents, f"{self.groups(count)} {self.bandwidths()}")
+            rates.append(self.steady_rate())
             row(f"{count} + {count}", agents, f"{rates[-1]:.1f}", f"{rates[-1] / rates[0]:.2f}")
 
     def mock(self) -> None:
@@ -134,14 +143,14 @@ class Experiment:
 
     def mock_run(self, name: str, flags: str) -> float:
         """One prefill and two decode nodes, each of whose pools holds four of the 16 histories."""
-        lengths = "--context=2800 --system=16 --task=2000 --prompt=64 --output=4 --vocabulary=3..300"
+        lengths = "--context=2600 --system=16 --task=1800 --prompt=32 --output=4 --vocabulary=3..300"
         plan = self.plan(16, lengths)
         with Cluster(self.args.bin) as cluster:
             model = cluster.folder / "model"
             mock_cluster.write_model(model, 4096)
             common = f"--model={model} --dtype=bf16 --block-size=64"
             cluster.start_coordinators(3, f"{common} --route=split")
-            storage = f"--kv-blocks=160 --kv-shared={cluster.folder / 'shared'} --kv-read-rate=400KB {flags}"
+            storage = f"--kv-blocks=160 --kv-shared={cluster.folder / 'shared'} --kv-read-rate=250KB {flags}"
             environment = {"MILLRACE_CHECKSUM_TIMING": "llama-70b,device=h100,tp=2"}
             for node in ("prefill-1", "decode-1", "decode-2"):
                 cluster.start_node(node, f"{common} {mock_cluster.MOCK_ENGINE} --threads=1 {storage}", environment)
@@ -167,9 +176,10 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True, help="folder for dualpath.svg and the last run's report")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--full", action="store_true", help="the paper's size, which takes hours")
-    parser.add_argument("--agents", type=int, default=1536, help="for `paths`, at the paper's scale")
+    parser.add_argument("--agents", type=int, default=1024, help="for `paths`, at the paper's scale")
     parser.add_argument("--layout-agents", type=int, default=320, help="for `layouts` and `scale`, at that scale")
-    parser.add_argument("--storage-gbps", type=float, nargs="+", default=[12.5, STORAGE_GBPS], help="for each GPU")
+    parser.add_argument("--storage-gbps", type=float, nargs="+", default=[12.5, 25, STORAGE_GBPS], help="for each GPU")
+    parser.add_argument("--host-mb", type=int, default=15_200, help="host memory for each GPU, at that scale")
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
     args.out.mkdir(parents=True, exist_ok=True)
