@@ -74,7 +74,7 @@ impl Gateway {
     }
 
     /// Nodes time a KV transfer, but not a load. That follows from the prefill node's rates and queues, within the time that its
-    /// first token took.
+    /// first token took. The queues also count for a prompt that reads nothing, since it waits for the blocks that loads hold.
     fn io_times(&self, now: Instant, RequestStats { usage, hits, .. }: &RequestStats) -> Option<Times> {
         let timings = &usage.timings;
         let prefill = timings.prefill.as_ref()?;
@@ -85,8 +85,8 @@ impl Gateway {
         let read_us = |store: Option<StoreLoad>, tokens: u64| {
             store.map_or(0.0, |store| time_us(store.queued_read_bytes as f64 + tokens as f64 * token_bytes, store.read_bytes_per_s))
         };
-        let disk_us = read_us(tiers.disk.filter(|_| hits.disk > 0), hits.disk);
-        let shared_us = read_us(tiers.shared.filter(|_| hits.shared > 0), hits.shared.saturating_sub(hits.forwarded));
+        let disk_us = read_us(tiers.disk, hits.disk);
+        let shared_us = read_us(tiers.shared, hits.shared.saturating_sub(hits.forwarded));
         let fetch_us = time_us(hits.peer.saturating_add(hits.forwarded) as f64 * token_bytes, link_bytes_per_s);
         let first_token_us = prefill.queue_us.saturating_add(prefill.compute_us) as f64;
         let exposed_us = timings.handover.as_ref().map_or(0, |transfer| transfer.exposed_us.min(transfer.transfer_us));
