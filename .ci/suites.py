@@ -54,7 +54,7 @@ def agent_cases() -> tuple[Case, ...]:
     found = []
     for path in sorted(ROOT.glob("tests/agents/test_*.py")):
         # The tests of timeouts need a quiet machine.
-        lane = "alone" if path.stem in ("test_stored", "test_waits") else "busy"
+        lane = "alone" if path.stem in ("test_admission", "test_stored", "test_waits") else "busy"
         for name, source in definitions(path):
             if name.startswith("test_") and path.stem != "test_cases":
                 found.append(Case(f"make test-agents TESTS='{path.stem}.*.{name}'", source=source, lane=lane))

@@ -20,6 +20,7 @@ use std::time::Instant;
 use millrace_api::adapters::Api;
 use millrace_control::history::{Diagnosis, Explanation};
 use millrace_control::place::Route;
+use millrace_control::types::SessionHold;
 use millrace_core::ids::{AttemptId, RequestId};
 use millrace_core::message::{HandoverStats, PrefillStats};
 use millrace_net::telemetry::trace::{Context, unix_ms};
@@ -65,6 +66,8 @@ pub(crate) struct Record {
     arrived: Instant,
     /// Includes validation, the chat template, and waiting for a thread.
     tokenize: Option<Range<Instant>>,
+    /// Its wait for session admission, if it has one.
+    hold: Option<SessionHold>,
     asked: Option<Asked>,
     /// Another gateway began the answer.
     resumed: bool,
@@ -238,7 +241,17 @@ impl Record {
 
     /// Whether it failed or was retried, here or after losing another gateway.
     pub(crate) fn is_troubled(&self) -> bool {
-        self.error.is_some() || self.totals.retries > 0 || self.resumed
+        self.error.is_some() || self.totals.retries > 0 || self.resumed || self.was_abandoned()
+    }
+
+    /// Whether its client left while it waited for session admission.
+    pub(crate) fn was_abandoned(&self) -> bool {
+        self.outcome() == "cancelled" && self.hold.as_ref().is_some_and(SessionHold::is_held)
+    }
+
+    /// When it waited for session admission.
+    fn admission_wait(&self) -> Option<Range<Instant>> {
+        self.hold.as_ref()?.times(self.ended.map_or_else(Instant::now, |(at, _)| at))
     }
 
     /// Its duration so far, in microseconds.

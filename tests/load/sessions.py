@@ -1,7 +1,7 @@
 """Simulated rollouts, coding agents, documents and recorded sessions, from one user to three times what fits.
 
 A cell is a load, an arm and a number of users. Simulations are deterministic and cached by program, so an interrupted
-benchmark resumes. The method is in docs/benchmarks.md.
+benchmark resumes. The method is in README.md.
 """
 
 from __future__ import annotations

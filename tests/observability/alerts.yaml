@@ -177,7 +177,7 @@ tests:
         alertname: MillraceWorkingSetFull
         exp_alerts:
           - exp_labels: {job: millrace, severity: warning, model: m}
-            exp_annotations: {summary: "The sessions of model m are over 90 % of their KV limit."}
+            exp_annotations: {summary: "The sessions of model m are over 90 % of their KV limit, or wait for room."}
   - name: MillraceWorkingSetFull is silent
     interval: 1m
     input_series:
@@ -191,12 +191,15 @@ tests:
     input_series:
       - {series: 'millrace_sessions_refused_total{job="millrace", model="m", instance="a"}', values: 0x40}
       - {series: 'millrace_sessions_refused_total{job="millrace", model="m", instance="b"}', values: 0+1x40}
+      - {series: 'millrace_sessions_abandoned_total{job="millrace", model="left", instance="b"}', values: 0+1x40}
     alert_rule_test:
       - eval_time: 29m
         alertname: MillraceSessionsRefused
         exp_alerts:
           - exp_labels: {job: millrace, severity: warning, model: m}
-            exp_annotations: {summary: "Model m keeps refusing new sessions."}
+            exp_annotations: {summary: "Model m keeps refusing sessions, or their clients give up waiting."}
+          - exp_labels: {job: millrace, severity: warning, model: left}
+            exp_annotations: {summary: "Model left keeps refusing sessions, or their clients give up waiting."}
   - name: MillraceSessionsRefused is silent
     interval: 1m
     input_series:

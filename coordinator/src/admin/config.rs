@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use millrace_control::pause::setting as pause_prefill;
+use millrace_control::settings::{self, Setting};
 use millrace_core::cluster::{Change, Cluster, Config, Entry, Kind, PolicyAnswer, PolicyCommand, SETTINGS, Spec};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -32,17 +32,23 @@ impl Admin {
         match query {
             ConfigQuery::Get { key } => get_all(&self.proposer.cluster.read(), key.as_deref()),
             ConfigQuery::Set { mut set, if_version, dry_run } => {
-                let prefills = set.remove(pause_prefill::KEY).map(|text| text.map_or(Ok(true), |text| pause_prefill::parse(&text)));
-                let prefills = prefills.transpose().map_err(|error| format!("usage: {error}"))?;
+                let mut newer = take_newer(&mut set)?;
                 let set = parse(&set)?;
+                // A value that stays as it is is no reason to raise the cluster version.
+                let old = |setting: &Setting| setting.get(&self.proposer.cluster.read());
+                newer.retain(|(setting, value)| old(setting) != *value);
                 // Whatever may refuse the change comes before either entry.
-                let entry = prefills.map(|is_on| self.pause_prefill_entry(is_on)).transpose()?.flatten();
+                let entry = self.entry_for(&newer)?;
                 let mut answer = self.set(set, if_version, dry_run).await?;
-                if let Some((entry, is_on)) = entry.zip(prefills) {
-                    if !dry_run {
-                        self.change_by(&entry).await?;
-                    }
-                    push(&mut answer["changes"], json!({"key": pause_prefill::KEY, "old": !is_on, "new": is_on}));
+                for (setting, value) in newer {
+                    let spec = &setting.spec;
+                    push(
+                        &mut answer["changes"],
+                        json!({"key": spec.key, "old": shown(spec, old(setting)), "new": shown(spec, value)}),
+                    );
+                }
+                if let Some(entry) = entry.filter(|_| !dry_run) {
+                    self.change_by(&entry).await?;
                 }
                 Ok(answer)
             }
@@ -67,32 +73,45 @@ impl Admin {
         }
     }
 
-    /// `None` if the setting has this value, which is no reason to raise the cluster version.
-    fn pause_prefill_entry(&self, is_on: bool) -> Result<Option<Entry>, String> {
-        if pause_prefill::is_on(&self.proposer.cluster.read()) == is_on {
-            return Ok(None);
-        }
-        let entry = pause_prefill::entry(is_on);
-        let too_new = |error| format!("conflict: {} needs every coordinator reachable and upgraded: {error}", pause_prefill::KEY);
+    /// `None` without changes.
+    fn entry_for(&self, changes: &[(&Setting, u64)]) -> Result<Option<Entry>, String> {
+        let Some((first, _)) = changes.first() else { return Ok(None) };
+        let entry = settings::entry(changes);
+        let too_new = |error| format!("conflict: {} needs every coordinator reachable and upgraded: {error}", first.spec.key);
         self.proposer.encode(&entry).map_err(too_new)?;
         Ok(Some(entry))
     }
 }
 
-/// [`get`] with the setting that is not in the table.
+/// Takes the settings that are not in the table out of `set`, with their values.
+fn take_newer(set: &mut BTreeMap<String, Option<String>>) -> Result<Vec<(&'static Setting, u64)>, String> {
+    let mut values = Vec::new();
+    for setting in settings::ALL {
+        if let Some(text) = set.remove(setting.spec.key) {
+            let value = text.map_or(Ok(setting.spec.default), |text| setting.spec.parse(&text));
+            values.push((setting, value.map_err(|error| format!("usage: {error}"))?));
+        }
+    }
+    Ok(values)
+}
+
+/// [`get`] with the settings that are not in the table.
 fn get_all(cluster: &Cluster, key: Option<&str>) -> Result<Value, String> {
-    let mut answer = match key {
-        None => get(cluster.config(), None)?,
-        Some(pause_prefill::KEY) => json!({"version": cluster.config().version(), "settings": []}),
-        Some(_) => return get(cluster.config(), key),
+    let mut answer = match key.and_then(Setting::of) {
+        None => get(cluster.config(), key)?,
+        Some(_) => json!({"version": cluster.config().version(), "settings": []}),
     };
-    let is_on = pause_prefill::is_on(cluster);
-    let row = json!({
-        "key": pause_prefill::KEY, "value": is_on, "default": true, "changed": !is_on,
-        "min": 0, "max": 1, "unit": Kind::Bool.as_str(), "doc": pause_prefill::DOC,
-    });
-    push(&mut answer["settings"], row);
+    for setting in settings::ALL.into_iter().filter(|setting| key.is_none_or(|key| key == setting.spec.key)) {
+        push(&mut answer["settings"], row(&setting.spec, setting.get(cluster)));
+    }
     Ok(answer)
+}
+
+fn row(spec: &Spec, value: u64) -> Value {
+    json!({
+        "key": spec.key, "value": shown(spec, value), "default": shown(spec, spec.default), "changed": value != spec.default,
+        "min": spec.min, "max": spec.max, "unit": spec.kind.as_str(), "doc": spec.doc,
+    })
 }
 
 fn push(list: &mut Value, item: Value) {
@@ -111,24 +130,13 @@ fn parse(set: &BTreeMap<String, Option<String>>) -> Result<Vec<(String, Option<u
 }
 
 fn spec(key: &str) -> Result<&'static Spec, String> {
-    Spec::of(key).ok_or_else(|| {
-        let keys: Vec<&str> = SETTINGS.iter().map(|spec| spec.key).chain([pause_prefill::KEY]).collect();
-        format!("not found: no setting {key:?}; there are {}", keys.join(", "))
-    })
+    Spec::of(key).ok_or_else(|| format!("not found: no setting {key:?}; there are {}", settings::keys().join(", ")))
 }
 
 fn get(config: &Config, key: Option<&str>) -> Result<Value, String> {
     let only = key.map(spec).transpose()?;
     let wanted = SETTINGS.iter().filter(|spec| only.is_none_or(|only| only.key == spec.key));
-    let settings: Vec<Value> = wanted
-        .map(|spec| {
-            let value = config.get(spec.setting);
-            json!({
-                "key": spec.key, "value": shown(spec, value), "default": shown(spec, spec.default), "changed": value != spec.default,
-                "min": spec.min, "max": spec.max, "unit": spec.kind.as_str(), "doc": spec.doc,
-            })
-        })
-        .collect();
+    let settings: Vec<Value> = wanted.map(|spec| row(spec, config.get(spec.setting))).collect();
     Ok(json!({"version": config.version(), "settings": settings}))
 }
 

@@ -239,7 +239,10 @@ impl Admin {
         if which.tenant.is_some() {
             return with(view, advisor.view(&findings.advice()));
         }
-        let view = with(view, curve_view(capacity, forecast, &advisor.full_file_systems));
+        let mut view = with(view, curve_view(capacity, forecast, &advisor.full_file_systems));
+        if let Some(warnings) = view["warnings"].as_array_mut() {
+            warnings.extend(self.working_set_warning(served.name()));
+        }
         with(view, advisor.view(&findings.of_cluster(capacity, forecast).advice()))
     }
 }

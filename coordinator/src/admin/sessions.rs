@@ -6,7 +6,7 @@ use std::time::Instant;
 use millrace_control::queue::QueueStats;
 use millrace_net::telemetry::trace::unix_ms;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Admin;
 use crate::journal::Record;
@@ -33,14 +33,17 @@ pub(super) struct WorkingSet {
 pub(super) struct Sessions {
     #[serde(flatten)]
     working_set: WorkingSet,
-    /// New sessions that wait now.
+    /// Turns that wait now.
     waiting: u64,
-    /// Those of them that wait for compute, and not for the working set.
+    /// Those of them that a gateway of release 0.5 holds for compute.
     waiting_for_compute: u64,
     /// New sessions that got 429, since the gateways started.
     refused: u64,
     last_refused_ago_ms: Option<u64>,
     last_refused_for_compute: bool,
+    /// Turns whose client left while they waited, since the gateways started.
+    abandoned: u64,
+    last_abandoned_ago_ms: Option<u64>,
 }
 
 impl WorkingSet {
@@ -71,6 +74,8 @@ impl Sessions {
         self.waiting += other.waiting;
         self.waiting_for_compute += other.waiting_for_compute;
         self.refused += other.refused;
+        self.abandoned += other.abandoned;
+        self.last_abandoned_ago_ms = self.last_abandoned_ago_ms.into_iter().chain(other.last_abandoned_ago_ms).min();
         if other.last_refused_ago_ms.unwrap_or(u64::MAX) < self.last_refused_ago_ms.unwrap_or(u64::MAX) {
             self.last_refused_ago_ms = other.last_refused_ago_ms;
             self.last_refused_for_compute = other.last_refused_for_compute;
@@ -94,9 +99,27 @@ impl Admin {
             waiting_for_compute: queue.sessions.held_for_compute,
             last_refused_for_compute: queue.sessions.last_refused_for_compute,
             refused: queue.sessions.refused,
-            last_refused_ago_ms: if queue.sessions.refused > 0 { self.last_refused_ago_ms(model) } else { None },
+            last_refused_ago_ms: if queue.sessions.refused > 0 {
+                self.last_ago_ms(model, |record| record.outcome() == REFUSAL_CODE)
+            } else {
+                None
+            },
+            abandoned: queue.sessions.abandoned,
+            last_abandoned_ago_ms: if queue.sessions.abandoned > 0 { self.last_ago_ms(model, Record::was_abandoned) } else { None },
         };
         self.queues().iter().map(of_model).collect()
+    }
+
+    /// For `cache report`, whose hit rate does not show the sessions that wait.
+    pub(super) fn working_set_warning(&self, model: &str) -> Option<Value> {
+        let stats = self.queues().remove(model)?.sessions;
+        let text = format!(
+            "Sessions need {} tokens of KV, and the caches have room for {}. Younger sessions wait, and prompts that are only marked \
+             with cache_control are evicted early. Add memory or faster storage.",
+            stats.wanted_blocks.saturating_mul(stats.block_tokens.into()),
+            stats.blocks_max?.saturating_mul(stats.block_tokens.into()),
+        );
+        (stats.wanted_blocks > stats.blocks_max?).then(|| json!({"kind": "working_set_full", "text": text}))
     }
 
     /// The queue of every served model.
@@ -105,11 +128,11 @@ impl Admin {
         self.models().names().into_iter().map(|model| (model.to_owned(), queues.remove(model).unwrap_or_default())).collect()
     }
 
-    /// The time since the last refusal of a new session among the journal's records.
-    fn last_refused_ago_ms(&self, model: &str) -> Option<u64> {
-        let is_refusal = |record: &Record| record.outcome() == REFUSAL_CODE && record.model.as_deref() == Some(model);
+    /// The time since the end of the last such request among the journal's records.
+    fn last_ago_ms(&self, model: &str, is_such: fn(&Record) -> bool) -> Option<u64> {
+        let is_wanted = |record: &Record| is_such(record) && record.model.as_deref() == Some(model);
         let ended_ms = |record: &Record| Some(record.summary()["at_ms"].as_u64()? + record.total_us() / 1000);
-        let newest_ms = self.dispatcher.journal().newest(1, is_refusal, ended_ms).pop()??;
+        let newest_ms = self.dispatcher.journal().newest(1, is_wanted, ended_ms).pop()??;
         Some(unix_ms(Instant::now()).saturating_sub(newest_ms))
     }
 }
@@ -127,14 +150,13 @@ pub(super) fn of_cluster(members: &[Value]) -> Vec<Sessions> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn the_working_set_counts_once_and_the_waits_of_gateways_add_up() {
         let informed = json!({"model": "m", "active": 4, "working_set_tokens": 650, "limit_tokens": 700, "capacity_tokens": 1000,
-            "waiting": 2, "waiting_for_compute": 1, "refused": 5, "last_refused_ago_ms": 900, "last_refused_for_compute": true});
+            "waiting": 2, "waiting_for_compute": 1, "refused": 5, "last_refused_ago_ms": 900, "last_refused_for_compute": true,
+            "abandoned": 1, "last_abandoned_ago_ms": 7});
         let restarted = json!({"model": "m", "limit_tokens": null, "waiting": 1, "refused": 1, "last_refused_ago_ms": 40});
         let members = [
             json!({"sessions": [informed]}),
@@ -144,7 +166,8 @@ mod tests {
         ];
         let merged = json!(of_cluster(&members));
         let expected = json!({"model": "m", "active": 4, "working_set_tokens": 650, "limit_tokens": 700, "capacity_tokens": 1000,
-            "waiting": 5, "waiting_for_compute": 2, "refused": 11, "last_refused_ago_ms": 40, "last_refused_for_compute": false});
+            "waiting": 5, "waiting_for_compute": 2, "refused": 11, "last_refused_ago_ms": 40, "last_refused_for_compute": false,
+            "abandoned": 2, "last_abandoned_ago_ms": 7});
         assert_eq!(merged[0], expected);
         assert_eq!(merged[1]["model"], "other");
         assert_eq!(merged[1]["limit_tokens"], Value::Null);

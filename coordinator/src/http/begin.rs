@@ -46,6 +46,7 @@ pub(super) struct Context<'a> {
     pub client: &'a Client,
     pub ttft_max: Option<Duration>,
     pub session: u64,
+    pub parent_session: u64,
     pub call: &'a Arc<Call>,
     pub count: Count,
     pub keeper: Option<Keeper>,
@@ -119,7 +120,7 @@ impl Begin {
         context: Context<'_>,
     ) -> Result<(Reply, Vec<(usize, Choice)>), ApiError> {
         let Self { api, generation, writer, mut head, carried, resumed, parts, pause } = self;
-        let Context { client, ttft_max, session, call, mut count, keeper } = context;
+        let Context { client, ttft_max, session, parent_session, call, mut count, keeper } = context;
         call.set_options(generation.stream, generation.extras.compared);
         // The first token of what is resumed came long ago.
         let ttft_max = ttft_max.filter(|_| !resumed);
@@ -143,6 +144,7 @@ impl Begin {
                 sent_bytes += generation.option_bytes() + tokens * size_of::<u32>();
                 let mut spec = spec(&generation, index, client, given);
                 (spec.answer, spec.trace, spec.beside, spec.session) = (answer, call.trace.to_bytes(), beside.clone(), session);
+                spec.parent_session = parent_session;
                 spec.admission.clone_from(&admission);
                 spec.session_hold = (index == 0).then(|| hold.clone());
                 let Some(place) = places.try_take() else {

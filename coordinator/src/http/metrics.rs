@@ -118,10 +118,11 @@ const QUEUE_LIGHT: Metric = ("millrace.queue.light", "Requests of light tenants 
 const SESSIONS_ACTIVE: Metric = ("millrace.sessions.active", "Sessions with a turn running, or retained for the next");
 const SESSION_TURNS: Metric = ("millrace.sessions.turns", "Requests that continued a session");
 const SESSIONS_EVICTED: Metric = ("millrace.sessions.evicted", "Turns that found their retained KV evicted");
-const SESSIONS_DELAYED: Metric = ("millrace.sessions.delayed", "New sessions that had to wait for admission");
-const SESSIONS_WAITING: Metric = ("millrace.sessions.waiting", "New sessions that wait for admission at this gateway");
-const SESSIONS_WAIT: Metric = ("millrace.sessions.wait_seconds", "The time that new sessions waited, in whole seconds");
+const SESSIONS_DELAYED: Metric = ("millrace.sessions.delayed", "Turns that had to wait for admission");
+const SESSIONS_WAITING: Metric = ("millrace.sessions.waiting", "Turns that wait for admission at this gateway");
+const SESSIONS_WAIT: Metric = ("millrace.sessions.wait_seconds", "The time that those turns waited, in whole seconds");
 const SESSIONS_REFUSED: Metric = ("millrace.sessions.refused", "New sessions that got 429 after their wait");
+const SESSIONS_ABANDONED: Metric = ("millrace.sessions.abandoned", "Turns whose client left while they waited for admission");
 const CLUSTER_SESSIONS: Metric = ("millrace.working_set.sessions", "Sessions in the cluster's working set; equal at all gateways");
 const WORKING_SET: Metric = ("millrace.working_set.tokens", "KV of the cluster's sessions; equal at all gateways");
 const WORKING_SET_LIMIT: Metric =
@@ -358,6 +359,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     gauge(SESSIONS_WAITING, |app| of_queues(app, |queue| queue.tenants.values().map(|tenant| tenant.held).sum()));
     counter(SESSIONS_WAIT, |app| of_queues(app, |queue| queue.sessions.delayed_us / 1_000_000));
     counter(SESSIONS_REFUSED, |app| of_queues(app, |queue| queue.sessions.refused));
+    counter(SESSIONS_ABANDONED, |app| of_queues(app, |queue| queue.sessions.abandoned));
     gauge(CLUSTER_SESSIONS, |app| of_queues(app, |queue| queue.sessions.cluster_active));
     gauge(WORKING_SET, |app| session_tokens(app, |sessions| sessions.blocks));
     gauge(WORKING_SET_LIMIT, |app| session_tokens(app, |sessions| sessions.blocks_max.unwrap_or(0)));

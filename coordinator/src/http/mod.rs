@@ -428,7 +428,8 @@ impl Gateway {
         let memory = turns.hold();
         memory.grow(begin.held_bytes())?;
         let count = Count { meter: self.metrics.of_tenant(&caller.id, served.name(), begin.api), permit, clock, turns, memory };
-        let context = Context { client: caller, ttft_max, session: session::id(headers), call, count, keeper };
+        let parent_session = session::parent_id(headers);
+        let context = Context { client: caller, ttft_max, session: session::id(headers), parent_session, call, count, keeper };
         let (mut reply, choices) = begin.start(&dispatcher, context).await?;
         if reply.resumed {
             let events: Option<u32> = headers.get(front::EVENTS_HEADER).and_then(|count| count.to_str().ok()?.parse().ok());

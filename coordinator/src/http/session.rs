@@ -18,9 +18,21 @@ const HEADERS: [&str; 8] = [
     "x-session-affinity",
 ];
 
+/// The session that started a subagent. Outside a subagent, the last two name the session itself.
+const PARENT_HEADERS: [&str; 3] = ["x-codex-parent-thread-id", "x-claude-code-session-id", "session-id"];
+
 /// A hash of the id, or 0. Ids only count within a tenant, so a collision costs that tenant a hint.
 pub(super) fn id(headers: &HeaderMap) -> u64 {
-    let id = HEADERS.iter().filter_map(|name| headers.get(*name)).find(|id| !id.is_empty());
+    first_of(&HEADERS, headers)
+}
+
+/// The same of the parent's id.
+pub(super) fn parent_id(headers: &HeaderMap) -> u64 {
+    first_of(&PARENT_HEADERS, headers)
+}
+
+fn first_of(names: &[&str], headers: &HeaderMap) -> u64 {
+    let id = names.iter().filter_map(|name| headers.get(*name)).find(|id| !id.is_empty());
     id.map_or(0, |id| id.as_bytes().iter().fold(1, |hash, byte| mix(hash ^ u64::from(*byte))).max(1))
 }
 
@@ -28,8 +40,20 @@ pub(super) fn id(headers: &HeaderMap) -> u64 {
 mod tests {
     use super::*;
 
+    fn map(headers: &[(&'static str, &str)]) -> HeaderMap {
+        headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
     fn of(headers: &[(&'static str, &str)]) -> u64 {
-        id(&headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect())
+        id(&map(headers))
+    }
+
+    #[test]
+    fn a_subagent_names_its_parent() {
+        let claude_code = map(&[("x-claude-code-session-id", "a"), ("x-claude-code-agent-id", "b")]);
+        assert_eq!(parent_id(&claude_code), of(&[("x-claude-code-session-id", "a")]));
+        let codex = map(&[("session-id", "a"), ("thread-id", "c"), ("x-codex-parent-thread-id", "b")]);
+        assert_eq!(parent_id(&codex), of(&[("session-id", "a"), ("thread-id", "b")]));
     }
 
     #[test]

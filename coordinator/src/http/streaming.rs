@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::stream::{self, BoxStream, Peekable, SelectAll, Stream, StreamExt};
 use millrace_api::adapters::Event;
 use millrace_api::transcript::{Counts, End, Token};
-use millrace_control::types::{RequestStats, SessionHold};
+use millrace_control::types::RequestStats;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::answer::{Choice, Piece};
@@ -44,7 +44,8 @@ pub(super) async fn respond(reply: Reply, choices: Vec<(usize, Choice)>) -> Resu
         stream::unfold(choice, move |mut choice| async move { Some(((index, choice.next().await?), choice)) }).boxed()
     };
     let pieces = stream::select_all(choices.into_iter().map(each));
-    let pieces = if reply.resumed { pieces.peekable() } else { begun(pieces, SILENCE_MAX, &reply.hold).await? };
+    let pieces = if reply.resumed { pieces.peekable() } else { begun(pieces, SILENCE_MAX).await? };
+    reply.hold.begin_response();
     let mut events = Box::new(EventStream { reply, pieces, open, keep_alive_at: Instant::now() + SILENCE_MAX, is_over: false });
     let opening = events.opening();
     // The request's permit and record are released before the client has the last event.
@@ -175,19 +176,15 @@ impl EventStream {
     }
 }
 
-/// Waits a while for the first piece: clients try again by the status, and an error after it is too late for that. The wait goes
-/// on while the request's session is held.
-async fn begun<S>(pieces: S, wait_max: Duration, hold: &SessionHold) -> Result<Peekable<S>, ApiError>
+/// Waits a while for the first piece: clients try again by the status, and an error after it is too late for that.
+async fn begun<S>(pieces: S, wait_max: Duration) -> Result<Peekable<S>, ApiError>
 where
     S: Stream<Item = (usize, Piece)> + Unpin,
 {
     let mut pieces = pieces.peekable();
-    loop {
-        match timeout(wait_max, Pin::new(&mut pieces).peek()).await {
-            Ok(Some((_, Piece::Failed(error)))) => return Err(error.clone()),
-            Err(_) if hold.is_held() => {}
-            _ => return Ok(pieces),
-        }
+    match timeout(wait_max, Pin::new(&mut pieces).peek()).await {
+        Ok(Some((_, Piece::Failed(error)))) => Err(error.clone()),
+        _ => Ok(pieces),
     }
 }
 
@@ -199,15 +196,11 @@ mod tests {
     #[tokio::test]
     async fn an_answer_that_never_begins_has_the_status_of_its_error() {
         let full = || (0, Piece::Failed(ApiError::failed(FailureKind::NoCapacity, "every pool is full")));
-        let hold = SessionHold::default();
-        let refused = begun(stream::iter([full()]), SILENCE_MAX, &hold).await.err().unwrap();
+        let refused = begun(stream::iter([full()]), SILENCE_MAX).await.err().unwrap();
         assert_eq!((refused.status, refused.retry_after_s), (StatusCode::TOO_MANY_REQUESTS, Some(1)));
         let token = Token { id: 1, deltas: Vec::new(), offset: 0, counts: Counts::default(), scores: Default::default() };
-        let broken = begun(stream::iter([(0, Piece::Token(token)), full()]), SILENCE_MAX, &hold).await.unwrap();
+        let broken = begun(stream::iter([(0, Piece::Token(token)), full()]), SILENCE_MAX).await.unwrap();
         assert_eq!(broken.count().await, 2, "what has begun fails in its events");
-        assert!(begun(stream::pending(), Duration::ZERO, &hold).await.is_ok(), "what takes long begins without its first piece");
-        hold.set(true);
-        let late = Box::pin(stream::once(tokio::time::sleep(Duration::from_millis(20))).map(|()| full()));
-        assert!(begun(late, Duration::from_millis(1), &hold).await.is_err(), "a held session keeps its status open");
+        assert!(begun(stream::pending(), Duration::ZERO).await.is_ok(), "what takes long begins without its first piece");
     }
 }

@@ -43,6 +43,7 @@ impl Call {
             vllm: None,
             arrived: Instant::now(),
             tokenize: None,
+            hold: None,
             asked: None,
             resumed: false,
             choices: Vec::new(),
@@ -118,6 +119,7 @@ impl Call {
             let sampling = &spec.sampling;
             record.asked = Some(Asked { max_tokens: sampling.max_new, temperature: sampling.temperature, top_p: sampling.top_p });
             record.id = request.answer_id();
+            record.hold.clone_from(&spec.session_hold);
             record.adapter = spec.options.adapter.as_ref().map(|adapter| adapter.name.clone());
         }
         let (counted, prompt_tokens) = (spec.sample == 0, spec.tokens.len() as u32);

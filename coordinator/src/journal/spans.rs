@@ -15,6 +15,9 @@ impl Record {
         if let Some(tokenize) = &self.tokenize {
             Span::leaf("tokenize", self.trace).end(tokenize.start, tokenize.end);
         }
+        if let Some(wait) = self.admission_wait() {
+            Span::leaf("session.admission", self.trace).end(wait.start, wait.end);
+        }
         for attempt in &self.attempts {
             self.route_span(attempt).end(attempt.route.start, attempt.route.end);
             self.export_attempt(attempt, ended);

@@ -38,6 +38,7 @@ impl Record {
             "kv_bytes": totals.kv_bytes,
             "transfers": transfers.collect::<Vec<_>>(),
             "retries": totals.retries,
+            "admission_wait_us": self.admission_wait().map(|wait| wait.end.saturating_duration_since(wait.start).as_micros() as u64),
             "ttft_us": self.first_token.map(|at| self.offset_us(at)),
             "itl_us": totals.gaps_us.checked_div(totals.gaps.into()),
             "itl_max_us": (totals.gaps > 0).then_some(totals.gap_max_us),
@@ -59,8 +60,11 @@ impl Record {
             phases.push(phase("read", self.arrived..tokenize.start, None, None));
             phases.push(phase("tokenize", tokenize.clone(), None, None));
         }
+        let wait = self.admission_wait();
+        phases.extend(wait.clone().map(|wait| phase("session.admission", wait, None, None)));
         for attempt in &self.attempts {
-            phases.push(phase("route", attempt.route.clone(), None, Some(attempt)));
+            let admitted = wait.as_ref().map(|wait| wait.end).filter(|end| attempt.route.contains(end));
+            phases.push(phase("route", admitted.unwrap_or(attempt.route.start)..attempt.route.end, None, Some(attempt)));
             phases.extend(attempt.phases().into_iter().map(|(name, times, node)| phase(name, times, Some(node), Some(attempt))));
         }
         phases

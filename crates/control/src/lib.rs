@@ -63,6 +63,8 @@ pub mod routing;
 mod senders;
 mod sessions;
 #[doc(hidden)]
+pub mod settings;
+#[doc(hidden)]
 pub mod standby;
 pub mod types;
 #[doc(hidden)]

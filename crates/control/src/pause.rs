@@ -3,8 +3,6 @@
 //! This decides whether that pays, and which node does it. The assignment is sent once, and is in no registry, queue or session, so
 //! nothing counts or retries it. The node decides when it runs. `setting` turns it off.
 
-pub mod setting;
-
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -165,7 +163,7 @@ impl Pauses {
 impl Gateway {
     /// Whether final answers are to be followed by [`Self::prefill_during_pause`].
     pub fn prefills_during_pauses(&self) -> bool {
-        !self.registry.stopping() && setting::is_on(&self.cluster.read())
+        !self.registry.stopping() && crate::settings::PAUSE_PREFILL.is_on(&self.cluster.read())
     }
 
     /// Has a node compute `history`, the start of the prompt that will follow `answered`, if that pays. O(tokens).

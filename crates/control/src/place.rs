@@ -270,6 +270,7 @@ impl Gateway {
         (assignment.options, assignment.priority) = (spec.options.clone(), spec.priority.clamp(-PRIORITY_MAX, PRIORITY_MAX));
         assignment.granted_priority = self.cluster.read().granted_priority(&spec.tenant, assignment.priority);
         assignment.session = request.session().cloned();
+        assignment.session_rank = request.session_rank();
         (assignment.light, assignment.suspicion) = (request.is_light(), request.deaths.suspicion());
         assignment
     }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::Cluster;
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{BlockHash, NodeId, RequestId};
-use millrace_core::message::{Role, SessionReport, TokenOut};
+use millrace_core::message::{CacheUse, Frame, Role, TokenOut};
 use millrace_core::route::NoPlace;
 use parking_lot::Mutex;
 
@@ -27,9 +27,10 @@ use crate::nodes::Seen;
 use crate::place::objective;
 use crate::request::RequestState;
 pub use crate::sessions::SessionStats;
+use crate::settings::{SESSION_ADMISSION, SESSION_WAIT_MAX};
 use crate::types::REQUEST_BUDGET;
 use fair::{Arrival, FairQueue, Limit, Verdict};
-pub(crate) use fair::{Grant, Offer};
+pub(crate) use fair::{Grant, Offer, Reports};
 pub use fair::{QueueStats, TenantStats};
 pub(crate) use window::Capacity;
 
@@ -146,6 +147,9 @@ impl Gateway {
             }
             (Verdict::Refuse, _) => request.refuse_queue(),
         }
+        if request.is_queued() {
+            queues.change(self.served.name(), |queue| request.note_hold(now, queue.is_held(request.id())));
+        }
         request.is_queued() || request.ended()
     }
 
@@ -183,7 +187,7 @@ impl Gateway {
         {
             return request.refuse_session(&reason);
         }
-        if request.is_queued() && request.spec().is_admitted() {
+        if request.is_queued() && (request.spec().is_admitted() || request.is_promised()) {
             request.wait(QUEUE_WAIT_MAX, None);
         }
         if self.awaits_adapter(request) {
@@ -201,22 +205,22 @@ impl Gateway {
     }
 
     /// Ends a request's wait for its session if that is due. Returns the reason if it is to be refused.
-    fn look_at_hold(&self, now: Instant, request: &RequestState) -> Option<String> {
+    fn look_at_hold(&self, now: Instant, request: &mut RequestState) -> Option<String> {
         self.routing.queues.change(self.served.name(), |queue| {
             // Another choice of the same request has begun.
             if request.spec().is_admitted() {
                 queue.admit_session(now, request.id());
             }
-            let refusal = queue.refuse_session(now, request.id());
-            if let Some(hold) = &request.spec().session_hold {
-                hold.set(queue.is_held(request.id()));
+            request.note_hold(now, queue.is_held(request.id()));
+            if request.is_promised() {
+                queue.serve_late(request.id());
             }
-            refusal
+            queue.refuse_session(now, request.id())
         })
     }
 
     /// A node has reported turns of its model's sessions.
-    pub(crate) fn hear_sessions(&self, now: Instant, node: NodeId, reports: Vec<SessionReport>) {
+    pub(crate) fn hear_sessions(&self, now: Instant, node: NodeId, reports: Reports) {
         let served = self.cluster.read().node(node).and_then(|node| self.models.of_node(&node.model)).cloned();
         let Some(served) = served.filter(|_| self.routing.queues.wake.get().is_some()) else { return };
         let is_due = self.routing.queues.change(served.name(), |queue| {
@@ -266,6 +270,8 @@ impl Gateway {
             // A tenant leaves the others as many places as it has requests waiting.
             waiting_max: if has_rivals { cluster.config().running_max().saturating_sub(running).max(1) } else { usize::MAX },
             session: (!self.routing.queues.ignores_sessions.load(Ordering::Relaxed) && spec.sample == 0).then_some(spec.session),
+            parent_session: spec.parent_session,
+            held_max: cluster.config().running_max().div_ceil(2),
         };
         (arrival, slo)
     }
@@ -284,6 +290,18 @@ impl Gateway {
         let weights = cluster.policy().tenants().map(|(name, tenant)| (tenant.key.owner(), cluster.tenant_weight(name))).collect();
         let update = |queue: &mut FairQueue| queue.update(now, capacity, &weights, |names| cached_blocks(&cluster, names));
         self.routing.queues.change(self.served.name(), update);
+        self.relay_queued_turns(now, &cluster);
+    }
+
+    /// Tells the other gateways, through one node, which turns wait here.
+    fn relay_queued_turns(&self, now: Instant, cluster: &Cluster) {
+        let turns = self.routing.queues.change(self.served.name(), |queue| queue.take_queued_turns(now));
+        for turns in turns.chunks(CacheUse::TURNS_MAX) {
+            let mut usable = self.pool(cluster).filter(|node| self.nodes.is_usable(now, node));
+            if let Some(node) = usable.find(|node| self.nodes.cache(node).is_some_and(|cache| cache.relays_turns)) {
+                self.nodes.send_frame(&node.name, node.epoch, Frame::QueuedTurns(turns.to_vec()));
+            }
+        }
     }
 
     fn capacity(&self, now: Instant, cluster: &Cluster) -> Capacity {
@@ -292,12 +310,21 @@ impl Gateway {
         capacity.block_tokens = self.block_tokens() as u32;
         let mut waiting = [Vec::new(), Vec::new()];
         let mut usable = Vec::new();
+        let mut read_rates = Vec::new();
         for node in self.pool(cluster) {
             let Some((Seen { load, .. }, true)) = self.nodes.look(now, node) else { continue };
             usable.push(node);
             capacity.add(&load, self.block_tokens() as u64);
             waiting[usize::from(self.role_of(node) == Role::Prefill)].push(load.waiting);
-            capacity.has_shared_storage |= self.nodes.tiers(&node.name, node.epoch).is_some_and(|tiers| tiers.shared.is_some());
+            if let Some(tiers) = self.nodes.tiers(&node.name, node.epoch) {
+                capacity.has_shared_storage |= tiers.shared.is_some();
+                read_rates.extend(tiers.disk.iter().chain(&tiers.shared).map(|store| store.read_bytes_per_s).max());
+            }
+        }
+        capacity.read_blocks_per_s =
+            total_rate(&read_rates).map(|bytes_per_s| bytes_per_s / self.model.layout.block_bytes() as f64);
+        if SESSION_ADMISSION.is_on(cluster) {
+            capacity.session_wait_max = Duration::from_millis(SESSION_WAIT_MAX.get(cluster));
         }
         waiting.into_iter().for_each(|role| capacity.add_role(role));
         let caches = self.caches(&usable);
@@ -310,4 +337,11 @@ impl Gateway {
 /// The longest prefix that any node holds.
 fn cached_blocks(cluster: &Cluster, names: &[BlockHash]) -> u32 {
     cluster.holders().prefixes(names).iter().map(|prefix| prefix.blocks).max().unwrap_or(0)
+}
+
+/// The sum of the nodes' rates. A node that has measured none reports 0, and counts with the mean of the others.
+fn total_rate(rates: &[u64]) -> Option<f64> {
+    let measured = rates.iter().filter(|rate| **rate > 0).count();
+    let sum: f64 = rates.iter().map(|rate| *rate as f64).sum();
+    (measured > 0).then(|| sum * rates.len() as f64 / measured as f64)
 }

@@ -1,64 +1,45 @@
-//! The agent sessions of one model: which requests are turns of one conversation, and which sessions the cluster can take.
+//! The agent sessions of one model: which requests continue a history, and which histories the caches hold.
 //!
-//! Nodes report every turn to every gateway, so each gateway has the cluster's sessions and their working set. `table` lists one
-//! tenant's sessions, `gaps` finds how long an idle one counts, `sharing` and `working_set` how much, and `admit` decides which turns
-//! wait. See `docs/design/sessions.md`.
+//! Nodes report every turn to every gateway, so all gateways have the same histories in the same order. `table` lists one tenant's,
+//! `sharing` counts a common prefix once, and `admit` says which turns wait. See `docs/design/sessions.md`.
 
 mod admit;
-mod gaps;
+mod mean;
 mod sharing;
 mod table;
-mod working_set;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use millrace_core::identity::Owner;
 use millrace_core::ids::{BlockHash, RequestId};
-use millrace_core::message::{SessionReport, SessionTurn};
+use millrace_core::message::{QueuedTurn, SessionRank, SessionReport, SessionTurn};
 use millrace_core::sampling::mix;
 
 use crate::queue::Capacity;
-pub(crate) use admit::{HOLD_MAX, Obstacle};
-use table::{Session, Stage, Table};
-use working_set::{Usage, prompt_blocks};
+use table::{History, Place, Stage, Table, Usage};
 
-/// Sessions that are remembered. At more, the tenant with the most loses the one that has been idle longest.
-const SESSIONS_MAX: usize = 1 << 16;
+/// Histories that are remembered. At more, the tenant with the most loses the one that has been idle longest.
+const HISTORIES_MAX: u64 = 1 << 16;
 /// The blocks by which the next turn is recognised, counted from the prompt's end: templates rewrite the last tokens of a turn.
 const MARKS: [usize; 5] = [0, 1, 4, 16, 64];
 /// How long the KV index may lack the blocks of a turn that has ended.
 const INDEX_LAG: Duration = Duration::from_millis(500);
-/// A prompt is short if it has fewer tokens than this, and the sessions that fill the caches are so many times as long.
-const SHORT_TOKENS: u64 = 8192;
-const SHORT_DIVISOR: u64 = 4;
+/// A prompt is short if it has under a quarter of the tokens of a typical history. That quarter is kept within these bounds.
+const SHORT_TOKENS: [u64; 2] = [2048, 8192];
 
 /// A request's prompt.
 pub(crate) struct Prompt<'a> {
     pub request: RequestId,
     pub owner: Owner,
     pub weight: u32,
-    /// A hash of the client's session id, or 0.
+    pub priority: i32,
+    /// Hashes of the client's session id and of its parent's, or 0.
     pub client_id: u64,
+    pub parent_id: u64,
     pub hashes: &'a [BlockHash],
-    pub block_tokens: u32,
     /// The longest prefix that any node holds.
     pub cached_blocks: u32,
-}
-
-/// What a request is to admission.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// A short prompt, in a session or not.
-    Short,
-    /// A long prompt that is not expected to have a next turn.
-    OneShot,
-    /// The first turn of a session.
-    New,
-    /// A later turn whose history the cluster no longer holds.
-    Returning,
-    /// Any other later turn.
-    Running,
 }
 
 /// A request as a turn of a session.
@@ -66,33 +47,44 @@ pub(crate) enum Kind {
 pub(crate) struct Turn {
     request: RequestId,
     pub owner: Owner,
-    pub kind: Kind,
-    /// The session's last turn was refused or cancelled at this gateway.
-    is_retry: bool,
+    pub rank: SessionRank,
     record: SessionTurn,
-    arrived: Instant,
+    is_short: bool,
+    /// No long prompt of its session has been computed yet.
+    pub is_first: bool,
+    /// How long its earlier tries waited, if the last one was refused or cancelled.
+    pub waited_before: Option<Duration>,
 }
 
 impl Turn {
+    /// Whether older sessions may make it wait. One-shot requests and short prompts only queue.
+    pub const fn may_wait(&self) -> bool {
+        self.record.is_continued && !self.is_short
+    }
+
     /// How long its KV is retained after it ends.
     pub const fn keep_s(&self) -> u32 {
-        self.record.keep_s
+        if self.rank.is_outside { 0 } else { self.record.keep_s }
     }
 
-    /// What its session adds to the working set.
+    /// What its history adds to the working set.
     pub fn blocks(&self) -> u64 {
-        working_set::grown_blocks(&self.record)
+        self.record.own_blocks.into()
     }
 
-    /// What its nodes tell the other gateways. They need not hear of a short request that is no session.
+    /// What the other gateways are told. They need not hear of a short request that is no session.
     pub fn announcement(&self) -> Option<SessionTurn> {
-        (self.kind != Kind::Short || self.record.is_continued).then(|| self.record.clone())
+        (!self.is_short || self.record.is_continued).then(|| self.record.clone())
     }
 
     /// Whether it is served late instead of being refused for the cluster's SLO, so that its session does not end. A prompt without a
     /// session id may only look like a turn, so it is refused until its client tries again.
     pub const fn is_served_late(&self) -> bool {
-        matches!(self.kind, Kind::Returning | Kind::Running) && (self.record.client_id != 0 || self.is_retry)
+        self.may_wait() && !self.is_first && (self.record.client_id != 0 || self.waited_before.is_some())
+    }
+
+    pub const fn place(&self) -> Place {
+        (self.rank, self.record.session)
     }
 }
 
@@ -102,7 +94,7 @@ impl Turn {
 pub struct SessionStats {
     /// The active sessions whose last turn came through this gateway. An active session has a turn running, or is expected back.
     pub active: u64,
-    /// The cluster's working set: the KV blocks of its active sessions without shared prefixes, and the growth expected of new ones.
+    /// The cluster's working set: the KV blocks of its active sessions, with each shared prefix once.
     pub blocks: u64,
     /// The working set at which new sessions wait; `None` until the nodes have reported their caches.
     pub blocks_max: Option<u64>,
@@ -124,10 +116,16 @@ pub struct SessionStats {
     pub delayed_us: u64,
     /// What the sessions that wait here would add to the working set.
     pub held_blocks: u64,
-    /// The sessions that wait here for compute, and not for the working set.
+    /// Always 0: sessions wait only for the working set.
     pub held_for_compute: u64,
-    /// The last session that was refused had waited for compute.
+    /// Always false.
     pub last_refused_for_compute: bool,
+    /// Turns whose client left while they waited.
+    pub abandoned: u64,
+    /// `blocks`, and the histories that wait at any gateway.
+    pub wanted_blocks: u64,
+    /// The read rate of storage sets `blocks_max`, and not its size.
+    pub is_limited_by_reads: bool,
 }
 
 #[derive(Debug, Default)]
@@ -136,188 +134,184 @@ pub(crate) struct Sessions {
     /// The sum over the tenants.
     usage: Usage,
     capacity: Capacity,
-    /// When the working set last had no room for a session of the mean size.
-    was_full: Option<Instant>,
-    /// When a turn was last known to run.
-    was_busy: Option<Instant>,
-    updated: Option<Instant>,
+    /// The blocks that the working set may have; `None` until all nodes have reported their caches.
+    room_blocks: Option<u64>,
+    /// The highest [`SessionRank::began`] that this gateway has given out or heard of.
+    clock: u64,
     turns: u64,
     evicted: u64,
 }
 
 impl Sessions {
-    /// Finds the session of a prompt, or names a new one; `None` for a prompt without a full block. The turn counts only from
-    /// [`Self::begin`]. O(blocks x log sessions).
+    /// Finds the history that a prompt continues, or names a new one; `None` for a prompt without a full block. The turn counts only
+    /// from [`Self::hold`] or [`Self::begin`]. O(blocks x log histories).
     pub fn recognise(&mut self, now: Instant, prompt: &Prompt) -> Option<Turn> {
         prompt.hashes.first()?;
-        let is_short = self.is_short(prompt.hashes.len() as u64, prompt.block_tokens);
+        let mut turn = self.first_turn(prompt);
         let table = self.tenants.entry(prompt.owner).or_default();
         table.weight = prompt.weight;
-        let mut record = SessionTurn::default();
-        let mut is_retry = false;
-        let kind = match table.find(prompt) {
-            Some((session, common_blocks)) => {
-                record.session = session.record.session;
-                record.turn = session.record.turn.saturating_add(1);
-                record.root = session.record.root;
-                is_retry = session.was_refused;
-                // Shared storage is not in the KV index, so a history that the index lacks may still be there.
-                let is_lost = !self.capacity.has_shared_storage && has_lost_history(now, session, common_blocks, prompt);
-                self.turns += 1;
-                self.evicted += u64::from(is_lost && session.is_active);
-                if is_lost { Kind::Returning } else { Kind::Running }
-            }
-            None => first_sight(table, prompt, &mut record),
-        };
-        record.client_id = prompt.client_id;
-        record.is_continued = kind != Kind::OneShot && !(is_short && kind == Kind::New && prompt.client_id == 0);
-        if record.is_continued {
-            record.keep_s = table.gaps.keep_s(now, self.capacity.refill());
-            record.shared_blocks = record.shared_blocks.max(table.shared_blocks(record.session, prompt.hashes));
+        if let Some(relative) = table.latest_of(prompt.client_id).or_else(|| table.latest_of(prompt.parent_id)) {
+            turn.is_first = !relative.has_run;
+            turn.rank.began = relative.rank.began;
+            turn.rank.is_outside = relative.rank.is_outside || !relative.is_active;
         }
-        set_prompt(&mut record, prompt.hashes);
-        record.growth_blocks = table.growth.expected_blocks(&record);
-        let kind = if is_short { Kind::Short } else { kind };
-        Some(Turn { request: prompt.request, owner: prompt.owner, kind, is_retry, record, arrived: now })
+        if let Some((history, common_blocks)) = table.find(prompt) {
+            let is_lost = history.has_run && !self.capacity.has_shared_storage && is_lost(now, history, common_blocks, prompt);
+            turn.continue_history(history);
+            turn.record.is_continued |= history.is_extended_by(prompt, common_blocks);
+            turn.rank.is_outside = turn.is_first || is_lost;
+            self.turns += 1;
+            self.evicted += u64::from(is_lost && history.is_active);
+        }
+        if turn.record.is_continued {
+            turn.record.keep_s = table.keep_s(self.capacity.refill());
+            turn.record.shared_blocks = table.shared_blocks(turn.record.session, prompt.hashes);
+        }
+        turn.rank.is_outside &= turn.may_wait();
+        set_prompt(&mut turn.record, prompt.hashes);
+        Some(turn)
     }
 
-    /// The turn waits, so a history that its session has lost no longer counts.
-    pub fn hold(&mut self, turn: &Turn) {
-        self.change(turn.owner, |table| table.deactivate(turn.record.session));
+    /// The turn waits for room.
+    pub fn hold(&mut self, now: Instant, turn: &Turn) {
+        self.put(turn.owner, History::local(now, turn, Stage::Held));
     }
 
     /// The turn runs, or is queued to.
     pub fn begin(&mut self, now: Instant, turn: &Turn) {
-        self.was_busy = Some(now);
-        self.forget_one_if_full();
-        let mut session = Session::new(turn.record.clone(), Stage::Here(turn.request), turn.kind == Kind::Short);
-        session.is_local = true;
-        session.is_unreported = matches!(turn.kind, Kind::New | Kind::Returning);
-        session.awaits_first_token = turn.kind == Kind::New;
-        self.change(turn.owner, |table| table.put(turn.arrived, session));
+        self.put(turn.owner, History::local(now, turn, Stage::Running));
     }
 
-    /// The turn's prompt is computed.
-    pub fn prefilled(&mut self, turn: &Turn) {
-        if turn.kind == Kind::New {
-            self.change(turn.owner, |table| table.prefilled(turn.record.session));
+    /// The turn has ended. `waited` is set if its prompt was never computed.
+    pub fn end(&mut self, now: Instant, turn: &Turn, waited: Option<Duration>) {
+        let mut history = History::local(now, turn, Stage::Idle);
+        history.set_waited(waited);
+        self.put(turn.owner, history);
+    }
+
+    /// A node has reported a turn that it runs or has run.
+    pub fn hear(&mut self, now: Instant, report: SessionReport, rank: SessionRank) {
+        let owner = report.owner;
+        let mut history = self.reported(now, report, rank);
+        history.set_waited(None);
+        self.put(owner, history);
+    }
+
+    /// A node has relayed a turn of a gateway's queue.
+    pub fn hear_queued(&mut self, now: Instant, queued: QueuedTurn) {
+        let owner = queued.report.owner;
+        let mut history = self.reported(now, queued.report, queued.rank);
+        if queued.is_held {
+            history.stage = Stage::Held;
         }
+        history.set_waited(Some(Duration::from_micros(queued.waited_us)));
+        self.put(owner, history);
     }
 
-    /// The turn has ended. One whose prompt was never computed has no KV to count.
-    pub fn end(&mut self, now: Instant, turn: &Turn, is_computed: bool) {
-        self.change(turn.owner, |table| table.end(now, turn.record.session, turn.request, is_computed));
-    }
-
-    /// A node has reported a turn.
-    pub fn hear(&mut self, now: Instant, report: SessionReport) {
-        self.was_busy = Some(now);
-        self.forget_one_if_full();
-        let stage = match report.idle_us {
-            Some(idle_us) => Stage::Idle(now.checked_sub(Duration::from_micros(idle_us)).unwrap_or(now)),
-            None => Stage::Elsewhere(now),
-        };
-        let is_short = self.is_short(prompt_blocks(&report.turn), self.capacity.block_tokens);
-        let session = Session::new(report.turn, stage, is_short);
-        self.change(report.owner, |table| table.hear(now, session));
-    }
-
-    /// Takes the nodes' state and each tenant's weight, and acts on the time. `queueing` has each tenant's turns that wait for compute.
-    pub fn update(&mut self, now: Instant, capacity: Capacity, weights: &BTreeMap<Owner, u32>, queueing: &BTreeMap<Owner, usize>) {
-        let passed = self.updated.replace(now).map_or(Duration::ZERO, |then| now.saturating_duration_since(then));
+    /// Takes the nodes' state and each tenant's weight, and acts on the time.
+    pub fn update(&mut self, now: Instant, capacity: Capacity, weights: &BTreeMap<Owner, u32>) {
         self.capacity = capacity;
         self.usage = Usage::default();
         self.tenants.retain(|owner, table| {
             let Some(weight) = weights.get(owner) else { return false };
             table.weight = *weight;
             table.expire(now);
-            table.note_queueing(passed, queueing.get(owner).map_or(0, |turns| turns * capacity.gateways.max(1)));
-            self.usage.add(&table.usage());
-            table.usage().known > 0
+            self.usage.add(&table.usage);
+            table.usage.known > 0
         });
-        if self.is_full() {
-            self.was_full = Some(now);
-        }
+        self.room_blocks = self.room_blocks();
     }
 
     pub fn describe(&self, stats: &mut SessionStats) {
         stats.active = self.usage.local;
         stats.cluster_active = self.usage.active;
         stats.blocks = self.usage.blocks;
+        stats.wanted_blocks = self.usage.wanted_blocks;
         stats.blocks_max = self.limit_blocks();
         stats.capacity_blocks = self.capacity.cache_blocks.unwrap_or(0);
+        stats.is_limited_by_reads = self.room_blocks < self.capacity.cache_blocks;
         stats.block_tokens = self.capacity.block_tokens;
         stats.turns = self.turns;
         stats.evicted = self.evicted;
     }
 
-    fn is_short(&self, prompt_blocks: u64, block_tokens: u32) -> bool {
-        let is_far_shorter = self.usage.typical_blocks().is_none_or(|typical| prompt_blocks * SHORT_DIVISOR < typical);
-        prompt_blocks * u64::from(block_tokens) < SHORT_TOKENS && is_far_shorter
+    /// The prompt as the start of a session, without its blocks.
+    fn first_turn(&mut self, prompt: &Prompt) -> Turn {
+        self.clock = self.clock.saturating_add(1);
+        let mut record = SessionTurn::default();
+        record.session = mix(prompt.request.0 as u64) ^ (prompt.request.0 >> 64) as u64;
+        record.client_id = prompt.client_id;
+        record.root = prompt.hashes.iter().take(prompt.cached_blocks as usize).next_back().copied();
+        record.is_continued = prompt.client_id != 0;
+        Turn {
+            request: prompt.request,
+            owner: prompt.owner,
+            rank: SessionRank { priority: prompt.priority, is_outside: true, began: self.clock },
+            record,
+            is_short: self.is_short(prompt.hashes.len() as u64),
+            is_first: true,
+            waited_before: None,
+        }
+    }
+
+    fn reported(&mut self, now: Instant, report: SessionReport, rank: SessionRank) -> History {
+        self.clock = self.clock.max(rank.began);
+        let is_short = self.is_short(table::prompt_blocks(&report.turn));
+        History::reported(now, report, rank, is_short)
+    }
+
+    fn is_short(&self, prompt_blocks: u64) -> bool {
+        let block_tokens = u64::from(self.capacity.block_tokens);
+        let typical_tokens = self.usage.typical_blocks() * block_tokens;
+        prompt_blocks * block_tokens < (typical_tokens / 4).clamp(SHORT_TOKENS[0], SHORT_TOKENS[1])
+    }
+
+    fn put(&mut self, owner: Owner, history: History) {
+        self.change(owner, |table| table.put(history));
+        if self.usage.known > HISTORIES_MAX
+            && let Some((&owner, _)) = self.tenants.iter().max_by_key(|(_, table)| table.idle_histories())
+        {
+            self.change(owner, Table::forget_longest_idle);
+        }
     }
 
     /// Changes a tenant's table, and keeps the sums right.
     fn change(&mut self, owner: Owner, change: impl FnOnce(&mut Table)) {
         let table = self.tenants.entry(owner).or_default();
-        self.usage.subtract(&table.usage());
+        self.usage.subtract(&table.usage);
         change(table);
-        self.usage.add(&table.usage());
+        self.usage.add(&table.usage);
     }
+}
 
-    fn forget_one_if_full(&mut self) {
-        if self.usage.known >= SESSIONS_MAX as u64
-            && let Some((&owner, _)) = self.tenants.iter().max_by_key(|(_, table)| table.idle_sessions())
-        {
-            self.change(owner, Table::forget_longest_idle);
+impl Turn {
+    fn continue_history(&mut self, history: &History) {
+        self.record.session = history.record.session;
+        self.record.turn = history.record.turn.saturating_add(1);
+        self.record.root = history.record.root;
+        self.record.is_continued = history.record.is_continued;
+        self.waited_before = history.waited.filter(|_| history.stage != Stage::Running);
+        self.is_first &= !history.has_run;
+        if !history.is_short {
+            self.rank.began = history.rank.began;
         }
     }
 }
 
-/// Fills in the record of a prompt that continues no known session.
-fn first_sight(table: &Table, prompt: &Prompt, record: &mut SessionTurn) -> Kind {
-    record.session = mix(prompt.request.0 as u64) ^ (prompt.request.0 >> 64) as u64;
-    record.root = prompt.last_cached();
-    // Prompts behind one system prompt have the same last cached block. A history's last block is its own.
-    let is_shared = record.root.is_some_and(|root| table.is_root(&root));
-    if !is_shared && 2 * prompt.cached_blocks as usize > prompt.hashes.len() {
-        record.turn = 1;
-        return Kind::Running;
-    }
-    record.shared_blocks = prompt.cached_blocks;
-    // An agent sends this beside a turn that is running.
-    if table.knows_id(prompt.client_id) {
-        record.turn = 1;
-        return Kind::Running;
-    }
-    if table.expects_second_turn(prompt.client_id != 0) { Kind::New } else { Kind::OneShot }
-}
-
-/// Whether most of the blocks that a prompt has in common with its session's last one are gone.
-fn has_lost_history(now: Instant, session: &Session, common_blocks: Option<u32>, prompt: &Prompt) -> bool {
-    let Stage::Idle(ended) = session.stage else { return false };
-    let shared_blocks = session.record.shared_blocks;
-    match common_blocks {
-        _ if now < ended + INDEX_LAG => false,
-        Some(common_blocks) => prompt.cached_blocks < u32::midpoint(shared_blocks.min(common_blocks), common_blocks),
-        // A rewritten history takes the place of the old one, if that still has a place.
-        None => !session.is_active && 2 * (prompt.cached_blocks as usize) < prompt.hashes.len(),
-    }
+/// Whether most of the blocks that a prompt has in common with its history are gone.
+fn is_lost(now: Instant, history: &History, common_blocks: u32, prompt: &Prompt) -> bool {
+    let is_indexed = history.waited.is_some() || history.stage == Stage::Idle && now >= history.since + INDEX_LAG;
+    is_indexed && prompt.cached_blocks < u32::midpoint(history.record.shared_blocks.min(common_blocks), common_blocks)
 }
 
 fn set_prompt(record: &mut SessionTurn, hashes: &[BlockHash]) {
-    let shared_blocks = hashes.len().min(record.shared_blocks as usize);
-    record.own_blocks = (hashes.len() - shared_blocks) as u32;
-    for back in MARKS {
-        if back < record.own_blocks as usize {
-            let length = hashes.len() - back;
-            record.marks.push((hashes[length - 1], length as u32));
-        }
-    }
-}
-
-impl Prompt<'_> {
-    fn last_cached(&self) -> Option<BlockHash> {
-        self.hashes.get((self.cached_blocks as usize).checked_sub(1)?).copied()
+    let own_blocks = hashes.len().saturating_sub(record.shared_blocks as usize);
+    record.own_blocks = own_blocks as u32;
+    // An agent may rewrite a whole tool loop, so under an id half of the history is enough.
+    let half = Some(own_blocks / 2).filter(|half| record.client_id != 0 && MARKS.iter().all(|back| back < half));
+    for back in MARKS.into_iter().chain(half).filter(|back| *back < own_blocks) {
+        let length = hashes.len() - back;
+        record.marks.push((hashes[length - 1], length as u32));
     }
 }
 
@@ -329,20 +323,19 @@ mod tests {
     fn sessions_and_their_indexes_are_bounded_and_expire() {
         let mut sessions = Sessions::default();
         let now = Instant::now();
-        for number in 1..=SESSIONS_MAX as u64 + 100 {
+        for number in 1..=HISTORIES_MAX + 100 {
             let mut record = SessionTurn::default();
             record.session = number;
             record.client_id = number;
             record.is_continued = true;
-            record.root = Some(BlockHash([1; 16]));
             set_prompt(&mut record, &[BlockHash(u128::from(number).to_le_bytes())]);
             let owner = Owner(u64::from(number > 10));
-            sessions.hear(now, SessionReport::new(owner, record, Some(0)));
+            sessions.hear(now, SessionReport::new(owner, record, Some(0)), SessionRank::default());
         }
         let entries = [0, 1].map(|owner| sessions.tenants[&Owner(owner)].entries());
-        assert_eq!(entries, [10, SESSIONS_MAX - 10], "the tenant with the most sessions loses its own");
+        assert_eq!(entries, [10, HISTORIES_MAX as usize - 10], "the tenant with the most sessions loses its own");
         let weights = BTreeMap::from([(Owner(0), 1), (Owner(1), 1)]);
-        sessions.update(now + Duration::from_secs(5 * 3600), Capacity::default(), &weights, &BTreeMap::new());
+        sessions.update(now + Duration::from_secs(5 * 3600), Capacity::default(), &weights);
         assert_eq!((sessions.usage.known, sessions.tenants.len()), (0, 0));
     }
 }

@@ -1,8 +1,9 @@
 //! What the gateway asks of the dispatcher and what it gets back.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use millrace_core::cluster::Cluster;
 use millrace_core::identity::TenantKey;
@@ -79,6 +80,9 @@ pub struct RequestSpec {
     pub timings: bool,
     /// Hash of the session id that the client sent, or 0.
     pub session: u64,
+    /// The same of the session that started this one, or 0.
+    #[doc(hidden)]
+    pub parent_session: u64,
     /// Shared by the inputs or choices of one client's request.
     pub admission: Option<Admission>,
     /// The parts of a chat, for explaining a cache miss.
@@ -87,7 +91,7 @@ pub struct RequestSpec {
     /// Where the block hashes of earlier prompts are kept. Without it, every block is hashed.
     #[doc(hidden)]
     pub hash_cache: Option<HashCache>,
-    /// Tells the caller while the request waits for the cluster to take its session.
+    /// Shared with the caller, for a request that may wait for session admission.
     #[doc(hidden)]
     pub session_hold: Option<SessionHold>,
     /// Tells the caller how much of what `options.retain` asks is kept.
@@ -99,18 +103,45 @@ pub struct RequestSpec {
 #[derive(Clone, Debug, Default)]
 pub struct Admission(Arc<AtomicBool>);
 
-/// Whether a request waits for the cluster to take its session. That wait may end in a 429, so no response should begin before it.
+/// What the gateway and its caller tell each other about a request's wait for session admission. Clones share it.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default)]
-pub struct SessionHold(Arc<AtomicBool>);
+pub struct SessionHold(Arc<parking_lot::Mutex<HoldState>>);
+
+#[derive(Debug, Default)]
+struct HoldState {
+    since: Option<Instant>,
+    until: Option<Instant>,
+    has_begun_response: bool,
+}
 
 impl SessionHold {
-    pub fn is_held(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+    /// The client has the response's status, so the wait can no longer end in a 429.
+    pub fn begin_response(&self) {
+        self.0.lock().has_begun_response = true;
     }
 
-    pub fn set(&self, is_held: bool) {
-        self.0.store(is_held, Ordering::Relaxed);
+    /// When the request waited, up to `end`; `None` if it never had to.
+    pub fn times(&self, end: Instant) -> Option<Range<Instant>> {
+        let state = self.0.lock();
+        Some(state.since?..state.until.unwrap_or(end))
+    }
+
+    /// Whether the request was still waiting when the gateway last looked.
+    pub fn is_held(&self) -> bool {
+        let state = self.0.lock();
+        state.since.is_some() && state.until.is_none()
+    }
+
+    /// Notes whether the request waits now. Returns whether it has waited and its response has begun, so that it must be served.
+    pub(crate) fn update(&self, now: Instant, is_held: bool) -> bool {
+        let mut state = self.0.lock();
+        if is_held {
+            state.since.get_or_insert(now);
+        } else {
+            state.until.get_or_insert(now);
+        }
+        state.since.is_some() && state.has_begun_response
     }
 }
 
@@ -174,6 +205,7 @@ impl RequestSpec {
             admission: None,
             outline: None,
             hash_cache: None,
+            parent_session: 0,
             session_hold: None,
             retained: None,
         }

@@ -355,6 +355,7 @@ impl Node {
             (Frame::RoleChange(RoleChange::REPORT_WORK), Some(replica)) => self.on_work_asked(replica, link),
             (Frame::RoleChange(_), Some(_)) => {}
             (Frame::ReportCacheUse, Some(replica)) => self.on_cache_use_asked(replica, link),
+            (Frame::QueuedTurns(turns), Some(_)) => self.relay_turns(turns),
             (Frame::FirstToken(attempt), Some(_)) => self.batch.feed(self.now, SchedulerInput::FirstToken(attempt)),
             (Frame::SameHead(id), None) if from_node => self.on_same_head(link, id),
             (Frame::Migration(attempt, step), Some(replica)) if self.gateways.get(&attempt) == Some(&replica) => {

@@ -136,6 +136,8 @@ pub struct Pool {
     pinned_idle: u32,
     /// Names to be evicted last, cached or not.
     retained: HashSet<BlockHash>,
+    /// The ends of the working set's histories, cached or not, with how many end there. They are evicted even after the retained blocks.
+    protected: HashMap<BlockHash, u32>,
     /// Blocks that their sessions have left.
     left: u32,
     /// Whether a block is unwritten when it is cached.
@@ -165,6 +167,7 @@ impl Pool {
             pinned: 0,
             pinned_idle: 0,
             retained: HashSet::new(),
+            protected: HashMap::new(),
             left: 0,
             guards_new_blocks: false,
             guarded_idle: 0,

@@ -22,7 +22,7 @@ pub enum Requests {
         /// Only of this tenant
         #[arg(long)]
         tenant: Option<String>,
-        /// Only those that failed or were retried
+        /// Only those that failed, were retried, or were given up while they waited for session admission
         #[arg(long)]
         troubled: bool,
         /// Only those that took at least this long
@@ -143,6 +143,12 @@ fn request(page: Page, request: &Value) -> Page {
         .cells([cell(id), outcome(&request["outcome"]), cell(format_args!("trace {trace}"))])
         .line(format_args!("tenant {tenant}, model {model}{adapter}, gateway {gateway}{resumed}"))
         .line(format_args!("{prompt} prompt tokens ({cached} cached), {output} output tokens, {} retries", request["retries"]));
+    let page = match &request["admission_wait_us"] {
+        Value::Null => page,
+        us => {
+            page.line(format_args!("It waited for {}: the KV caches were full with the histories of older sessions.", millis(us)))
+        }
+    };
     let page = request["cache_miss"]["explanation"]
         .as_str()
         .into_iter()

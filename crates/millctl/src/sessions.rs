@@ -17,13 +17,14 @@ pub(crate) struct Sessions {
     working_set_tokens: u64,
     limit_tokens: Option<u64>,
     capacity_tokens: u64,
-    /// New sessions that wait now, and those of them that wait for compute.
+    /// Turns that wait now.
     pub waiting: u64,
-    pub waiting_for_compute: u64,
     /// New sessions that got 429, since the gateways started.
     pub refused: u64,
     pub last_refused_ago_ms: Option<u64>,
-    pub last_refused_for_compute: bool,
+    /// Turns whose client left while they waited.
+    pub abandoned: u64,
+    pub last_abandoned_ago_ms: Option<u64>,
 }
 
 impl Sessions {

@@ -7,10 +7,11 @@ use millrace_control::decisions::Decisions;
 use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::{Models, Served, Weights};
-use millrace_control::pause::{Answered, setting as pause_prefill};
+use millrace_control::pause::Answered;
 use millrace_control::routing::Routing;
+use millrace_control::settings::{self, Setting};
 use millrace_control::types::{DEFAULT_TENANT, Output, RequestSpec, SubmitError};
-use millrace_core::cluster::{Answer, Command, Entry, PolicyCommand, SETTINGS, Spec, TenantSetting};
+use millrace_core::cluster::{Answer, Command, Entry, PolicyCommand, Spec, TenantSetting};
 use millrace_core::identity::TenantKey;
 use millrace_core::ids::{ReplicaId, RequestId, Time};
 use millrace_core::sampling::mix;
@@ -63,11 +64,12 @@ fn configure(leader: &InMemory, setup: &Setup) -> Result<(), SetupError> {
 }
 
 fn set(leader: &InMemory, key: &str, value: &str) -> Result<(), SetupError> {
-    if key == pause_prefill::KEY {
-        leader.commit(&pause_prefill::entry(pause_prefill::parse(value).map_err(|error| SetupError(error.to_string()))?));
+    if let Some(setting) = Setting::of(key) {
+        let value = setting.spec.parse(value).map_err(|error| SetupError(error.to_string()))?;
+        leader.commit(&settings::entry(&[(setting, value)]));
         return Ok(());
     }
-    let known = || SETTINGS.iter().map(|spec| spec.key).chain([pause_prefill::KEY]).collect::<Vec<_>>().join(", ");
+    let known = || settings::keys().join(", ");
     let spec = Spec::of(key).ok_or_else(|| SetupError(format!("{key:?} is no setting; there are {}", known())))?;
     let set = vec![(key.to_owned(), Some(spec.parse(value).map_err(|error| SetupError(error.to_string()))?))];
     leader.gateway().cluster.read().config().plan(None, &set).map_err(|error| SetupError(error.to_string()))?;

@@ -245,6 +245,8 @@ bugs! {
     SessionsUnshared,
     /// A session waits for memory without a limit.
     HeldForGood,
+    /// A session waits for memory although the nodes are idle.
+    HeldBesideIdleNodes,
 }
 
 bugs! {

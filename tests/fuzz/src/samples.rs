@@ -220,6 +220,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(head_frames(ticket))
         .chain(migration_frames(ticket))
         .chain(session_frames(ticket))
+        .chain(rank_frames(ticket))
         .chain(loss_frames(ticket, token))
         .chain(breakpoint_frames(ticket, token))
         .collect()
@@ -240,6 +241,20 @@ fn deadline_frames(ticket: &Ticket) -> [Frame; 3] {
     (assignment.step_target_us, assignment.ttft_slo_us, assignment.waited_us, assignment.short_answer_tokens) = (1, 2, 3, 4);
     (work.times, work.sequences, work.backlog_us) = (millrace_core::message::StepTimes::linear(7_000, 100, 25), 5, 6);
     [Frame::Assignment(assignment), Frame::Work(work, vec![ticket.attempt]), Frame::FirstToken(ticket.attempt)]
+}
+
+fn rank_frames(ticket: &Ticket) -> [Frame; 3] {
+    use millrace_core::message::{CacheUse, QueuedTurn, SessionRank, SessionReport, SessionTurn};
+    let rank = SessionRank { priority: -1, is_outside: true, began: 2 };
+    let report = SessionReport::new(ticket.tenant_key.owner(), SessionTurn::default(), None);
+    let turns = vec![QueuedTurn { report, rank, is_held: true, waited_us: 3 }];
+    let mut assignment = Assignment::new(ticket.clone());
+    assignment.session_rank = rank;
+    let mut cache = CacheUse::default();
+    cache.session_ranks = vec![rank];
+    cache.relays_turns = true;
+    cache.queued_turns.clone_from(&turns);
+    [Frame::Assignment(assignment), Frame::CacheUse(cache), Frame::QueuedTurns(turns)]
 }
 
 fn session_frames(ticket: &Ticket) -> [Frame; 4] {

@@ -2,6 +2,7 @@
 //!
 //! I14: backlogged tenants are served by their weights, a light tenant hardly notices a flood, nothing starves, and nodes stay busy.
 //! I15: sessions that outgrow memory take turns instead of evicting each other, and one tenant's cannot keep another's out.
+//! I24: no turn waits for the working set while most nodes are idle. Every scenario checks that.
 
 pub mod deadlines;
 mod fleet;
@@ -23,6 +24,10 @@ pub const SCENARIOS: [(&str, Scenario); 6] = [
     ("sessions", sessions),
     ("sessions of two tenants", sessions_of_two_tenants),
 ];
+
+/// A further one.
+#[doc(hidden)]
+pub const IDLE_NODES: (&str, Scenario) = ("idle nodes", idle_nodes);
 
 fn shape(weights: &[u64]) -> Shape {
     Shape { gateways: 1, nodes: 1, rows: 8, blocks: 4096, weights: weights.into(), has_queue: true, has_sessions: true, slo: None }
@@ -163,10 +168,25 @@ pub fn sessions(seed: u64) -> String {
 pub fn sessions_of_two_tenants(seed: u64) -> String {
     let endless = Client { added_tokens: 1, answer_tokens: 1, ..agent(seed, 1000) };
     let late = Client { tenant: 1, from_us: 60 * SECOND_US, ..agent(seed, 24) };
-    let records = simulate(seed, &agent_shape(&[1, 1]), &[vec![endless; 60], vec![late; 6]].concat(), 200);
+    let mut fleet = Fleet::new(seed, &agent_shape(&[1, 1]), &[vec![endless; 60], vec![late; 6]].concat());
+    fleet.limit_session_wait(120_000);
+    fleet.run_until(200 * SECOND_US);
+    fleet.stop();
+    let records = fleet.records;
     let [first, second] = [0, 1].map(|tenant| ttft_max_s(records.iter().filter(|record| record.tenant == tenant), 200));
     assert!(second < 15.0, "I15: a tenant within its share waits for {second:.0} s");
-    // The gateway holds a turn for 120 s. It is then refused, or queues like any other.
+    // The gateway holds a turn for 120 s. It then queues like any other.
     assert!(first < 140.0, "I15: a session waits for {first:.0} s");
     format!("longest TTFT {first:.1} s for the tenant that fills the pool, {second:.1} s for the other")
+}
+
+/// Three times the sessions that fit, at three gateways. Their pauses leave the nodes idle most of the time.
+#[doc(hidden)]
+pub fn idle_nodes(seed: u64) -> String {
+    let nodes = 1 + seed as usize % 3;
+    let shape = Shape { gateways: 3, nodes, blocks: 9000 / u32::from(BLOCK_TOKENS), ..shape(&[1]) };
+    let client = Client { pause_us: 16 * SECOND_US, added_tokens: 40, has_id: true, ..agent(seed, 24) };
+    let ttft_s = ttft_max_s(simulate(seed, &shape, &crowd(client, 6 * nodes, &shape), 60).iter(), 60);
+    assert!(ttft_s < 10.0, "I24: a turn waits for {ttft_s:.0} s in a cluster that is mostly idle");
+    format!("longest TTFT {ttft_s:.1} s on {nodes} nodes")
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anstream::println;
 use clap::Parser;
-use millrace_sim::fairness::{SCENARIOS, deadlines};
+use millrace_sim::fairness::{IDLE_NODES, SCENARIOS, deadlines};
 use millrace_sim::{Options, run, run_large};
 
 /// Runs the whole cluster deterministically, with faults, and checks every invariant after every event.
@@ -100,7 +100,7 @@ fn main() -> ExitCode {
             None if no_quorum => format!("seed {seed}: {} requests served without a quorum", millrace_sim::quorum::run(seed)),
             None if migration => migrate(seed, steps),
             None if fairness => {
-                let all = SCENARIOS.iter().chain(&deadlines::SCENARIOS);
+                let all = SCENARIOS.iter().chain(&deadlines::SCENARIOS).chain([&IDLE_NODES]);
                 Vec::from_iter(all.map(|(name, scenario)| format!("seed {seed}, {name}: {}", scenario(seed)))).join("\n")
             }
             None => run(Options { seed, steps, trace }).to_string(),

@@ -163,6 +163,7 @@ impl Mutant {
             Self::Tier(_) => &["I2"],
             Self::Role(_) => &["I17"],
             Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
+            Self::Queue(QueueBug::HeldBesideIdleNodes) => &["I24"],
             Self::Queue(_) => &["I14"],
             Self::Schedule(ScheduleBug::StoppedWithoutTarget) => &["I21"],
             Self::Schedule(_) => &["I19"],
@@ -184,6 +185,7 @@ impl Mutant {
             Self::Queue(QueueBug::SessionsUnshared | QueueBug::HeldForGood) => {
                 ("two tenants", Some(fairness::sessions_of_two_tenants))
             }
+            Self::Queue(QueueBug::HeldBesideIdleNodes) => ("idle nodes", Some(fairness::idle_nodes)),
             Self::Queue(_) => ("weights", Some(fairness::weights)),
             Self::Schedule(ScheduleBug::NobodyYields) => ("yielding", Some(deadlines::yielding)),
             Self::Schedule(ScheduleBug::RefusalForgotten) => ("long prompts", Some(deadlines::long_prompts)),

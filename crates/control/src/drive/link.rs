@@ -235,10 +235,10 @@ impl NodeLink {
                 self.shared.gateway.heard_work(now, &expected);
             }
             Frame::CacheUse(mut cache) => {
-                let sessions = std::mem::take(&mut cache.sessions);
+                let sessions = crate::queue::Reports::take_from(&mut cache);
                 let losses = std::mem::take(&mut cache.losses);
                 if cache.shared_capacity_blocks > 0 {
-                    self.shared.gateway.routing.stored.lock().hear(&sessions);
+                    self.shared.gateway.routing.stored.lock().hear(&sessions.running);
                 }
                 nodes.reported_cache(name, self.id, cache);
                 if let Some((node, epoch)) = self.member() {

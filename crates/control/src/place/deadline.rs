@@ -83,7 +83,7 @@ impl Gateway {
     /// Whether the request is served late instead of being refused. A client that names its own SLO wants the refusal.
     pub(crate) fn serves_late(&self, request: &RequestState) -> bool {
         let by_cluster = (self.routing.serves_late() || request.is_turn_served_late()) && request.spec().ttft_max.is_none();
-        request.spec().is_admitted() || by_cluster && !planted_schedule(ScheduleBug::LateRefused)
+        request.spec().is_admitted() || request.is_promised() || by_cluster && !planted_schedule(ScheduleBug::LateRefused)
     }
 
     /// Tells the decode node of a disaggregated attempt when the first token has come.

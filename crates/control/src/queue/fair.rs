@@ -15,11 +15,12 @@ use std::time::{Duration, Instant};
 use millrace_core::batch::OVERDUE_US;
 use millrace_core::identity::{Owner, TenantKey};
 use millrace_core::ids::{BlockHash, RequestId};
-use millrace_core::message::TokenOut;
+use millrace_core::message::{QueuedTurn, SessionRank, TokenOut};
 use millrace_core::planted::{QueueBug, planted_queue};
 
 use super::window::{Capacity, Window};
 use crate::sessions::{Prompt, SessionStats, Sessions, Turn};
+pub(crate) use held::Reports;
 pub(super) use offers::Limit;
 pub(crate) use offers::Offer;
 
@@ -64,6 +65,10 @@ pub(super) struct Arrival<'a> {
     pub waiting_max: usize,
     /// The client's session id, or 0. `None` for a request that is no turn of a session.
     pub session: Option<u64>,
+    /// The id of the session that started this one, or 0.
+    pub parent_session: u64,
+    /// Turns of its tenant that may wait for room. Further sessions are refused, and leave the gateway's places to running ones.
+    pub held_max: usize,
 }
 
 impl Arrival<'_> {
@@ -73,8 +78,9 @@ impl Arrival<'_> {
             owner: self.owner,
             weight: self.weight,
             client_id: self.session?,
+            parent_id: self.parent_session,
+            priority: self.priority,
             hashes: self.names,
-            block_tokens: self.block_tokens,
             cached_blocks: self.cached_blocks,
         })
     }
@@ -87,6 +93,7 @@ pub(crate) struct Grant {
     pub is_light: bool,
     /// How long its KV is retained for the session's next turn; 0 for not at all.
     pub keep_s: u32,
+    pub rank: SessionRank,
     /// It may only try, and waits again if the router has no good place.
     pub offer: Option<Offer>,
 }
@@ -211,6 +218,8 @@ struct Entry {
     turn: Option<Turn>,
     /// Set while it is held.
     hold: Option<held::Hold>,
+    /// When the other gateways were last told that it waits.
+    announced: Option<Instant>,
     /// Set if it is scheduled by deadline, and not by the window.
     due: Option<offers::Due>,
 }
@@ -237,6 +246,8 @@ pub(super) struct FairQueue {
     round: offers::Round,
     ends: ends::Ends,
     sessions: Sessions,
+    /// Turns that have ended before a node computed them, until the other gateways are told.
+    withdrawn: Vec<QueuedTurn>,
     arrivals: u64,
     next_update: Option<Instant>,
     /// The last request whose cached prefix was looked up again.
@@ -260,7 +271,8 @@ impl FairQueue {
         let entry = self.entries.get(&id)?;
         let (offer, keep_s) = (entry.due.and_then(|due| due.offer), entry.turn.as_ref().map_or(0, Turn::keep_s));
         let is_light = entry.stage == Stage::Released(Pass::Light);
-        (offer.is_some() || matches!(entry.stage, Stage::Released(_))).then_some(Grant { is_light, keep_s, offer })
+        let rank = entry.turn.as_ref().map(|turn| turn.rank).unwrap_or_default();
+        (offer.is_some() || matches!(entry.stage, Stage::Released(_))).then_some(Grant { is_light, keep_s, rank, offer })
     }
 
     /// Says which tenant has this name now. A new one does not inherit the service of a deleted one.
@@ -300,11 +312,12 @@ impl FairQueue {
             pace: ends::Pace::new(arrival.max_new),
             turn,
             hold: None,
+            announced: None,
             due: None,
         };
         entry.found_cached(arrival.cached_blocks);
         entry.due = arrival.limit.and_then(|limit| self.due(&entry, limit, names));
-        entry.hold = self.hold(now, &entry, &arrival);
+        entry.hold = self.hold(now, &mut entry, &arrival);
         let is_held = entry.hold.is_some();
         if pass.is_some() && !is_held {
             entry.due = None;
@@ -339,9 +352,6 @@ impl FairQueue {
             let uncached = entry.tokens.saturating_sub(stats.cached_tokens);
             cost += i64::from(uncached) - i64::from(entry.uncached);
             (entry.uncached, entry.is_prefilled) = (uncached, true);
-            if let Some(turn) = &entry.turn {
-                self.sessions.prefilled(turn);
-            }
         }
         if let Some(account) = self.accounts.get_mut(&entry.tenant) {
             account.charge(cost);
@@ -366,7 +376,7 @@ impl FairQueue {
         if !self.knows(id) {
             return;
         }
-        self.end_hold(now, id);
+        self.end_turn(now, id);
         self.unlist(id);
         let entry = self.entries.remove(&id).expect("it is known");
         let account = self.account(&entry.tenant);
@@ -382,9 +392,6 @@ impl FairQueue {
                 account.priorities.retain(|_, count| *count > 0);
             }
             self.window.ended(id);
-        }
-        if let Some(turn) = &entry.turn {
-            self.sessions.end(now, turn, entry.is_prefilled);
         }
         self.dispatch(now);
     }
@@ -407,7 +414,7 @@ impl FairQueue {
         cached_blocks: impl Fn(&[BlockHash]) -> u32,
     ) {
         self.window.update(now, capacity, !self.backlogged.is_empty());
-        self.sessions.update(now, capacity, weights, &self.queueing_turns(now));
+        self.sessions.update(now, capacity, weights);
         self.accounts.retain(|_, account| account.requests() > 0 || now.saturating_duration_since(account.used) < ACCOUNT_IDLE_MAX);
         self.keys.retain(|tenant, _| self.accounts.contains_key(&tenant[..]));
         let waiting = self.entries.range_mut(self.refreshed..).filter(|(_, entry)| !entry.names.is_empty());
@@ -544,25 +551,35 @@ impl FairQueue {
 
     fn dispatch(&mut self, now: Instant) {
         while !self.window.is_closed()
-            && let Some(id) = self.next(now).filter(|id| self.window.admits(self.entries[id].uncached))
+            && let Some((id, is_oldest)) = self.next(now).filter(|(id, _)| self.window.admits(self.entries[id].uncached))
         {
             self.release(now, id, Pass::InTurn);
+            let tenant = self.entries[&id].tenant.clone();
+            self.account(&tenant).took_oldest = is_oldest;
             self.released.push(id);
         }
         self.offer_next(now);
     }
 
-    /// Once a tenant's oldest request is overdue, it takes turns with the others.
-    fn next(&self, now: Instant) -> Option<RequestId> {
+    /// Once a tenant's oldest request is overdue, it takes turns with the others. While the caches are full, only the oldest of its
+    /// sessions competes. Also returns whether the request is the oldest that does.
+    fn next(&self, now: Instant) -> Option<(RequestId, bool)> {
         let account = self.backlogged.iter().map(|tenant| &self.accounts[tenant]).min_by_key(|account| account.service)?;
-        let waiting = || account.waiting.values().copied().filter(|id| self.entries[id].due.is_none());
+        let all = || account.waiting.values().copied().filter(|id| self.entries[id].due.is_none());
+        let is_full = all().find_map(|id| self.turn(id)).is_some_and(|turn| self.sessions.is_full(turn.owner));
+        let place = |id: RequestId| {
+            let entry = &self.entries[&id];
+            entry.ranked_turn().filter(|_| !self.has_waited_enough(now, entry)).map(Turn::place)
+        };
+        let first = if is_full { all().filter_map(place).min() } else { None };
+        let waiting = || all().filter(|id| first.is_none() || place(*id) <= first);
         let oldest = waiting().next()?;
         let is_overdue = now.saturating_duration_since(self.entries[&oldest].arrived) >= Duration::from_micros(OVERDUE_US);
         if is_overdue && !account.took_oldest && !planted_queue(QueueBug::LongPromptStarves) {
-            return Some(oldest);
+            return Some((oldest, true));
         }
         let order = |entry: &Entry| (!entry.is_resumed, entry.priority, entry.uncached);
-        waiting().min_by_key(|id| order(&self.entries[id]))
+        waiting().min_by_key(|id| order(&self.entries[id])).map(|id| (id, id == oldest))
     }
 
     fn release(&mut self, now: Instant, id: RequestId, pass: Pass) {

@@ -1,22 +1,24 @@
 //! Sessions at the queues of three gateways, one rule at a time. The simulators have them under load.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::{AttemptId, BlockHash, RequestId};
-use millrace_core::message::{PrefillStats, SessionReport, TokenOut};
+use millrace_core::message::{CacheUse, PrefillStats, SessionReport, TokenOut};
 
-use super::fair::{Arrival, FairQueue, Limit};
+use super::fair::{Arrival, FairQueue, Limit, Reports};
 use super::tests::arrival;
 use super::window::Capacity;
-use crate::sessions::{HOLD_MAX, Kind, SessionStats};
+use crate::sessions::SessionStats;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(250);
+const WAIT_MAX: Duration = Duration::from_secs(40);
+const SLO: Limit = Limit { ttft: Some(Duration::from_secs(10)), serves_late: false, is_clients: false };
 const BLOCK_TOKENS: u32 = 1000;
-/// Ten sessions fill the caches to their limit. A first turn counts twice.
+/// Ten histories fill the caches to their limit.
 const HISTORY_BLOCKS: u32 = 100;
-const LIMIT_BLOCKS: u64 = 1000;
 const CACHE_BLOCKS: u64 = 1087;
 
 /// A prompt that is `shared` blocks of a system prompt and `own` blocks of the conversation `chain`.
@@ -25,6 +27,8 @@ struct Ask {
     gateway: usize,
     tenant: &'static str,
     id: u64,
+    parent: u64,
+    priority: i32,
     chain: u64,
     shared: u32,
     own: u32,
@@ -34,12 +38,12 @@ struct Ask {
 
 /// The first turn of a session with an id.
 fn first(chain: u64) -> Ask {
-    Ask { tenant: "a", id: chain, chain, own: HISTORY_BLOCKS / 2, ..Ask::default() }
+    Ask { tenant: "a", id: chain, chain, own: HISTORY_BLOCKS, ..Ask::default() }
 }
 
 /// A later turn, whose history is cached.
 fn later(chain: u64) -> Ask {
-    Ask { own: HISTORY_BLOCKS, cached: HISTORY_BLOCKS - 1, ..first(chain) }
+    Ask { cached: HISTORY_BLOCKS, ..first(chain) }
 }
 
 /// A request, and its gateway.
@@ -49,6 +53,8 @@ struct Cluster {
     gateways: [FairQueue; 3],
     capacity: Capacity,
     tenants: Vec<&'static str>,
+    /// The turns that the node keeps reporting.
+    running: Vec<Sent>,
     now: Instant,
     requests: u128,
 }
@@ -63,30 +69,26 @@ impl Cluster {
             block_tokens: BLOCK_TOKENS,
             largest_pool_tokens: 400_000,
             measured: (1, 1000),
+            session_wait_max: WAIT_MAX,
             ..Capacity::default()
         };
+        let tenants = vec!["a", "b", "c"];
         let mut cluster =
-            Self { gateways: Default::default(), capacity, tenants: vec!["a", "b", "c"], now: Instant::now(), requests: 0 };
+            Self { gateways: Default::default(), capacity, tenants, running: Vec::new(), now: Instant::now(), requests: 0 };
         cluster.pass(TICK);
         cluster
     }
 
-    /// The sessions 1 to 10 of the tenant `a` have had their turns at gateway 0, and have just paused.
+    /// Session 1 of the tenant `a` keeps the node busy, and the sessions 2 to 10 have just paused.
     fn full() -> Self {
         let mut cluster = Self::new();
-        for chain in 1..=10 {
-            cluster.grow(later(chain));
+        cluster.start(first(1));
+        for chain in 2..=10 {
+            cluster.turn(Ask { gateway: chain as usize % 3, ..first(chain) });
         }
-        cluster.pass(TICK);
-        assert_eq!((cluster.stats(1).blocks, cluster.stats(1).blocks_max), (LIMIT_BLOCKS, Some(LIMIT_BLOCKS)));
+        cluster.pass(SECOND);
+        assert_eq!((cluster.stats(1).blocks, cluster.stats(1).blocks_max), (1000, Some(1000)));
         cluster
-    }
-
-    /// Runs turns until the session no longer counts as young.
-    fn grow(&mut self, ask: Ask) {
-        for _ in 0..8 {
-            self.turn(ask);
-        }
     }
 
     fn pass(&mut self, time: Duration) {
@@ -94,19 +96,25 @@ impl Cluster {
         let end = self.now + time;
         while self.now < end {
             self.now += TICK;
+            for sent in self.running.clone() {
+                self.report(sent, None);
+            }
+            let mut relayed = CacheUse::default();
             for gateway in &mut self.gateways {
                 gateway.update(self.now, self.capacity, &weights, |_| 0);
+                relayed.queued_turns.extend(gateway.take_queued_turns(self.now));
             }
+            self.broadcast(&relayed);
         }
     }
 
-    /// Lets time pass while these sessions of the full cluster go on.
-    fn pass_with(&mut self, time: Duration, chains: std::ops::RangeInclusive<u64>) {
-        for _ in 0..2 * time.as_secs() {
+    /// Lets time pass while these sessions take a turn every second.
+    fn pass_with(&mut self, time: Duration, chains: RangeInclusive<u64>) {
+        for _ in 0..time.as_secs() {
             for chain in chains.clone() {
                 self.turn(later(chain));
             }
-            self.pass(SECOND / 2);
+            self.pass(SECOND);
         }
     }
 
@@ -121,7 +129,10 @@ impl Cluster {
             block_tokens: BLOCK_TOKENS,
             cached_blocks: ask.cached,
             session: Some(ask.id),
+            parent_session: ask.parent,
+            priority: ask.priority,
             limit: ask.limit,
+            held_max: 30,
             ..arrival(ask.tenant)
         };
         self.gateways[ask.gateway].arrive(self.now, arrival);
@@ -129,37 +140,56 @@ impl Cluster {
     }
 
     fn is_admitted(&self, (gateway, id): Sent) -> bool {
-        self.gateways[gateway].grant(id).is_some()
+        !self.gateways[gateway].is_held(id)
     }
 
-    /// Sends a request and withdraws it. Returns what it was taken for, and whether it was admitted.
-    fn probe(&mut self, ask: Ask) -> (Kind, bool) {
+    fn admits(&mut self, ask: Ask) -> bool {
         let sent = self.send(ask);
-        let outcome = (self.gateways[sent.0].turn(sent.1).unwrap().kind, self.is_admitted(sent));
-        self.gateways[sent.0].close(self.now, sent.1);
-        outcome
+        self.is_admitted(sent)
+    }
+
+    fn close(&mut self, (gateway, id): Sent) {
+        self.gateways[gateway].close(self.now, id);
+    }
+
+    fn broadcast(&mut self, cache: &CacheUse) {
+        for gateway in &mut self.gateways {
+            gateway.hear_sessions(self.now, Reports::take_from(&mut cache.clone()));
+        }
     }
 
     /// The request's node tells every gateway of it.
     fn report(&mut self, (gateway, id): Sent, idle_us: Option<u64>) {
         let turn = self.gateways[gateway].turn(id).unwrap();
-        let reports = Vec::from_iter(turn.announcement().map(|record| SessionReport::new(turn.owner, record, idle_us)));
-        for gateway in &mut self.gateways {
-            gateway.hear_sessions(self.now, reports.clone());
-        }
+        let mut cache = CacheUse::default();
+        cache.sessions.extend(turn.announcement().map(|record| SessionReport::new(turn.owner, record, idle_us)));
+        cache.session_ranks.push(turn.rank);
+        self.broadcast(&cache);
     }
 
-    /// Runs a whole turn, and returns how long its KV is retained.
-    fn turn(&mut self, ask: Ask) -> u32 {
+    /// Runs a turn up to its first token, and returns how long its KV is retained.
+    fn start(&mut self, ask: Ask) -> u32 {
         let sent @ (gateway, id) = self.send(ask);
         let grant = self.gateways[gateway].grant(id).expect("the turn is admitted");
         self.report(sent, None);
         let attempt = AttemptId { request: id, attempt: 0 };
         let token = TokenOut { attempt, index: 0, token: 1, logprob: 0.0, prefill: Some(PrefillStats::default()), finish: None };
         self.gateways[gateway].token(self.now, &token);
-        self.report(sent, Some(0));
-        self.gateways[gateway].close(self.now, id);
+        self.running.push(sent);
         grant.keep_s
+    }
+
+    /// Ends the turn that started last.
+    fn finish(&mut self) {
+        let sent = self.running.pop().unwrap();
+        self.report(sent, Some(0));
+        self.close(sent);
+    }
+
+    fn turn(&mut self, ask: Ask) -> u32 {
+        let keep_s = self.start(ask);
+        self.finish();
+        keep_s
     }
 
     fn refusal(&mut self, (gateway, id): Sent) -> Option<String> {
@@ -175,8 +205,8 @@ impl Cluster {
 fn every_gateway_has_the_same_working_set_whichever_served_the_turns() {
     let mut cluster = Cluster::new();
     for turn in 0..9 {
-        cluster.turn(Ask { gateway: turn % 3, ..later(1) });
-        cluster.turn(Ask { gateway: 2, id: 0, own: 60, cached: 59, ..first(2) });
+        cluster.turn(Ask { gateway: turn as usize % 3, ..later(1) });
+        cluster.turn(Ask { gateway: 2, id: 0, own: 52 + turn, cached: 51 + turn, ..first(2) });
     }
     let stats = [0, 1, 2].map(|gateway| cluster.stats(gateway));
     assert_eq!(stats.map(|stats| (stats.cluster_active, stats.blocks)), [(2, 160); 3]);
@@ -186,149 +216,205 @@ fn every_gateway_has_the_same_working_set_whichever_served_the_turns() {
 }
 
 #[test]
-fn a_full_cluster_holds_new_sessions_and_nothing_else() {
-    let mut cluster = Cluster::full();
+fn a_full_and_busy_cluster_holds_new_sessions_and_nothing_else() {
     let cases = [
-        ("a new session", first(20), (Kind::New, false)),
-        ("a running one", later(1), (Kind::Running, true)),
-        ("one whose history was compacted", Ask { id: 2, ..first(21) }, (Kind::Running, true)),
-        ("a history that only the KV index knows", later(22), (Kind::Running, true)),
-        ("a one-shot request", Ask { id: 0, ..first(23) }, (Kind::OneShot, true)),
-        ("a short chat", Ask { own: 4, ..first(24) }, (Kind::Short, true)),
-        ("another tenant's session", Ask { tenant: "b", ..first(25) }, (Kind::New, true)),
+        ("a new session", first(20), false),
+        ("one whose system prompt is cached", Ask { shared: 95, own: 1, cached: 95, ..first(20) }, false),
+        ("a running one", later(10), true),
+        ("one whose history was compacted", Ask { id: 2, ..first(20) }, true),
+        ("a subagent", Ask { parent: 2, ..first(20) }, true),
+        ("a subagent of nobody", Ask { parent: 77, ..first(20) }, false),
+        ("a session with a higher priority", Ask { priority: -1, ..first(20) }, true),
+        ("a one-shot request", Ask { id: 0, ..first(20) }, true),
+        ("a short chat", Ask { own: 4, ..first(20) }, true),
+        ("another tenant's session", Ask { tenant: "b", ..first(20) }, true),
     ];
-    for (case, ask, outcome) in cases {
-        assert_eq!(cluster.probe(Ask { gateway: 1, ..ask }), outcome, "{case}");
+    for (case, ask, is_admitted) in cases {
+        assert_eq!(Cluster::full().admits(Ask { gateway: 1, ..ask }), is_admitted, "{case}");
     }
 }
 
 #[test]
-fn a_cached_system_prompt_is_no_history() {
+fn an_idle_node_runs_the_oldest_turn_that_does_not_fit_and_keeps_nothing_of_it() {
     let mut cluster = Cluster::full();
-    let behind_system_prompt = |chain| Ask { shared: 15, own: 1, cached: 15, ..first(chain) };
-    cluster.turn(behind_system_prompt(20));
-    assert_eq!(cluster.probe(Ask { gateway: 1, ..behind_system_prompt(21) }), (Kind::New, false));
-    assert_eq!(cluster.probe(Ask { gateway: 1, id: 0, ..behind_system_prompt(22) }), (Kind::OneShot, true));
+    let older = cluster.send(Ask { gateway: 2, ..first(20) });
+    cluster.pass(TICK);
+    let younger = cluster.send(Ask { gateway: 1, ..first(21) });
+    cluster.finish();
+    assert_eq!([older, younger].map(|sent| cluster.is_admitted(sent)), [true, false]);
+    let grant = cluster.gateways[2].grant(older.1).unwrap();
+    assert_eq!((grant.rank.is_outside, grant.keep_s), (true, 0));
+    assert!(cluster.admits(later(10)));
 }
 
 #[test]
-fn first_turns_without_an_id_are_sessions_while_most_have_a_second_turn() {
+fn the_youngest_session_waits_when_older_ones_grow() {
+    let mut cluster = Cluster::full();
+    cluster.pass_with(2 * SECOND, 2..=10);
+    cluster.turn(Ask { own: 2 * HISTORY_BLOCKS, ..later(2) });
+    assert_eq!([10, 9].map(|chain| cluster.admits(Ask { gateway: 2, ..later(chain) })), [false, true]);
+}
+
+#[test]
+fn a_title_request_does_not_admit_its_session() {
+    for chain in [20, 99] {
+        let mut cluster = Cluster::full();
+        cluster.turn(Ask { chain, own: 1, ..first(20) });
+        assert!(!cluster.admits(Ask { gateway: 1, ..first(20) }));
+    }
+}
+
+#[test]
+fn each_history_under_one_id_counts() {
     let mut cluster = Cluster::new();
-    let without_id = |ask| Ask { id: 0, ..ask };
+    for (ask, blocks) in [(first(1), 100), (Ask { own: 1, ..first(2) }, 101), (Ask { own: 33, ..first(3) }, 134), (later(1), 134)] {
+        cluster.turn(Ask { id: 1, ..ask });
+        assert_eq!(cluster.stats(1).blocks, blocks);
+    }
+}
+
+#[test]
+fn a_system_prompt_counts_once() {
+    let mut cluster = Cluster::new();
     for chain in 1..=3 {
-        assert_eq!(cluster.turn(without_id(first(chain))), 0);
-        assert!(cluster.turn(Ask { gateway: 1, cached: HISTORY_BLOCKS / 2, ..without_id(later(chain)) }) > 0);
+        cluster.turn(Ask { shared: 16, ..first(chain) });
     }
-    cluster.pass(20 * SECOND);
-    assert_eq!(cluster.probe(Ask { gateway: 2, ..without_id(first(4)) }).0, Kind::New);
-    cluster.turn(without_id(first(5)));
-    assert_eq!(cluster.probe(Ask { gateway: 2, ..without_id(first(6)) }).0, Kind::OneShot);
+    assert_eq!(cluster.stats(1).blocks, 316);
 }
 
 #[test]
-fn ids_that_never_have_a_second_turn_stop_counting() {
+fn without_an_id_only_a_prompt_that_grows_is_a_session() {
     let mut cluster = Cluster::new();
-    for chain in 1..=200 {
-        cluster.turn(first(chain));
-        cluster.pass(10 * SECOND);
-    }
-    assert_eq!(cluster.probe(first(300)).0, Kind::OneShot);
+    let question = |chain, own| Ask { id: 0, shared: 100, own, cached: 100, ..first(chain) };
+    assert_eq!([question(1, 3), question(2, 4), question(2, 4)].map(|ask| cluster.turn(ask)), [0; 3]);
+    assert!(cluster.turn(question(2, 5)) > 0);
 }
 
 #[test]
-fn room_goes_to_the_session_that_has_waited_longest_at_any_gateway() {
+fn room_goes_to_the_oldest_session_at_any_gateway() {
     for gateways in [[0, 1, 2], [2, 1, 0], [1, 1, 1]] {
         let mut cluster = Cluster::full();
         let waiting = gateways.map(|gateway| {
-            let sent = cluster.send(Ask { gateway, own: HISTORY_BLOCKS, ..first(20 + cluster.requests as u64) });
-            cluster.pass_with(25 * SECOND, 1..=10);
+            let sent = cluster.send(Ask { gateway, ..first(20 + cluster.requests as u64) });
+            cluster.pass_with(SECOND, 2..=10);
             sent
         });
-        for _ in 0..20 {
-            for chain in 1..=9 {
-                cluster.turn(later(chain));
-            }
-            cluster.pass(TICK);
-            for sent in waiting {
-                if cluster.is_admitted(sent) {
-                    cluster.report(sent, None);
-                }
-            }
-        }
+        cluster.pass_with(6 * SECOND, 2..=9);
         assert_eq!(waiting.map(|sent| cluster.is_admitted(sent)), [true, false, false], "{gateways:?}");
     }
 }
 
 #[test]
-fn a_burst_at_all_gateways_admits_about_what_fits() {
-    let mut cluster = Cluster::new();
-    let burst: Vec<_> = (1..=60).map(|chain| cluster.send(Ask { gateway: chain as usize % 3, ..first(chain) })).collect();
-    assert_eq!(burst.into_iter().filter(|sent| cluster.is_admitted(*sent)).count(), 12);
-}
-
-#[test]
-fn a_new_session_is_refused_after_its_wait_and_is_new_again_when_it_retries() {
-    let slo = Limit { ttft: Some(10 * SECOND), serves_late: false, is_clients: false };
-    for (limit, longest) in [(None, HOLD_MAX), (Some(slo), 5 * SECOND), (Some(Limit { serves_late: true, ..slo }), HOLD_MAX)] {
-        let mut cluster = Cluster::full();
-        let sent = cluster.send(Ask { limit, ..first(20) });
-        cluster.pass_with(longest - SECOND, 1..=10);
-        assert_eq!(cluster.refusal(sent), None);
-        cluster.pass_with(SECOND, 1..=10);
-        assert!(cluster.gateways[0].take_released().contains(&sent.1), "the request is woken");
-        assert!(cluster.refusal(sent).unwrap().contains("the KV caches are full"));
-        cluster.gateways[0].close(cluster.now, sent.1);
-        let stats = cluster.stats(0);
-        assert_eq!((stats.delayed, stats.refused, stats.delayed_us), (1, 1, longest.as_micros() as u64));
-        assert_eq!(cluster.probe(first(20)), (Kind::New, false));
+fn the_queue_serves_the_oldest_session_first_and_an_overdue_one_shot_request_before_it() {
+    let mut cluster = Cluster::full();
+    cluster.capacity.measured = (1, 1_000_000_000);
+    cluster.pass(TICK);
+    let one_shot = |chain| Ask { gateway: 1, id: 0, ..first(chain) };
+    let [mut last, _, overdue] = [30, 31, 32].map(|chain| cluster.send(one_shot(chain)));
+    let [young, middle, old] = [9, 5, 2].map(|chain| cluster.send(Ask { gateway: 1, ..later(chain) }));
+    cluster.capacity.cache_blocks = Some(HISTORY_BLOCKS.into());
+    cluster.pass(TICK);
+    for next in [old, overdue, middle, young] {
+        cluster.close(last);
+        assert_eq!(cluster.gateways[1].take_released(), [next.1]);
+        if next == old {
+            cluster.pass(30 * SECOND);
+        }
+        last = next;
     }
 }
 
 #[test]
-fn a_session_that_lost_its_history_waits_for_room_and_is_never_refused() {
-    for has_shared_storage in [false, true] {
+fn a_refused_session_keeps_its_place_at_another_gateway() {
+    let mut cluster = Cluster::full();
+    let sent = cluster.send(Ask { limit: Some(SLO), ..first(20) });
+    cluster.pass_with(4 * SECOND, 2..=10);
+    assert_eq!(cluster.refusal(sent), None);
+    cluster.pass_with(SECOND, 2..=10);
+    assert!(cluster.gateways[0].take_released().contains(&sent.1), "the request is woken");
+    assert!(cluster.refusal(sent).unwrap().contains("the KV caches are full"));
+    cluster.close(sent);
+    let stats = cluster.stats(0);
+    assert_eq!((stats.delayed, stats.refused, stats.abandoned, stats.delayed_us), (1, 1, 0, 5_000_000));
+    let younger = cluster.send(Ask { gateway: 1, ..first(21) });
+    cluster.pass_with(15 * SECOND, 2..=10);
+    let retry = cluster.send(Ask { gateway: 2, ..first(20) });
+    cluster.pass_with(6 * SECOND, 2..=9);
+    assert_eq!([retry, younger].map(|sent| cluster.is_admitted(sent)), [true, false]);
+}
+
+#[test]
+fn the_wait_is_bounded_over_all_tries_and_ends_in_no_refusal() {
+    let mut cluster = Cluster::full();
+    let sent = cluster.send(first(20));
+    cluster.pass_with(WAIT_MAX / 2, 2..=10);
+    cluster.close(sent);
+    assert_eq!(cluster.stats(0).abandoned, 1);
+    cluster.pass(TICK);
+    let retry = cluster.send(Ask { gateway: 1, ..first(20) });
+    cluster.pass_with(WAIT_MAX / 2 - SECOND, 2..=10);
+    assert_eq!((cluster.refusal(retry), cluster.is_admitted(retry)), (None, false));
+    cluster.pass_with(SECOND, 2..=10);
+    assert!(cluster.is_admitted(retry));
+}
+
+#[test]
+fn a_stream_that_has_begun_and_a_session_that_lost_its_history_are_not_refused() {
+    let mut cluster = Cluster::full();
+    cluster.capacity.cache_blocks = Some(1000);
+    cluster.pass(SECOND);
+    let waiting = [10, 20].map(|chain| cluster.send(Ask { limit: Some(SLO), ..first(chain) }));
+    cluster.gateways[0].serve_late(waiting[1].1);
+    cluster.pass_with(12 * SECOND, 2..=9);
+    assert_eq!(waiting.map(|sent| (cluster.refusal(sent), cluster.is_admitted(sent))), [(None, false), (None, false)]);
+}
+
+#[test]
+fn waiting_sessions_leave_the_gateways_places_to_running_ones() {
+    let mut cluster = Cluster::full();
+    let waiting: Vec<_> = (20..52).map(|chain| cluster.send(first(chain))).collect();
+    assert_eq!(waiting.into_iter().position(|sent| cluster.refusal(sent).is_some()), Some(30));
+}
+
+#[test]
+fn turning_admission_off_ends_every_wait() {
+    let mut cluster = Cluster::full();
+    let sent = cluster.send(first(20));
+    cluster.capacity.session_wait_max = Duration::ZERO;
+    cluster.pass(TICK);
+    assert!(cluster.is_admitted(sent) && cluster.admits(first(21)));
+}
+
+#[test]
+fn storage_counts_by_what_it_reads_during_a_pause() {
+    for (blocks_per_s, is_admitted) in [(10.0, false), (1000.0, true)] {
         let mut cluster = Cluster::full();
-        cluster.capacity.has_shared_storage = has_shared_storage;
-        cluster.capacity.running = 1;
-        cluster.grow(later(11));
-        cluster.grow(later(12));
-        cluster.pass_with(SECOND, 1..=11);
-        let slo = Limit { ttft: Some(SECOND), serves_late: false, is_clients: false };
-        let sent = cluster.send(Ask { gateway: 1, cached: 0, limit: Some(slo), ..later(12) });
-        assert_eq!(cluster.is_admitted(sent), has_shared_storage, "shared storage may have what the KV index lacks");
-        cluster.pass_with(HOLD_MAX, 1..=11);
-        assert_eq!(cluster.refusal(sent), None);
-        assert!(cluster.is_admitted(sent));
+        cluster.capacity.cache_blocks = Some(100 * CACHE_BLOCKS);
+        cluster.capacity.read_blocks_per_s = Some(blocks_per_s);
+        cluster.pass_with(3 * SECOND, 2..=10);
+        assert_eq!(cluster.admits(first(20)), is_admitted);
+        assert_eq!(cluster.stats(0).blocks_max, cluster.stats(1).blocks_max);
     }
 }
 
 #[test]
-fn a_session_that_lost_its_history_does_not_use_up_its_slo_while_the_nodes_are_idle() {
-    for (running, ttft, is_admitted) in [(0, SECOND, true), (1, SECOND, false), (0, 60 * SECOND, false)] {
-        let mut cluster = Cluster::full();
-        cluster.capacity.running = running;
-        cluster.grow(later(11));
-        cluster.grow(later(12));
-        cluster.pass_with(SECOND, 1..=11);
-        let slo = Limit { ttft: Some(ttft), serves_late: false, is_clients: true };
-        let sent = cluster.send(Ask { gateway: 1, cached: 0, limit: Some(slo), ..later(12) });
-        assert_eq!(cluster.is_admitted(sent), is_admitted, "{running} running, an SLO of {ttft:?}");
+fn a_history_counts_for_four_pauses_unless_recomputing_is_cheaper() {
+    for (pause_s, keep_s) in [(0, 1), (3, 12), (100, 0)] {
+        let mut cluster = Cluster::new();
+        for _ in 0..9 {
+            cluster.turn(later(1));
+            cluster.pass(pause_s * SECOND);
+        }
+        assert_eq!(cluster.turn(later(1)), keep_s);
     }
 }
 
 #[test]
 fn a_tenant_cannot_keep_others_out_and_they_cannot_take_more_than_their_share() {
     let mut cluster = Cluster::full();
-    let mut admitted = 0;
-    for chain in 20..40 {
-        let sent = cluster.send(Ask { tenant: "b", ..first(chain) });
-        if cluster.is_admitted(sent) {
-            cluster.report(sent, None);
-            admitted += 1;
-        }
-    }
-    assert_eq!(admitted, 5);
-    assert_eq!(cluster.probe(Ask { tenant: "c", ..first(40) }), (Kind::New, true));
+    assert_eq!((20..40).filter(|chain| cluster.admits(Ask { tenant: "b", ..first(*chain) })).count(), 5);
+    assert_eq!([6, 5].map(|chain| cluster.admits(later(chain))), [false, true]);
+    assert!(cluster.admits(Ask { tenant: "c", ..first(40) }));
 }
 
 #[test]
@@ -337,55 +423,20 @@ fn idle_sessions_and_cancelled_turns_reserve_nothing() {
     let sent = cluster.send(first(20));
     cluster.pass(20 * SECOND);
     assert!(cluster.is_admitted(sent));
-    cluster.gateways[0].close(cluster.now, sent.1);
-    assert_eq!(cluster.stats(0).blocks, 0);
-}
-
-#[test]
-fn a_cluster_whose_sessions_all_pause_takes_one_more() {
-    let mut cluster = Cluster::new();
-    let parent = Ask { own: 390, cached: 389, ..later(1) };
-    for chain in [1, 2] {
-        cluster.turn(Ask { id: chain, chain, ..parent });
-    }
-    let sub_agents = [20, 21].map(|chain| cluster.send(first(chain)));
-    cluster.pass(3 * SECOND);
-    assert_eq!(sub_agents.map(|sent| cluster.is_admitted(sent)), [false, false]);
-    cluster.pass(2 * SECOND);
-    assert!(cluster.stats(0).blocks > LIMIT_BLOCKS);
-    assert_eq!(sub_agents.map(|sent| cluster.is_admitted(sent)), [true, false]);
+    cluster.close(sent);
+    cluster.pass(TICK);
+    assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).wanted_blocks), [100; 2]);
 }
 
 #[test]
 fn a_turn_whose_node_falls_silent_leaves_the_working_set() {
     let mut cluster = Cluster::new();
-    let sent = cluster.send(first(1));
-    for _ in 0..20 {
-        cluster.report(sent, None);
-        cluster.pass(3 * SECOND);
-        assert_eq!(cluster.stats(1).cluster_active, 1);
-    }
+    cluster.start(first(1));
+    cluster.pass(60 * SECOND);
+    assert_eq!(cluster.stats(1).cluster_active, 1);
+    cluster.running.clear();
     cluster.pass(20 * SECOND);
     assert_eq!(cluster.stats(1).cluster_active, 0);
-}
-
-#[test]
-fn new_sessions_wait_while_running_ones_queue_for_compute() {
-    let mut cluster = Cluster::full();
-    cluster.capacity.cache_blocks = Some(100 * CACHE_BLOCKS);
-    cluster.pass_with(3 * SECOND, 1..=10);
-    assert_eq!(cluster.probe(first(20)), (Kind::New, true));
-    let queueing: Vec<_> = (1..=10).map(|chain| cluster.send(later(chain))).collect();
-    cluster.pass(10 * SECOND);
-    let sent = cluster.send(first(21));
-    assert_eq!(cluster.probe(Ask { tenant: "b", ..first(22) }), (Kind::New, true));
-    cluster.pass(HOLD_MAX);
-    assert!(cluster.refusal(sent).unwrap().contains("all the compute"));
-    for (gateway, id) in queueing {
-        cluster.gateways[gateway].close(cluster.now, id);
-    }
-    cluster.pass(TICK);
-    assert!(cluster.is_admitted(sent));
 }
 
 #[test]

@@ -74,6 +74,8 @@ pub(super) fn arrival(tenant: &str) -> Arrival<'_> {
         has_rivals: false,
         waiting_max: usize::MAX,
         session: None,
+        parent_session: 0,
+        held_max: usize::MAX,
     }
 }
 

@@ -37,6 +37,10 @@ pub(crate) struct Capacity {
     pub cache_blocks: Option<u64>,
     /// The blocks that their pools hold without storage.
     pub memory_blocks: u64,
+    /// What their storage reads together; `None` until a node has measured it.
+    pub read_blocks_per_s: Option<f64>,
+    /// The longest that a turn waits behind older sessions; zero if admission is off.
+    pub session_wait_max: Duration,
     pub block_tokens: u32,
     pub largest_pool_tokens: u64,
     pub has_shared_storage: bool,
@@ -65,14 +69,6 @@ impl Capacity {
     /// 0 while no node has measured it.
     pub fn ns_per_token(&self) -> u64 {
         self.measured.1 / self.measured.0.max(1)
-    }
-
-    /// How long an idle node takes for a prompt of `tokens` tokens, of which the first `cached_tokens` are cached.
-    pub fn prompt_time(&self, cached_tokens: u32, tokens: u32) -> Duration {
-        match self.split {
-            Some(split) => Duration::from_micros(split.times.prompt_us(cached_tokens.into(), tokens.into())),
-            None => Duration::from_nanos(u64::from(tokens - cached_tokens).saturating_mul(self.ns_per_token())),
-        }
     }
 
     /// How long a node takes to compute the KV that its pool holds.

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::BlockHash;
-use millrace_core::message::{Retain, SessionTurn};
+use millrace_core::message::{Retain, SessionRank, SessionTurn};
 
 use super::RequestState;
-use crate::queue::{Grant, Offer};
+use crate::queue::{Grant, Offer, QUEUE_WAIT_MAX};
 use crate::sessions::Turn;
 use crate::types::{FailureKind, SESSIONS_FULL_PREFIX};
 
@@ -30,7 +30,12 @@ pub(super) struct Queued {
     names: Option<Vec<BlockHash>>,
     /// What its nodes are to report of its session.
     session: Option<SessionTurn>,
+    session_rank: SessionRank,
     is_turn_served_late: bool,
+    /// Its stream began after it had waited for session admission, so it is not refused for an SLO.
+    is_promised: bool,
+    /// Its wait for session admission, which does not count towards the queue's timeout.
+    held: Duration,
 }
 
 impl RequestState {
@@ -84,6 +89,7 @@ impl RequestState {
 
     /// Waits at most `longest` from its arrival. After `last_try` it looks for a place out of turn.
     pub(crate) fn wait(&mut self, longest: Duration, last_try: Option<Duration>) {
+        let longest = longest + if longest >= QUEUE_WAIT_MAX { self.queued.held } else { Duration::ZERO };
         let until = last_try.map_or(longest, |last_try| last_try.min(longest));
         (self.queued.until, self.queued.gives_up) = (Some(self.started + until), Some(self.started + longest));
     }
@@ -107,6 +113,23 @@ impl RequestState {
         self.queued.session.as_ref()
     }
 
+    pub(crate) const fn session_rank(&self) -> SessionRank {
+        self.queued.session_rank
+    }
+
+    /// Notes whether it waits for session admission now.
+    pub(crate) fn note_hold(&mut self, now: Instant, is_held: bool) {
+        self.queued.is_promised = self.spec.session_hold.as_ref().is_some_and(|hold| hold.update(now, is_held));
+        if is_held && self.queued.until >= Some(self.started + QUEUE_WAIT_MAX) {
+            self.queued.held = now.saturating_duration_since(self.started);
+            self.wait(QUEUE_WAIT_MAX, None);
+        }
+    }
+
+    pub(crate) const fn is_promised(&self) -> bool {
+        self.queued.is_promised
+    }
+
     /// See [`Turn::is_served_late`].
     pub(crate) const fn is_turn_served_late(&self) -> bool {
         self.queued.is_turn_served_late
@@ -114,6 +137,7 @@ impl RequestState {
 
     pub(crate) fn granted(&mut self, grant: Grant) {
         (self.queued.is_light, self.queued.offer) = (grant.is_light, grant.offer);
+        self.queued.session_rank = grant.rank;
         if !std::mem::replace(&mut self.queued.is_granted, true) {
             // A length beyond the prompt tells a node that this is no client's mark, whose state it would keep for the whole time.
             self.spec.options.retain.extend((grant.keep_s > 0).then(|| Retain::new(u32::MAX, grant.keep_s)));

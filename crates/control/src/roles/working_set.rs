@@ -60,11 +60,13 @@ impl Caches {
     pub(super) fn pools_for(&self, queue: &QueueStats) -> PoolSizes {
         let needed_blocks = needed_capacity_blocks(queue);
         let group = if self.prefill_only.blocks > self.decoding.blocks { &self.prefill_only } else { &self.decoding };
-        if needed_blocks <= self.shared_blocks.into() || group.blocks == 0 {
+        // Each node brings its pool and its read rate, so a limit that those set grows with the nodes.
+        let is_limited_by_reads = queue.sessions.is_limited_by_reads;
+        let blocks = if is_limited_by_reads { queue.sessions.capacity_blocks } else { group.blocks };
+        if needed_blocks <= self.shared_blocks.into() && !is_limited_by_reads || blocks == 0 {
             return PoolSizes::default();
         }
-        let scaled =
-            |nodes: u32| u32::try_from((needed_blocks * u128::from(nodes)).div_ceil(group.blocks.into())).unwrap_or(u32::MAX);
+        let scaled = |nodes: u32| u32::try_from((needed_blocks * u128::from(nodes)).div_ceil(blocks.into())).unwrap_or(u32::MAX);
         PoolSizes { prefill: scaled(group.nodes.prefill), decode: scaled(group.nodes.decode) }
     }
 }
@@ -140,6 +142,17 @@ mod tests {
         assert_eq!(FOUR.pools_for(1000, 0), sizes(0, 5));
         assert_eq!(FOUR.pools_for(300, 702), sizes(0, 6), "one large session does not fit");
         assert_eq!(FOUR.pools_for(1000, 1_000_000), sizes(0, 10), "a flood adds one limit");
+    }
+
+    #[test]
+    fn slow_storage_asks_for_nodes_by_the_limit_and_not_by_its_size() {
+        let caches = Fleet { shared_blocks: 1_000_000, ..FOUR }.caches();
+        let mut queue = QueueStats::default();
+        queue.sessions.blocks = 3000;
+        queue.sessions.blocks_max = Some(3000);
+        queue.sessions.capacity_blocks = 1_000_000;
+        queue.sessions.is_limited_by_reads = true;
+        assert_eq!(caches.pools_for(&queue), sizes(0, 5));
     }
 
     #[test]

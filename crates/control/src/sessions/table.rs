@@ -1,227 +1,254 @@
-//! One tenant's sessions: how a prompt finds its own, and which of them are in the working set.
+//! One tenant's histories: how a prompt finds its own, and which of them are in the working set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::{BlockHash, RequestId};
-use millrace_core::message::{CacheUse, SessionTurn};
+use millrace_core::message::{CacheUse, SessionRank, SessionReport, SessionTurn};
 
-use super::Prompt;
-use super::gaps::{GAP_MAX, Gaps};
+use super::mean::Mean;
 use super::sharing::Sharing;
-use super::working_set::{Growth, Usage, prompt_blocks};
+use super::{Prompt, Turn};
 
-/// How long an idle session is remembered, so that its next turn is not taken for a new session.
+/// How long an idle history is remembered, so that its next turn is not taken for a new session.
 const MEMORY: Duration = Duration::from_secs(4 * 3600);
-/// A turn at another gateway has ended if its node has not repeated it for this long.
+/// A turn at another gateway has ended if no node has repeated it for this long.
 const SILENCE_MAX: Duration = Duration::from_micros(2 * CacheUse::REPEAT_US);
-/// The time over which the share of queueing sessions is averaged.
-const QUEUEING_WINDOW: Duration = Duration::from_secs(10);
-/// So many first turns without an id are taken to have had no second, so that one conversation does not decide.
-const ONE_SHOTS_ASSUMED: u32 = 2;
-/// The counts of first turns halve at this many, so that they follow a change of workload.
-const FIRST_TURNS_MAX: u32 = 256;
+/// A session that stays away for longer has ended, as far as the working set goes.
+const PAUSE_MAX: Duration = Duration::from_secs(256);
+/// An idle history counts for so many mean pauses.
+const KEPT_PAUSES: f64 = 4.0;
+/// Short pauses end first. Until so many are known, a history counts for at least so many seconds.
+const FIRST_PAUSES: u32 = 8;
+const FIRST_KEEP_S: u32 = 8;
 
+/// Orders a tenant's histories. The history's number breaks ties.
+pub(crate) type Place = (SessionRank, u64);
+
+pub(super) fn prompt_blocks(record: &SessionTurn) -> u64 {
+    u64::from(record.shared_blocks) + u64::from(record.own_blocks)
+}
+
+/// What a history's last turn does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// This gateway runs the turn.
-    Here(RequestId),
-    /// Another gateway runs it, as a node reported at this time.
-    Elsewhere(Instant),
-    /// The turn ended at this time.
-    Idle(Instant),
+    Held,
+    /// It is on a node, or queues for one.
+    Running,
+    Idle,
 }
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct History {
     pub record: SessionTurn,
+    pub rank: SessionRank,
     pub stage: Stage,
-    is_short: bool,
-    /// It is in the working set.
+    /// When the turn ended, or else when it was last heard of.
+    pub since: Instant,
+    /// Set if the turn came through this gateway.
+    request: Option<RequestId>,
+    /// How long the turn has waited, if it is known not to have reached a node.
+    pub waited: Option<Duration>,
+    /// A node has had one of its long prompts.
+    pub has_run: bool,
+    pub is_short: bool,
+    /// It has a turn, or is expected back.
     pub is_active: bool,
-    /// Its last turn came through this gateway.
-    pub is_local: bool,
-    /// This gateway has admitted it, and no node has told the other gateways yet.
-    pub is_unreported: bool,
-    /// Its first turn runs here, and has no token yet.
-    pub awaits_first_token: bool,
-    /// Its last turn ended here before its prompt was computed.
-    pub was_refused: bool,
-    /// Its pause has been counted as one that never ended.
-    is_abandoned: bool,
 }
 
-impl Session {
-    pub const fn new(record: SessionTurn, stage: Stage, is_short: bool) -> Self {
-        let is_active = record.is_continued;
+impl History {
+    pub fn local(now: Instant, turn: &Turn, stage: Stage) -> Self {
+        let report = SessionReport::new(turn.owner, turn.record.clone(), None);
+        let has_run = stage == Stage::Running && !turn.is_first;
+        Self { stage, request: Some(turn.request), has_run, ..Self::reported(now, report, turn.rank, turn.is_short) }
+    }
+
+    pub fn reported(now: Instant, report: SessionReport, rank: SessionRank, is_short: bool) -> Self {
         Self {
-            record,
-            stage,
+            rank,
+            stage: if report.idle_us.is_some() { Stage::Idle } else { Stage::Running },
+            since: now.checked_sub(Duration::from_micros(report.idle_us.unwrap_or(0))).unwrap_or(now),
+            request: None,
+            waited: None,
+            has_run: false,
             is_short,
-            is_active,
-            is_local: false,
-            is_unreported: false,
-            awaits_first_token: false,
-            was_refused: false,
-            is_abandoned: false,
+            is_active: report.turn.is_continued,
+            record: report.turn,
         }
+    }
+
+    /// Says whether the turn has reached a node. One that has ended without doing so leaves no KV to count.
+    pub fn set_waited(&mut self, waited: Option<Duration>) {
+        self.waited = waited;
+        self.has_run = waited.is_none() && !self.is_short;
+        self.is_active &= waited.is_none() || self.stage != Stage::Idle;
+    }
+
+    /// Whether a prompt adds to the last one. Another question about the same document replaces its end instead.
+    pub fn is_extended_by(&self, prompt: &Prompt, common_blocks: u32) -> bool {
+        let blocks = prompt_blocks(&self.record);
+        prompt.hashes.len() as u64 > blocks && u64::from(common_blocks) + 1 >= blocks
+    }
+
+    /// Whether this is newer than `known`. Of one turn, its gateway knows more than its node, and its node more than a relay.
+    fn replaces(&self, known: &Self) -> bool {
+        let order = |history: &Self| {
+            (history.record.turn, history.request.is_some(), history.request.is_some() || history.waited.is_none())
+        };
+        order(self) >= order(known)
     }
 
     /// When time next changes it.
     fn deadline(&self) -> Option<Instant> {
-        match self.stage {
-            Stage::Here(_) => None,
-            Stage::Elsewhere(reported) => Some(reported + SILENCE_MAX),
-            Stage::Idle(ended) if self.is_active => Some(ended + Duration::from_secs(self.record.keep_s.into())),
-            Stage::Idle(ended) if self.is_abandoned => Some(ended + MEMORY),
-            Stage::Idle(ended) => Some(ended + GAP_MAX),
-        }
+        let time = match self.stage {
+            Stage::Idle if self.is_active => Duration::from_secs(self.record.keep_s.into()),
+            Stage::Idle if self.record.is_continued && self.has_run => MEMORY,
+            Stage::Idle => PAUSE_MAX,
+            _ if self.request.is_some() => return None,
+            _ => SILENCE_MAX,
+        };
+        Some(self.since + time)
     }
 
     fn usage(&self) -> Usage {
-        if !self.is_active {
-            return Usage::of_inactive();
+        let mut usage = Usage { known: 1, ..Usage::default() };
+        if self.is_active {
+            usage.wanted_blocks = self.record.own_blocks.into();
         }
-        let mut usage = Usage::of_active(&self.record, self.is_unreported);
-        usage.local = self.is_local.into();
-        if self.awaits_first_token {
-            usage.first_turns = 1;
-            usage.first_turn_blocks = self.record.own_blocks.into();
+        if self.is_active && self.stage != Stage::Held {
+            usage.active = 1;
+            usage.local = self.request.is_some().into();
+            usage.running = (self.stage == Stage::Running && !self.is_short).into();
+            usage.blocks = usage.wanted_blocks;
+            usage.squared_blocks = usage.blocks.pow(2);
         }
         usage
     }
 }
 
-/// How many first turns have ended lately, and how many had a second.
+/// Sums over histories.
 #[derive(Clone, Copy, Debug, Default)]
-struct FirstTurns {
-    ended: u32,
-    continued: u32,
+pub(super) struct Usage {
+    pub known: u64,
+    /// The histories of the working set, those whose last turn came through this gateway, and the long ones with a turn running.
+    pub active: u64,
+    pub local: u64,
+    pub running: u64,
+    /// The blocks of the working set, without and with the histories that wait.
+    pub blocks: u64,
+    pub wanted_blocks: u64,
+    squared_blocks: u64,
+}
+
+impl Usage {
+    pub fn add(&mut self, other: &Self) {
+        self.combine(other, u64::wrapping_add);
+    }
+
+    pub fn subtract(&mut self, other: &Self) {
+        self.combine(other, u64::wrapping_sub);
+    }
+
+    /// The mean size of the history that a block of the working set belongs to.
+    pub fn typical_blocks(&self) -> u64 {
+        self.squared_blocks / self.blocks.max(1)
+    }
+
+    fn combine(&mut self, other: &Self, combine: fn(u64, u64) -> u64) {
+        self.known = combine(self.known, other.known);
+        self.active = combine(self.active, other.active);
+        self.local = combine(self.local, other.local);
+        self.running = combine(self.running, other.running);
+        self.blocks = combine(self.blocks, other.blocks);
+        self.wanted_blocks = combine(self.wanted_blocks, other.wanted_blocks);
+        self.squared_blocks = combine(self.squared_blocks, other.squared_blocks);
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub weight: u32,
-    /// Without the expected growth.
-    usage: Usage,
-    pub growth: Growth,
+    pub usage: Usage,
+    /// The seconds from an answer to its history's next turn.
+    pub pause_s: Mean,
+    /// The blocks that a turn adds to a long history.
+    pub growth: Mean,
     sharing: Sharing,
-    pub gaps: Gaps,
-    /// The recent share of the active sessions whose turn waits for compute.
-    pub queueing: f64,
-    sessions: BTreeMap<u64, Session>,
+    histories: BTreeMap<u64, History>,
+    /// The active histories.
+    line: BTreeSet<Place>,
+    /// The long history that had the last turn under each session id.
     by_id: BTreeMap<u64, u64>,
-    by_mark: BTreeMap<BlockHash, u64>,
-    by_root: BTreeSet<(BlockHash, u64)>,
+    /// By a block near the end, and the session id.
+    by_mark: BTreeMap<(BlockHash, u64), u64>,
     by_deadline: BTreeSet<(Instant, u64)>,
-    /// Idle sessions by the end of their last turn.
+    /// Idle histories by the end of their last turn.
     idle: BTreeSet<(Instant, u64)>,
-    /// Of long prompts without a session id, and of all with one.
-    first_turns: [FirstTurns; 2],
 }
 
 impl Table {
-    /// The session that a prompt continues, and the blocks that they are known to have in common. The prefix counts before the id,
-    /// because agents send side requests under their session's id; the id finds a session whose history was rewritten.
-    pub fn find(&self, prompt: &Prompt) -> Option<(&Session, Option<u32>)> {
-        let is_behind_root = prompt.client_id == 0 && prompt.last_cached().is_some_and(|hash| self.is_root(&hash));
-        let first_own = if is_behind_root { prompt.cached_blocks as usize } else { 0 };
-        for (at, hash) in prompt.hashes.iter().enumerate().skip(first_own).rev() {
-            let Some(session) = self.by_mark.get(hash).map(|number| &self.sessions[number]) else { continue };
-            let record = &session.record;
-            let is_extended = prompt_blocks(record) <= prompt.hashes.len() as u64;
-            if record.client_id == prompt.client_id && is_extended {
-                return Some((session, Some(at as u32 + 1)));
-            }
-        }
-        let session = &self.sessions[self.by_id.get(&prompt.client_id)?];
-        (!matches!(session.stage, Stage::Here(_))).then_some((session, None))
+    /// The history that a prompt continues, and the blocks that they are known to have in common.
+    pub fn find(&self, prompt: &Prompt) -> Option<(&History, u32)> {
+        prompt.hashes.iter().enumerate().rev().find_map(|(at, hash)| {
+            let history = &self.histories[self.by_mark.get(&(*hash, prompt.client_id))?];
+            let blocks = prompt_blocks(&history.record) as usize;
+            let is_rewritten = prompt.client_id != 0 && 2 * (at + 1) >= blocks;
+            (is_rewritten || prompt.hashes.len() >= blocks).then_some((history, at as u32 + 1))
+        })
     }
 
-    /// The sums over the sessions.
-    pub const fn usage(&self) -> Usage {
-        self.usage.with_growth()
+    /// The long history that had the last turn under a session id.
+    pub fn latest_of(&self, client_id: u64) -> Option<&History> {
+        self.histories.get(self.by_id.get(&client_id)?)
+    }
+
+    /// The active histories, in the order in which they get room.
+    pub fn line(&self) -> impl ExactSizeIterator<Item = (Place, &History)> {
+        self.line.iter().map(|place| (*place, &self.histories[&place.1]))
     }
 
     /// See [`Sharing::shared_blocks`].
     pub fn shared_blocks(&mut self, number: u64, hashes: &[BlockHash]) -> u32 {
-        self.sharing.shared_blocks(number, hashes, |other| self.sessions.get(&other).is_some_and(|session| session.is_active))
+        let has_room = |history: &History| history.is_active && !history.rank.is_outside;
+        self.sharing.shared_blocks(number, hashes, |other| self.histories.get(&other).is_some_and(has_room))
     }
 
-    /// Whether a session has had a turn under this id.
-    pub fn knows_id(&self, client_id: u64) -> bool {
-        self.by_id.contains_key(&client_id)
+    /// How long an idle history counts. It does not count at all where pauses are long beside `refill`, the time that a node takes to
+    /// compute its whole pool: recomputing is then cheaper than keeping others waiting.
+    pub fn keep_s(&self, refill: Duration) -> u32 {
+        if self.pause_s.value > KEPT_PAUSES * refill.as_secs_f64().max(FIRST_KEEP_S.into()) {
+            return 0;
+        }
+        let least_s = if self.pause_s.samples < FIRST_PAUSES { FIRST_KEEP_S } else { 1 };
+        ((KEPT_PAUSES * self.pause_s.value).ceil() as u32).clamp(least_s, PAUSE_MAX.as_secs() as u32)
     }
 
-    /// Whether another session's first prompt was cached up to this block.
-    pub fn is_root(&self, hash: &BlockHash) -> bool {
-        self.by_root.range((*hash, 0)..=(*hash, u64::MAX)).next().is_some()
-    }
-
-    /// Whether a first turn is taken for a session's. One with an id is, unless ids have proved to mean nothing.
-    pub fn expects_second_turn(&self, has_id: bool) -> bool {
-        let FirstTurns { ended, continued } = self.first_turns[usize::from(has_id)];
-        if has_id { ended < FIRST_TURNS_MAX / 2 || 8 * continued >= ended } else { 2 * continued > ended + ONE_SHOTS_ASSUMED }
-    }
-
-    pub fn idle_sessions(&self) -> usize {
+    pub fn idle_histories(&self) -> usize {
         self.idle.len()
     }
 
-    /// Replaces a session with a later state of it, which began at `now`.
-    pub fn put(&mut self, now: Instant, session: Session) {
-        let before = self.remove(session.record.session);
-        if let Some(before) = before.as_ref().filter(|before| before.record.turn < session.record.turn) {
-            self.count_first_turn(before, |turns| turns.continued += 1);
-            // Only its own gateway knows when a turn arrived.
-            if session.is_local {
-                self.count_pause(now, before);
+    /// Takes a state of a history, unless a newer one is known.
+    pub fn put(&mut self, mut history: History) {
+        let number = history.record.session;
+        if let Some(known) = self.histories.get_mut(&number) {
+            known.has_run |= history.has_run;
+            history.has_run = known.has_run;
+            if !history.replaces(known) {
+                return;
             }
-            self.growth.note_turn(&before.record, &session.record, before.is_active || !self.gaps.is_settled(now));
-        }
-        let has_ended = matches!(session.stage, Stage::Idle(_));
-        let had_ended = before.is_some_and(|before| matches!(before.stage, Stage::Idle(_)));
-        if has_ended && !had_ended {
-            self.count_first_turn(&session, |turns| turns.ended += 1);
-        }
-        self.insert(session);
-    }
-
-    /// Takes a node's report, unless this gateway knows better.
-    pub fn hear(&mut self, now: Instant, reported: Session) {
-        let number = reported.record.session;
-        match self.sessions.get(&number) {
-            Some(known) if known.record.turn > reported.record.turn => {}
-            Some(known) if known.record.turn == reported.record.turn && known.is_local => {
-                self.edit(number, |session| session.is_unreported = false);
+            if history.record.turn > known.record.turn && history.record.is_continued && known.waited.is_none() {
+                let ended = if known.stage == Stage::Idle { known.since } else { history.since };
+                let pause = history.since.saturating_duration_since(ended);
+                if pause <= PAUSE_MAX {
+                    self.pause_s.add(pause.as_secs_f64());
+                }
+                if !known.is_short {
+                    self.growth.add(prompt_blocks(&history.record).saturating_sub(prompt_blocks(&known.record)) as f64);
+                }
             }
-            _ => self.put(now, reported),
         }
-    }
-
-    /// A request of this gateway has ended.
-    pub fn end(&mut self, now: Instant, number: u64, request: RequestId, is_computed: bool) {
-        if self.sessions.get(&number).is_none_or(|session| session.stage != Stage::Here(request)) {
-            return;
-        }
-        let mut session = self.remove(number).expect("it was just found");
-        session.stage = Stage::Idle(now);
-        session.is_active &= is_computed;
-        session.was_refused = !is_computed;
-        session.is_unreported = false;
-        session.awaits_first_token = false;
-        // A first turn that was refused is a first turn again when it is retried.
-        if is_computed || session.record.turn > 0 {
-            self.put(now, session);
-        }
-    }
-
-    pub fn prefilled(&mut self, number: u64) {
-        self.edit(number, |session| session.awaits_first_token = false);
-    }
-
-    pub fn deactivate(&mut self, number: u64) {
-        self.edit(number, |session| session.is_active = false);
+        self.remove(number);
+        self.insert(history);
     }
 
     pub fn forget_longest_idle(&mut self) {
@@ -230,114 +257,70 @@ impl Table {
         }
     }
 
-    /// So many of the tenant's turns have been waiting for compute during the last `passed`.
-    pub fn note_queueing(&mut self, passed: Duration, turns: usize) {
-        let share = turns as f64 / self.usage.active.max(1) as f64;
-        self.queueing += (share - self.queueing) * passed.div_duration_f64(QUEUEING_WINDOW).min(1.0);
-    }
-
     pub fn expire(&mut self, now: Instant) {
         while let Some(&(deadline, number)) = self.by_deadline.first()
             && deadline <= now
         {
-            let mut session = self.remove(number).expect("listed sessions exist");
-            if matches!(session.stage, Stage::Elsewhere(_)) {
-                session.stage = Stage::Idle(deadline);
-            } else if session.is_active {
-                session.is_active = false;
-                if self.gaps.is_settled(now) {
-                    self.growth.note_end(&session.record);
-                }
-            } else if session.record.is_continued && !session.is_abandoned {
-                session.is_abandoned = true;
-                if session.is_local {
-                    self.gaps.never_returned();
-                }
+            let mut history = self.remove(number).expect("listed histories exist");
+            if history.stage != Stage::Idle {
+                history.stage = Stage::Idle;
+                history.is_active &= history.waited.is_none();
+            } else if history.is_active {
+                history.is_active = false;
             } else {
                 continue;
             }
-            self.insert(session);
+            self.insert(history);
         }
     }
 
-    fn count_pause(&mut self, now: Instant, before: &Session) {
-        match before.stage {
-            Stage::Idle(_) if before.is_abandoned => {}
-            Stage::Idle(ended) => self.gaps.returned(now, now.saturating_duration_since(ended)),
-            Stage::Here(_) | Stage::Elsewhere(_) => self.gaps.returned(now, Duration::ZERO),
+    /// Enters a history in every list.
+    fn insert(&mut self, history: History) {
+        let SessionTurn { session: number, client_id, .. } = history.record;
+        for (mark, _) in &history.record.marks {
+            self.by_mark.insert((*mark, client_id), number);
         }
-    }
-
-    fn count_first_turn(&mut self, session: &Session, count: impl FnOnce(&mut FirstTurns)) {
-        let has_id = session.record.client_id != 0;
-        if session.record.turn > 0 || session.is_short && !has_id {
-            return;
+        if client_id != 0 && !history.is_short && (history.is_active || !self.by_id.contains_key(&client_id)) {
+            self.by_id.insert(client_id, number);
         }
-        let turns = &mut self.first_turns[usize::from(has_id)];
-        count(turns);
-        if turns.ended.max(turns.continued) >= FIRST_TURNS_MAX {
-            turns.ended /= 2;
-            turns.continued /= 2;
+        if history.is_active {
+            self.line.insert((history.rank, number));
         }
-    }
-
-    fn edit(&mut self, number: u64, edit: impl FnOnce(&mut Session)) {
-        if let Some(mut session) = self.remove(number) {
-            edit(&mut session);
-            self.insert(session);
-        }
-    }
-
-    /// Enters a session in every list.
-    fn insert(&mut self, session: Session) {
-        let number = session.record.session;
-        for (mark, _) in &session.record.marks {
-            self.by_mark.insert(*mark, number);
-        }
-        if session.record.client_id != 0 {
-            self.by_id.insert(session.record.client_id, number);
-        }
-        if let Some(root) = session.record.root {
-            self.by_root.insert((root, number));
-        }
-        if let Some(deadline) = session.deadline() {
+        if let Some(deadline) = history.deadline() {
             self.by_deadline.insert((deadline, number));
         }
-        if let Stage::Idle(ended) = session.stage {
-            self.idle.insert((ended, number));
+        if history.stage == Stage::Idle {
+            self.idle.insert((history.since, number));
         }
-        self.usage.add(&session.usage());
-        self.sessions.insert(number, session);
+        self.usage.add(&history.usage());
+        self.histories.insert(number, history);
     }
 
-    /// Takes a session out of every list.
-    fn remove(&mut self, number: u64) -> Option<Session> {
-        let session = self.sessions.remove(&number)?;
-        for (mark, _) in &session.record.marks {
-            if self.by_mark.get(mark) == Some(&number) {
-                self.by_mark.remove(mark);
+    /// Takes a history out of every list.
+    fn remove(&mut self, number: u64) -> Option<History> {
+        let history = self.histories.remove(&number)?;
+        let client_id = history.record.client_id;
+        for (mark, _) in &history.record.marks {
+            if self.by_mark.get(&(*mark, client_id)) == Some(&number) {
+                self.by_mark.remove(&(*mark, client_id));
             }
         }
-        if self.by_id.get(&session.record.client_id) == Some(&number) {
-            self.by_id.remove(&session.record.client_id);
+        if self.by_id.get(&client_id) == Some(&number) {
+            self.by_id.remove(&client_id);
         }
-        if let Some(root) = session.record.root {
-            self.by_root.remove(&(root, number));
-        }
-        if let Some(deadline) = session.deadline() {
+        self.line.remove(&(history.rank, number));
+        if let Some(deadline) = history.deadline() {
             self.by_deadline.remove(&(deadline, number));
         }
-        if let Stage::Idle(ended) = session.stage {
-            self.idle.remove(&(ended, number));
-        }
-        self.usage.subtract(&session.usage());
-        Some(session)
+        self.idle.remove(&(history.since, number));
+        self.usage.subtract(&history.usage());
+        Some(history)
     }
 
     /// The entries of the longest list.
     #[cfg(test)]
     pub fn entries(&self) -> usize {
-        let lengths = [self.sessions.len(), self.by_id.len(), self.by_mark.len(), self.by_root.len(), self.by_deadline.len()];
+        let lengths = [self.histories.len(), self.by_id.len(), self.by_mark.len(), self.line.len(), self.by_deadline.len()];
         lengths.into_iter().fold(self.idle.len(), usize::max)
     }
 }

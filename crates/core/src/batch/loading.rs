@@ -305,6 +305,15 @@ impl Batch {
         self.pool.set_retained(name, retained);
     }
 
+    /// See [`Pool::protect`].
+    pub(crate) fn protect(&mut self, name: BlockHash) {
+        self.pool.protect(name);
+    }
+
+    pub(crate) fn unprotect(&mut self, name: BlockHash) {
+        self.pool.unprotect(name);
+    }
+
     /// See [`Pool::touch`].
     pub(crate) fn touch(&mut self, attempt: AttemptId) {
         if let Some(rank) = self.ranks.get(&attempt) {

@@ -22,6 +22,12 @@ impl TenantSetting {
     pub const WEIGHT: Self = Self(2);
     /// Of the default tenant alone, for the whole cluster: 1 turns prefill during the pause off.
     pub const NO_PAUSE_PREFILL: Self = Self(3);
+    /// Of the default tenant alone, for the whole cluster: 1 turns session admission off.
+    #[doc(hidden)]
+    pub const NO_SESSION_ADMISSION: Self = Self(4);
+    /// Of the default tenant alone, for the whole cluster: the longest wait for session admission, in milliseconds.
+    #[doc(hidden)]
+    pub const SESSION_WAIT_MAX: Self = Self(5);
     /// The greatest weight.
     pub const WEIGHT_MAX: u32 = 1000;
 }

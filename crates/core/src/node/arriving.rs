@@ -69,10 +69,11 @@ impl Node {
         self.claim_precopy(attempt.request);
         let owner = open.assignment.ticket.tenant_key.owner();
         let turn = open.assignment.session.clone();
+        let rank = open.assignment.session_rank;
         self.batch.feed(self.now, SchedulerInput::Reserve(open));
         self.note_use(attempt);
         if let Some(turn) = turn {
-            self.begin_turn(attempt, owner, turn);
+            self.begin_turn(attempt, owner, turn, rank);
         }
     }
 

@@ -81,9 +81,10 @@ impl Node {
         }
         let owner = assignment.ticket.tenant_key.owner();
         let turn = assignment.session.clone();
+        let rank = assignment.session_rank;
         self.enqueue(assignment);
         if let Some(turn) = turn {
-            self.begin_turn(attempt, owner, turn);
+            self.begin_turn(attempt, owner, turn, rank);
         }
     }
 

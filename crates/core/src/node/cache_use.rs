@@ -9,20 +9,20 @@ use super::losses::Losses;
 use super::sessions::SessionKey;
 use super::{LinkNo, Node, NodeOutput};
 use crate::ids::{ReplicaId, Time};
-use crate::message::{CacheLoad, CacheUse, Frame};
+use crate::message::{CacheLoad, CacheUse, Frame, QueuedTurn};
 use crate::tier::{Medium, Store};
 
 /// The time between two reports: after a turn has begun or ended or a block was lost, and otherwise.
 const CHANGED_US: u64 = 10_000;
 const UNCHANGED_US: u64 = 500_000;
-/// Sessions in one frame.
-const SESSIONS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct CacheUseReports {
     /// Each gateway's link, and the sessions that it has yet to hear of.
     links: BTreeMap<ReplicaId, (LinkNo, BTreeSet<SessionKey>)>,
     sent: Time,
+    /// The turns of a gateway's queue that the next report relays.
+    queued_turns: Vec<QueuedTurn>,
     /// When the running turns were last repeated.
     repeated: Time,
     pool_ages: Ages,
@@ -60,6 +60,12 @@ impl Node {
         self.cache_use.sent = Time(0);
     }
 
+    /// Gateways have no links for one another's queues, so a node passes them on.
+    pub(super) fn relay_turns(&mut self, turns: Vec<QueuedTurn>) {
+        self.cache_use.queued_turns = turns;
+        self.send_cache_use();
+    }
+
     /// O(active sessions), if a report is due.
     pub(super) fn report_cache_use(&mut self) {
         let due = self.cache_use.deadline().unwrap_or(self.cache_use.sent.after(UNCHANGED_US));
@@ -90,25 +96,29 @@ impl Node {
         let storage_faults = Vec::from_iter(self.tiers.stores.iter().flat_map(|store| store.faults(self.now)));
         let losses = self.take_loss_report();
         self.cache_use.was_all_written = losses.is_all_written;
+        let queued_turns = core::mem::take(&mut self.cache_use.queued_turns);
         for (link, unreported) in self.cache_use.links.values_mut() {
-            let keys = from_fn(|| unreported.pop_first()).take(SESSIONS_MAX);
+            let keys = from_fn(|| unreported.pop_first()).take(CacheUse::TURNS_MAX);
             let mut report = CacheUse::default();
             report.load = load;
             report.shared_capacity_blocks = shared_capacity_blocks;
             report.storage_faults.clone_from(&storage_faults);
             report.losses.clone_from(&losses);
-            report.sessions = keys.filter_map(|key| self.sessions.report(self.now, key)).collect();
+            (report.sessions, report.session_ranks) = keys.filter_map(|key| self.sessions.report(self.now, key)).unzip();
+            report.relays_turns = true;
+            report.queued_turns.clone_from(&queued_turns);
             self.effects.push_back(NodeOutput::Send(*link, Frame::CacheUse(report)));
         }
     }
 
     /// A disk has what the pool has, so a history is lost when the larger of the two evicts it.
     fn cache_load(&mut self) -> CacheLoad {
+        let working_set_blocks = self.update_working_set();
         let pool = self.batch.pool();
         let stats = pool.stats();
         let (clock, oldest_use) = pool.clock_and_oldest_use();
         let mut load = CacheLoad::default();
-        load.working_set_blocks = self.sessions.working_set_blocks(self.now);
+        load.working_set_blocks = working_set_blocks;
         load.memory_blocks = u64::from(stats.total - stats.pinned);
         load.capacity_blocks = load.memory_blocks;
         load.spare_blocks = u64::from(pool.spare_blocks());

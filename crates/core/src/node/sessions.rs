@@ -1,4 +1,6 @@
 //! The sessions whose history is on this node. They make up its working set, and every gateway hears of their turns.
+//!
+//! The pool evicts the histories that gateways have admitted last: after marked prompts, and after turns that ran on spare compute.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -7,7 +9,7 @@ use super::Node;
 use crate::batch::RecentSession;
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
-use crate::message::{SessionReport, SessionTurn};
+use crate::message::{SessionRank, SessionReport, SessionTurn};
 
 /// Idle sessions that are remembered for gateways that start later. At more, the one that would expire first is forgotten.
 const IDLE_MAX: usize = 1 << 14;
@@ -22,6 +24,7 @@ pub(super) type SessionKey = (Owner, u64);
 #[derive(Debug)]
 struct Session {
     turn: SessionTurn,
+    rank: SessionRank,
     stage: Stage,
 }
 
@@ -56,6 +59,8 @@ pub(super) struct Sessions {
     by_expiry: BTreeSet<(Time, SessionKey)>,
     /// The sessions of the working set, and some that have left it since the last look.
     active: BTreeSet<SessionKey>,
+    /// The blocks that the pool was told to evict last, for each admitted session.
+    protected: BTreeMap<SessionKey, Vec<BlockHash>>,
 }
 
 impl Sessions {
@@ -67,18 +72,18 @@ impl Sessions {
         self.attempts.values().copied()
     }
 
-    pub(super) fn report(&self, now: Time, key: SessionKey) -> Option<SessionReport> {
+    pub(super) fn report(&self, now: Time, key: SessionKey) -> Option<(SessionReport, SessionRank)> {
         let session = self.all.get(&key)?;
         let idle_us = match session.stage {
             Stage::Running(_) => None,
             Stage::Transferred(_) => return None,
             Stage::Idle(ended) => Some(now.since(ended)),
         };
-        Some(SessionReport::new(key.0, session.turn.clone(), idle_us))
+        Some((SessionReport::new(key.0, session.turn.clone(), idle_us), session.rank))
     }
 
     /// O(active sessions).
-    pub(super) fn working_set_blocks(&mut self, now: Time) -> u64 {
+    fn working_set_blocks(&mut self, now: Time) -> u64 {
         self.active.retain(|key| self.all[key].is_in_working_set(now));
         self.active.iter().map(|key| u64::from(self.all[key].turn.own_blocks)).sum()
     }
@@ -139,16 +144,56 @@ impl Sessions {
 
 impl Node {
     /// An attempt has arrived, to be computed or decoded here.
-    pub(super) fn begin_turn(&mut self, attempt: AttemptId, owner: Owner, turn: SessionTurn) {
+    pub(super) fn begin_turn(&mut self, attempt: AttemptId, owner: Owner, turn: SessionTurn, rank: SessionRank) {
         let key = (owner, turn.session);
         let is_decoded_elsewhere = self.splitting.contains_key(&attempt);
         self.sessions.attempts.insert(attempt, key);
-        self.sessions.insert(key, Session { turn, stage: Stage::Running(attempt) });
+        self.sessions.insert(key, Session { turn, rank, stage: Stage::Running(attempt) });
         if is_decoded_elsewhere {
             self.sessions.active.remove(&key);
         }
         self.batch.touch(attempt);
+        self.unprotect(key);
+        if !rank.is_outside && self.sessions.active.contains(&key) && self.leaves_room_for_others(key) {
+            self.protect(key, attempt);
+        }
         self.cache_use.note_change(key);
+    }
+
+    /// The blocks of the working set. The pool stops protecting the histories that have left it. O(active sessions).
+    pub(super) fn update_working_set(&mut self) -> u64 {
+        let blocks = self.sessions.working_set_blocks(self.now);
+        let left: Vec<_> = self.sessions.protected.keys().copied().filter(|key| !self.sessions.active.contains(key)).collect();
+        for key in left {
+            self.unprotect(key);
+        }
+        blocks
+    }
+
+    /// Whether a tenant's protected histories fit beside the blocks that other tenants retain, if this one is added.
+    fn leaves_room_for_others(&self, key: SessionKey) -> bool {
+        let others = self.tiers.retention.blocks_of_others(key.0) as u64;
+        let keys = self.sessions.protected.range((key.0, 0)..=(key.0, u64::MAX)).map(|(key, _)| key).chain([&key]);
+        let own = keys.filter_map(|key| self.sessions.all.get(key)).map(|session| u64::from(session.turn.own_blocks));
+        others == 0 || own.sum::<u64>() + others <= u64::from(self.batch.pool().stats().total)
+    }
+
+    /// Protects the history as it is now, since the turn may wait here, and as it will be after the turn.
+    fn protect(&mut self, key: SessionKey, attempt: AttemptId) {
+        let mut ends: Vec<_> = self.sessions.all[&key].turn.marks.iter().map(|(mark, _)| *mark).collect();
+        if let Some((_, chain)) = self.batch.chain(attempt) {
+            ends.extend(chain[..self.batch.pool().prefix(chain)].last());
+        }
+        for end in &ends {
+            self.batch.protect(*end);
+        }
+        self.sessions.protected.insert(key, ends);
+    }
+
+    fn unprotect(&mut self, key: SessionKey) {
+        for end in self.sessions.protected.remove(&key).unwrap_or_default() {
+            self.batch.unprotect(end);
+        }
     }
 
     /// Notes which turns have ended.

@@ -52,7 +52,7 @@ impl Pool {
     /// The pool's clock, and its value at the last use of the block that is evicted after the left ones.
     pub(crate) fn clock_and_oldest_use(&self) -> (u64, Option<u64>) {
         let oldest = self.leaves.range((LEFT + 1, 0)..).next();
-        (self.clock, oldest.map(|(used, _)| used & !super::tiers::RETAINED))
+        (self.clock, oldest.map(|(used, _)| used & super::tiers::CLOCK))
     }
 
     /// A block is no longer left, because it is used or evicted.

@@ -9,6 +9,10 @@ use crate::tier::Key;
 
 /// Set in a retained block's `used`, so that it sorts after all others.
 pub(super) const RETAINED: u64 = 1 << 63;
+/// Set in `used` at the end of a history of the working set. The blocks before it cannot be evicted while it is cached.
+const PROTECTED: u64 = RETAINED | 1 << 62;
+/// The bits of `used` that have the pool's clock.
+pub(super) const CLOCK: u64 = !PROTECTED;
 
 impl Pool {
     /// The number of cached blocks, and the checksum of their hashes.
@@ -44,18 +48,41 @@ impl Pool {
     /// A retained block is evicted only when no other can be. It need not be cached yet.
     pub(crate) fn set_retained(&mut self, name: BlockHash, retained: bool) {
         _ = if retained { self.retained.insert(name) } else { self.retained.remove(&name) };
+        self.restamp(name);
+    }
+
+    /// One more history of the working set ends with this block, which need not be cached yet.
+    pub(crate) fn protect(&mut self, name: BlockHash) {
+        *self.protected.entry(name).or_default() += 1;
+        self.restamp(name);
+    }
+
+    /// Undoes one call of [`Self::protect`].
+    pub(crate) fn unprotect(&mut self, name: BlockHash) {
+        let Some(histories) = self.protected.get_mut(&name) else { return };
+        *histories -= 1;
+        if *histories == 0 {
+            self.protected.remove(&name);
+            self.restamp(name);
+        }
+    }
+
+    fn restamp(&mut self, name: BlockHash) {
         let Some(&slot) = self.by_name.get(&name) else { return };
         let entry = &self.entries[slot as usize];
         if entry.block.is_some_and(|block| !block.is_left) {
-            self.reorder(slot, self.stamp(slot, entry.used & !RETAINED));
+            self.reorder(slot, self.stamp(slot, entry.used & CLOCK));
         }
         self.requeue_window(slot);
     }
 
     /// A slot's place in the eviction order if it was last used at `clock`.
     pub(super) fn stamp(&self, slot: u32, clock: u64) -> u64 {
-        let block = self.entries[slot as usize].block;
-        if block.is_some_and(|block| self.retained.contains(&block.name)) { clock | RETAINED } else { clock }
+        match &self.entries[slot as usize].block {
+            Some(block) if self.protected.contains_key(&block.name) => clock | PROTECTED,
+            Some(block) if self.retained.contains(&block.name) => clock | RETAINED,
+            _ => clock,
+        }
     }
 
     /// The last block of each pinned chain, then of each retained one. O(slots).

@@ -91,6 +91,11 @@ impl Retention {
         self.leases.len()
     }
 
+    /// The retained blocks of all tenants but one.
+    pub fn blocks_of_others(&self, owner: Owner) -> usize {
+        self.len() - self.tenants.get(&owner).map_or(0, BTreeSet::len)
+    }
+
     /// Blocks that became retained (`true`) or stopped being so, in order.
     pub fn take_changes(&mut self) -> Vec<(BlockHash, bool)> {
         core::mem::take(&mut self.changes)

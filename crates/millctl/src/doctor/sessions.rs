@@ -1,4 +1,4 @@
-//! Why new agent sessions wait or are refused: the working set is at its limit, or the nodes lack compute.
+//! Agent sessions that wait or are refused because the working set is at its limit.
 
 use serde_json::Value;
 
@@ -9,7 +9,6 @@ use crate::sessions::Sessions;
 const REFUSAL_MS_MAX: u64 = 60_000;
 
 const MEMORY_CURE: &str = "add nodes, host memory (--kv-host-size, or --kv-cache-size on a CPU) or storage (--kv-disk, --kv-shared); `millload size` says how much";
-const COMPUTE_CURE: &str = "add nodes or use faster ones; `millload size` says how many";
 
 /// One check for each model in `status` that has sessions.
 pub(super) fn checks(status: &Value) -> Vec<Check> {
@@ -22,32 +21,25 @@ fn check(sessions: &Sessions) -> Option<Check> {
         let detail = format!("{}: {usage}", sessions.model);
         return (sessions.active > 0).then(|| Check { name: "sessions".into(), verdict: Verdict::Ok, detail, cure: None });
     };
-    let (cause, cure) = if lacks_compute(sessions) {
-        ("other sessions need all the compute", COMPUTE_CURE)
-    } else if sessions.waiting > 0 {
-        ("the KV cache has no space for more sessions", MEMORY_CURE)
-    } else {
-        ("the KV cache had no space for it", MEMORY_CURE)
-    };
+    let cause =
+        if sessions.waiting > 0 { "the KV cache has no space for more sessions" } else { "the KV cache had no space for it" };
     let detail = format!("{}: {symptoms}; {cause}: {usage}", sessions.model);
-    Some(Check { name: "sessions".into(), verdict: Verdict::Warn, detail, cure: Some(cure.into()) })
+    Some(Check { name: "sessions".into(), verdict: Verdict::Warn, detail, cure: Some(MEMORY_CURE.into()) })
 }
 
-/// What happens to new sessions; `None` while they are admitted at once.
+/// What happens to sessions; `None` while they are admitted at once.
 fn symptoms(sessions: &Sessions) -> Option<String> {
     let mut symptoms = Vec::new();
     if sessions.waiting > 0 {
-        symptoms.push(format!("{} waiting", counted(sessions.waiting, "new session")));
+        symptoms.push(format!("{} waiting", counted(sessions.waiting, "session")));
     }
     if let Some(ago_ms) = sessions.last_refused_ago_ms.filter(|ago_ms| *ago_ms < REFUSAL_MS_MAX) {
         symptoms.push(format!("{} refused so far, the last {} s ago", counted(sessions.refused, "new session"), ago_ms / 1000));
     }
+    if let Some(ago_ms) = sessions.last_abandoned_ago_ms.filter(|ago_ms| *ago_ms < REFUSAL_MS_MAX) {
+        symptoms.push(format!("{} gave up waiting, the last {} s ago", counted(sessions.abandoned, "client"), ago_ms / 1000));
+    }
     (!symptoms.is_empty()).then(|| symptoms.join(", and "))
-}
-
-/// What the gateways say that most sessions wait for, or else what the last refused one had waited for.
-fn lacks_compute(sessions: &Sessions) -> bool {
-    if sessions.waiting > 0 { 2 * sessions.waiting_for_compute > sessions.waiting } else { sessions.last_refused_for_compute }
 }
 
 fn counted(count: u64, noun: &str) -> String {
@@ -76,23 +68,16 @@ mod tests {
         assert_eq!(check.verdict, Verdict::Warn);
         assert_eq!(
             check.detail,
-            "m: 1 new session waiting, and 7 new sessions refused so far, the last 3 s ago; the KV cache has no space for more \
+            "m: 1 session waiting, and 7 new sessions refused so far, the last 3 s ago; the KV cache has no space for more \
              sessions: the working set of 4 sessions is 950 tokens, 95 % of the limit of 1000 (capacity 1400)"
         );
     }
 
     #[test]
-    fn the_cure_follows_the_cause() {
-        let refused = |for_compute| json!({"refused": 1, "last_refused_ago_ms": 0, "last_refused_for_compute": for_compute});
-        let cases = [
-            (300, refused(false), MEMORY_CURE),
-            (950, refused(true), COMPUTE_CURE),
-            (600, json!({"waiting": 3, "waiting_for_compute": 1}), MEMORY_CURE),
-            (950, json!({"waiting": 3, "waiting_for_compute": 2}), COMPUTE_CURE),
-        ];
-        for (working_set_tokens, sessions, cure) in cases {
-            assert_eq!(check_of(working_set_tokens, sessions).cure.as_deref(), Some(cure));
-        }
+    fn a_client_that_gave_up_is_a_finding() {
+        let check = check_of(950, json!({"abandoned": 1, "last_abandoned_ago_ms": 2000}));
+        assert_eq!(check.verdict, Verdict::Warn);
+        assert!(check.detail.starts_with("m: 1 client gave up waiting, the last 2 s ago"), "{check:?}");
     }
 
     #[test]

@@ -140,7 +140,10 @@ impl<'a> Replay<'a> {
         let (class, _) = class_and_kind(self.plan, request.class);
         let tenant = if self.options.class_tenants { class } else { DEFAULT_TENANT };
         let mut spec = RequestSpec::new(tenant.into(), prompt, sampling);
-        spec.session = self.options.behavior.ids(self.plan, request).map_or(0, session_key);
+        if let Some(ids) = self.options.behavior.ids(self.plan, request) {
+            spec.session = session_key(ids);
+            spec.parent_session = session_key(Ids { subagent: None, ..ids });
+        }
         if self.options.behavior.marks(self.plan, request) {
             let ends = [super::breakpoints::system_tokens(request), request.prompt_tokens() as u32];
             spec.options.retain.extend(ends.map(|tokens| Retain::new(tokens, MARK_S)));

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use millrace_core::cluster::SETTINGS;
 use serde_json::json;
 
 use crate::planner::{read_json, run, with_trace};
@@ -34,7 +33,7 @@ fn the_values_have_all_that_was_simulated() {
 #[test]
 fn the_chart_takes_every_setting() {
     let schema = read_json(&in_repository("deploy/helm/millrace/values.schema.json"));
-    let keys: Vec<_> = SETTINGS.iter().map(|setting| setting.key).chain(["cache.pause_prefill"]).collect();
+    let keys = millrace_control::settings::keys();
     assert_eq!(schema["properties"]["settings"]["propertyNames"]["enum"], json!(keys), "update the chart's values.schema.json");
 }
 

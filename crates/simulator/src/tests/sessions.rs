@@ -60,6 +60,7 @@ struct Run {
     simulator: Simulator,
     agents: Vec<Agent>,
     has_ids: bool,
+    answer_tokens: u64,
     due: BinaryHeap<Reverse<(u64, usize)>>,
     random: u64,
     /// The agent of each request.
@@ -74,6 +75,7 @@ impl Run {
             simulator,
             agents: Vec::from_iter((0..agents).map(|_| Agent::default())),
             has_ids: true,
+            answer_tokens: 40,
             due: BinaryHeap::new(),
             random: seed,
             requests: Vec::new(),
@@ -106,7 +108,7 @@ impl Run {
     }
 
     fn send(&mut self, at: usize) {
-        let mut spec = request(0, 0, self.about(40) as u32);
+        let mut spec = request(0, 0, self.about(self.answer_tokens) as u32);
         spec.tokens.clone_from(&self.agents[at].history);
         spec.session = if self.has_ids { self.agents[at].session } else { 0 };
         self.requests.push(at);
@@ -212,6 +214,30 @@ fn a_new_history_goes_to_the_disk_that_has_room() {
     assert_eq!(cached_tokens[20..], [17_920; 20]);
 }
 
+#[test]
+fn a_marked_prompt_and_a_turn_on_spare_compute_yield_to_the_sessions_that_fit() {
+    for is_marked in [true, false] {
+        let mut setup = cluster();
+        setup.prefill.replicas = 0;
+        setup.decode.replicas = 1;
+        setup.host_bytes = Some(0);
+        let mut simulator = Simulator::new(setup).unwrap();
+        let mut cached_tokens = Vec::new();
+        // Three histories of 76 blocks fit in the pool, and the fourth prompt has 79.
+        for (number, session) in (0..).zip([1, 2, 3, 4, 1, 2, 3, 1, 2, 3]) {
+            let mut spec = request(20_000 * session, if session == 4 { 20_000 } else { 19_201 }, 2);
+            spec.session = session.into();
+            if session == 4 && is_marked {
+                spec.session = 0;
+                spec.options.retain.push(millrace_core::message::Retain::new(20_000, 300));
+            }
+            simulator.submit(number, spec).unwrap();
+            cached_tokens.push(finish(&mut simulator, 1)[0].stats.usage.cached_tokens);
+        }
+        assert_eq!(cached_tokens[5..], [19_200; 5], "it costs only the room that it needs to run; marked: {is_marked}");
+    }
+}
+
 mod slow {
     use super::*;
 
@@ -222,13 +248,15 @@ mod slow {
 
     #[test]
     fn twice_the_sessions_that_fit_keep_the_throughput() {
-        let fitting = run(cluster(), 22, 3);
-        let mut without_ids = Run::new(cluster(), 56, 3);
+        // Long answers keep the nodes busy. Idle ones would compute the histories that do not fit.
+        let busy = |setup, agents| Run { answer_tokens: 160, ..Run::new(setup, agents, 3) };
+        let fitting = busy(cluster(), 22).until(150);
+        let mut without_ids = busy(cluster(), 56);
         without_ids.has_ids = false;
-        let mut without_admission = Run::new(cluster(), 56, 3);
+        let mut without_admission = busy(cluster(), 56);
         without_admission.simulator.gateways().for_each(|gateway| gateway.keep_sessions(false));
-        let under_slo = run(with_slo(2_000, 40), 56, 3);
-        let overfull = run(cluster(), 56, 3);
+        let under_slo = busy(with_slo(2_000, 40), 56).until(150);
+        let overfull = busy(cluster(), 56).until(150);
         // Without ids the first burst passes as one-shot requests, so the cluster needs time to settle.
         without_ids.until(250);
         let runs = [("default", overfull, 0.95), ("under an SLO", under_slo, 0.9), ("without ids", without_ids.until(400), 0.9)];

@@ -46,6 +46,9 @@ pub struct Assignment {
     pub suspicion: Suspicion,
     /// The session that the request is a turn of, if every gateway is to know of it.
     pub session: Option<super::SessionTurn>,
+    /// The rank of that session.
+    #[doc(hidden)]
+    pub session_rank: super::SessionRank,
     /// No client waits for it: it only fills the cache, on spare compute and spare blocks. Sent only to a node that has reported
     /// [`NodeDetails::takes_background`](super::NodeDetails::takes_background).
     pub is_background: bool,
@@ -70,6 +73,7 @@ impl Assignment {
             light: false,
             suspicion: Suspicion::None,
             session: None,
+            session_rank: super::SessionRank::default(),
             is_background: false,
             unsupported: None,
         }

@@ -110,6 +110,9 @@ pub enum Frame {
     Unwritten(AttemptId),
     /// The asker has cached so many fetched blocks, which end with this one, and will write them to its own disk.
     WillWrite(crate::ids::BlockHash, u32),
+    /// From a coordinator: turns that wait there, for the node to tell every gateway.
+    #[doc(hidden)]
+    QueuedTurns(Vec<super::QueuedTurn>),
 }
 
 crate::kinds! {
@@ -155,6 +158,8 @@ crate::kinds! {
     113 rev 1 since 4: (attempt) => { Self::PrecopyEnd(attempt) }
     // Sent only to a node that has reported the tag 161.
     160 rev 1 since 4: () => { Self::ReportCacheUse }
+    // Sent only to a node that has reported the tag 167.
+    162 rev 1 since 4: (turns) => { Self::QueuedTurns(turns) }
     // Sent only in answer to the tag 171, or to `Unwritten`.
     170 rev 1 since 4: (id, short) => { Self::ShortFetch(id, short) }
     171 rev 1 since 4: (id) => { Self::Unwritten(id) }
@@ -239,7 +244,7 @@ impl Frame {
             Self::Message(message) => message.may_send(role),
             Self::WeightsReady | Self::WeightsAnswer(_) => matches!(role, Role::Coordinator),
             Self::WeightsQuery(_) | Self::WeightsRead(_) => matches!(role, Role::Prefill | Role::Decode),
-            Self::ImagePiece(..) | Self::ReportCacheUse => matches!(role, Role::Coordinator),
+            Self::ImagePiece(..) | Self::ReportCacheUse | Self::QueuedTurns(_) => matches!(role, Role::Coordinator),
             Self::Migration(_, step) if step.is_from_gateway() => matches!(role, Role::Coordinator),
             Self::Migration(..) | Self::Precopy(_) | Self::Precopied(..) | Self::PrecopyEnd(_) => {
                 matches!(role, Role::Prefill | Role::Decode)

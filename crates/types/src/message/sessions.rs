@@ -1,7 +1,7 @@
 //! What gateways and nodes tell each other about agent sessions and the cache that holds them.
 //!
 //! A gateway names the session of a turn in its assignment. The node reports that turn to every gateway, so all of them know the
-//! cluster's sessions, whichever served them.
+//! cluster's sessions, whichever served them. A node also relays the turns that still wait at a gateway.
 
 use alloc::vec::Vec;
 
@@ -28,7 +28,7 @@ pub struct SessionTurn {
     pub shared_blocks: u32,
     /// The prompt's blocks after those.
     pub own_blocks: u32,
-    /// The blocks that a young session is expected to add.
+    /// The blocks that a gateway of release 0.5 expects a young session to add. Later releases send 0.
     pub growth_blocks: u32,
     /// How long the session stays in the working set after this turn.
     pub keep_s: u32,
@@ -54,6 +54,31 @@ impl SessionReport {
     pub const fn new(owner: Owner, turn: SessionTurn, idle_us: Option<u64>) -> Self {
         Self { owner, turn, idle_us }
     }
+}
+
+/// A history's place among those of its tenant. When the caches cannot hold all, they hold the lowest.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[doc(hidden)]
+pub struct SessionRank {
+    /// The priority of its last request.
+    pub priority: i32,
+    /// The history has no room in the caches: its turn waits, or runs on spare compute.
+    pub is_outside: bool,
+    /// When its session began, by a Lamport clock that the gateways share; 0 from release 0.5.
+    pub began: u64,
+}
+
+/// A turn that no node has been given.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct QueuedTurn {
+    /// The turn. It is idle if it was refused or cancelled.
+    pub report: SessionReport,
+    pub rank: SessionRank,
+    /// The turn waits for room in the caches, and not only for a node.
+    pub is_held: bool,
+    /// How long it has waited, over all its tries.
+    pub waited_us: u64,
 }
 
 /// How full a node's cache is. The cache is the larger of its pool and its disk.
@@ -86,9 +111,21 @@ pub struct CacheUse {
     pub storage_faults: Vec<super::StorageFault>,
     /// The blocks that have left the node's cache since the last frame.
     pub losses: super::LossReport,
+    /// The rank of each of `sessions`.
+    #[doc(hidden)]
+    pub session_ranks: Vec<SessionRank>,
+    /// The node takes [`Frame::QueuedTurns`](super::Frame::QueuedTurns).
+    #[doc(hidden)]
+    pub relays_turns: bool,
+    /// The turns of those frames since the last report.
+    #[doc(hidden)]
+    pub queued_turns: Vec<QueuedTurn>,
 }
 
 impl CacheUse {
     /// The longest time between two reports of a running turn.
     pub const REPEAT_US: u64 = 4_000_000;
+    /// The most turns in one list of a frame.
+    #[doc(hidden)]
+    pub const TURNS_MAX: usize = 256;
 }

@@ -88,6 +88,7 @@ tables! {
         82 optional: waited_us,
         83 optional: short_answer_tokens,
         160 optional: session,
+        165 optional: session_rank,
         182 optional: is_background,
     }
     OpenTransfer includes assignment, unsupported {
@@ -133,6 +134,9 @@ tables! {
         162 optional: load,
         163 optional: shared_capacity_blocks,
         164 optional: sessions,
+        166 optional: session_ranks,
+        167 optional: relays_turns,
+        168 optional: queued_turns,
         172 optional: storage_faults,
         173 optional: losses,
     }

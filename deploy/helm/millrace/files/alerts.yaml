@@ -71,16 +71,19 @@ groups:
         expr: |-
           max by (job, model) (millrace_working_set_tokens{job="millrace"})
           / max by (job, model) (millrace_working_set_limit_tokens{job="millrace"}) > 0.9
+          or sum by (job, model) (millrace_sessions_waiting{job="millrace"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The sessions of model {{ $labels.model }} are over 90 % of their KV limit."
+          summary: "The sessions of model {{ $labels.model }} are over 90 % of their KV limit, or wait for room."
       - alert: MillraceSessionsRefused
-        expr: sum by (job, model) (rate(millrace_sessions_refused_total{job="millrace"}[5m])) > 0
+        expr: |-
+          sum by (job, model) (rate(millrace_sessions_refused_total{job="millrace"}[5m])) > 0
+          or sum by (job, model) (rate(millrace_sessions_abandoned_total{job="millrace"}[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Model {{ $labels.model }} keeps refusing new sessions."
+          summary: "Model {{ $labels.model }} keeps refusing sessions, or their clients give up waiting."
       - alert: MillraceSlowFirstToken
         expr: histogram_quantile(0.95, sum by (job, model, le) (rate(millrace_model_time_to_first_token_seconds_bucket{job="millrace"}[5m]))) > 10
         for: 10m

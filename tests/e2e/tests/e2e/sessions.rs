@@ -130,6 +130,26 @@ async fn assert_refused(session: &Conversation, at: SocketAddr) {
     until_metric(at, "millrace_sessions_refused_total", 1.0).await;
 }
 
+/// The stream begins while it waits.
+async fn assert_a_client_that_leaves_is_counted(cluster: &Cluster, session: &Conversation, at: SocketAddr) {
+    let stream = session.stream(at).await;
+    until_metric(at, "millrace_sessions_waiting", 1.0).await;
+    drop(stream);
+    until_metric(at, "millrace_sessions_abandoned_total", 1.0).await;
+    let id = eventually("the request is listed", WAIT_MAX, async || {
+        let listed = cluster.ctl("requests list --troubled").await;
+        let cancelled = listed["requests"].as_array().unwrap().iter().find(|request| request["outcome"] == "cancelled");
+        cancelled.map(|request| request["id"].as_str().unwrap().to_owned()).ok_or_else(|| listed.to_string())
+    })
+    .await;
+    let shown = cluster.millctl(&["requests", "show", &id]).await.ok();
+    assert!(shown.contains("session.admission") && shown.contains("older sessions"), "{shown}");
+    let finding = doctor(cluster).await;
+    assert!(finding["detail"].as_str().unwrap().contains("1 client gave up"), "{finding}");
+    let report = cluster.ctl("cache report").await;
+    assert!(report["models"][0]["warnings"].to_string().contains("working_set_full"), "{report}");
+}
+
 /// One session waits, and one was refused.
 async fn assert_operators_see_overload(cluster: &Cluster, gateways: &[SocketAddr], full: WorkingSet) {
     let WorkingSet { tokens, limit_tokens, capacity_tokens, .. } = full;
@@ -137,7 +157,7 @@ async fn assert_operators_see_overload(cluster: &Cluster, gateways: &[SocketAddr
         format!("{tokens} tokens, {} % of the limit of {limit_tokens} (capacity {capacity_tokens})", 100 * tokens / limit_tokens);
     let finding = doctor(cluster).await;
     assert_eq!(finding["verdict"], "warn", "{finding}");
-    for words in ["1 new session waiting", "1 new session refused", "the KV cache has no space", usage.as_str()] {
+    for words in ["1 session waiting", "1 new session refused", "the KV cache has no space", usage.as_str()] {
         assert!(finding["detail"].as_str().unwrap().contains(words), "{words:?} is not in {finding}");
     }
     for command in [&["cluster", "status"][..], &["top", "--once", "--interval=0.1"], &["cache", "stat"]] {
@@ -171,7 +191,7 @@ async fn a_full_working_set_holds_only_new_sessions_at_every_gateway() {
     let session = |number| Conversation::new(&cluster, number, 2 * HISTORY_TOKENS).with_session_id();
     let mut turns = Vec::new();
     let mut full = empty;
-    while full.tokens + full.tokens / full.sessions.max(1) <= full.limit_tokens {
+    while full.tokens + HISTORY_TOKENS <= full.limit_tokens {
         turns.push(agent(turns.len()).stream(gateways[turns.len() % 2]).await);
         full = WorkingSet::agreed(&gateways, |set| set.sessions == turns.len()).await;
         assert!(full.tokens >= turns.len() * HISTORY_TOKENS, "{full:?}");
@@ -185,11 +205,19 @@ async fn a_full_working_set_holds_only_new_sessions_at_every_gateway() {
     until_metric(patient_at, "millrace_sessions_waiting", 1.0).await;
     assert_operators_see_overload(&cluster, &gateways, full).await;
 
+    assert_a_client_that_leaves_is_counted(&cluster, &session(106), gateways[0]).await;
+
+    let subagent = agent(107).with(("x-codex-parent-thread-id", "agent-0".into()));
+    let _ = subagent.ask(patient_at).await.ok();
+    WorkingSet::agreed(&gateways, |set| set.sessions == full.sessions).await;
+
     let one_shot = Conversation::new(&cluster, 102, HISTORY_TOKENS);
     let short_chat = Conversation::new(&cluster, 103, 200).with_session_id();
     for request in [one_shot, short_chat, agent(104).with(other_tenant)] {
         let _ = request.ask(patient_at).await.ok();
     }
+
+    WorkingSet::agreed(&gateways, |set| set.sessions == full.sessions).await;
 
     // The last agent goes on at the gateway that has never seen it, and then stays busy.
     drop(turns.pop());
@@ -213,9 +241,12 @@ async fn a_full_working_set_holds_only_new_sessions_at_every_gateway() {
     assert_refused(&session(105), gateways[2]).await;
 
     assert!(!waiting.is_finished(), "{:?}", waiting.await);
+    let refused = cluster.millctl(&["config", "set", "sessions.wait_max_ms=0"]).await;
+    assert!(refused.stderr.contains("sessions.wait_max_ms"), "{refused:?}");
+    cluster.ctl("config set sessions.wait_max_ms=1000").await;
+    until_metric(patient_at, "millrace_sessions_waiting", 0.0).await;
     drop(turns);
     let _ = waiting.await.unwrap().ok();
-    until_metric(patient_at, "millrace_sessions_waiting", 0.0).await;
     until_metric(patient_at, "millrace_sessions_delayed_total", 1.0).await;
     assert!(http::metric(patient_at, "millrace_sessions_wait_seconds_total", "").await.unwrap() > 0.0);
 }

@@ -10,6 +10,7 @@ use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
 use millrace_control::routing::Routing;
+use millrace_control::settings::{self, SESSION_WAIT_MAX};
 use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSIONS_FULL_PREFIX};
 use millrace_core::batch::BatchConfig;
 use millrace_core::cluster::{Command, Entry, PolicyCommand, TenantSetting};
@@ -90,6 +91,7 @@ pub struct Record {
 
 #[allow(clippy::large_enum_variant, reason = "few are queued at a time")]
 enum Event {
+    CheckIdle,
     Ask(usize),
     Tick(usize),
     Turn(usize),
@@ -128,6 +130,8 @@ pub struct Fleet {
     base: Instant,
     random: Random,
     has_slo: bool,
+    /// When nobody last waited beside idle nodes.
+    was_in_order: Time,
 }
 
 impl Fleet {
@@ -154,6 +158,7 @@ impl Fleet {
             base: Instant::now(),
             random: Random::new(seed),
             has_slo: shape.slo.is_some(),
+            was_in_order: Time(0),
         };
         (0..shape.gateways).for_each(|_| fleet.add_gateway(shape, &model));
         for (tenant, weight) in shape.weights.iter().enumerate() {
@@ -170,7 +175,25 @@ impl Fleet {
             let after_us = SECOND_US + client.from_us + fleet.random.below(SECOND_US / 2);
             fleet.schedule(after_us, Event::Ask(number));
         }
+        fleet.schedule(SECOND_US, Event::CheckIdle);
         fleet
+    }
+
+    pub(super) fn limit_session_wait(&self, wait_max_ms: u64) {
+        self.gateways[0].machine.commit(&settings::entry(&[(&SESSION_WAIT_MAX, wait_max_ms)]));
+    }
+
+    /// A node with a request has at least one, so most nodes are idle while there are requests for fewer than half.
+    fn check_idle(&mut self) {
+        let queues = self.gateways.iter().flat_map(|gateway| gateway.machine.gateway().queue_stats(self.clock()).into_values());
+        let tenants: Vec<_> = queues.flat_map(|queue| queue.tenants.into_values()).collect();
+        let held: u64 = tenants.iter().map(|tenant| tenant.held).sum();
+        let running: u64 = tenants.iter().map(|tenant| tenant.running).sum();
+        if held == 0 || 2 * running >= self.hosts.len() as u64 {
+            self.was_in_order = self.now;
+        }
+        assert!(self.now.since(self.was_in_order) < SECOND_US, "I24: {held} turns have waited for a second beside idle nodes");
+        self.schedule(SECOND_US / 10, Event::CheckIdle);
     }
 
     pub fn run_until(&mut self, until_us: u64) {
@@ -239,6 +262,7 @@ impl Fleet {
 
     fn handle(&mut self, event: Event) {
         match event {
+            Event::CheckIdle => self.check_idle(),
             Event::Ask(client) => self.ask(client),
             Event::Tick(gateway) if self.gateways[gateway].tick == Some(self.now) => {
                 self.gateways[gateway].tick = None;

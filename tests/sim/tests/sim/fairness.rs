@@ -32,6 +32,11 @@ fn quick_serving_late_refuses_nothing() {
     holds(deadlines::serving_late, 1);
 }
 
+#[test]
+fn quick_nobody_waits_beside_idle_nodes() {
+    holds(fairness::idle_nodes, 3);
+}
+
 mod slow {
     use super::*;
 

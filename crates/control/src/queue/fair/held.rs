@@ -1,43 +1,85 @@
-//! Requests that wait before the queue, until the cluster can take their session. [`crate::sessions`] says when it can.
+//! Turns that wait before the queue, until the caches have room for their history. [`crate::sessions`] says when they have.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::identity::Owner;
 use millrace_core::ids::RequestId;
-use millrace_core::message::SessionReport;
+use millrace_core::message::{CacheUse, QueuedTurn, SessionRank, SessionReport};
 use millrace_core::planted::{QueueBug, planted_queue};
 
-use super::{Arrival, Entry, FairQueue, UPDATE_INTERVAL};
-use crate::sessions::{HOLD_MAX, Kind, Obstacle, SessionStats, Turn};
+use super::{Arrival, Entry, FairQueue, Stage};
+use crate::sessions::{SessionStats, Turn};
 
-/// New sessions of one tenant that may wait. Further ones are refused at once, and leave the gateway's places to running sessions.
-const HELD_MAX: usize = 256;
+/// How often the other gateways hear again of a turn that still waits.
+const REPEAT_INTERVAL: Duration = Duration::from_micros(CacheUse::REPEAT_US / 2);
 
-/// A request's wait for its session.
+/// A request's wait for room.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
-    /// The longest wait, from its arrival.
-    longest: Duration,
-    obstacle: Obstacle,
+    /// When it could no longer meet its SLO. A session's first turn is then refused, and a later one joins the queue.
+    last_try: Option<Instant>,
+}
+
+/// The turns of a node's report.
+pub(crate) struct Reports {
+    /// The turns that the node runs or has run.
+    pub running: Vec<SessionReport>,
+    ranks: Vec<SessionRank>,
+    queued: Vec<QueuedTurn>,
+}
+
+impl Reports {
+    pub fn take_from(cache: &mut CacheUse) -> Self {
+        use std::mem::take;
+        Self { running: take(&mut cache.sessions), ranks: take(&mut cache.session_ranks), queued: take(&mut cache.queued_turns) }
+    }
 }
 
 impl Entry {
-    /// How much longer it may be held.
-    fn patience(&self, now: Instant, hold: Hold) -> Duration {
-        if planted_queue(QueueBug::HeldForGood) {
-            return HOLD_MAX;
-        }
-        hold.longest.saturating_sub(now.saturating_duration_since(self.arrived))
+    /// The time since its arrival, and that of its earlier tries.
+    pub(super) fn waited(&self, now: Instant) -> Duration {
+        let before = self.turn.as_ref().and_then(|turn| turn.waited_before);
+        now.saturating_duration_since(self.arrived) + before.unwrap_or_default()
+    }
+
+    /// Its turn, if older sessions may go before it.
+    pub(super) fn ranked_turn(&self) -> Option<&Turn> {
+        self.turn.as_ref().filter(|turn| turn.may_wait() && !self.is_resumed)
+    }
+
+    /// What the other gateways are told while no node has it.
+    fn queued_turn(&self, now: Instant, idle_us: Option<u64>) -> Option<QueuedTurn> {
+        let turn = self.ranked_turn()?;
+        let report = SessionReport::new(turn.owner, turn.announcement()?, idle_us);
+        Some(QueuedTurn { report, rank: turn.rank, is_held: self.hold.is_some(), waited_us: self.waited(now).as_micros() as u64 })
     }
 }
 
 impl FairQueue {
     /// A node has reported turns.
-    pub fn hear_sessions(&mut self, now: Instant, reports: Vec<SessionReport>) {
-        for report in reports {
-            self.sessions.hear(now, report);
+    pub fn hear_sessions(&mut self, now: Instant, reports: Reports) {
+        for (at, report) in reports.running.into_iter().enumerate() {
+            self.sessions.hear(now, report, reports.ranks.get(at).copied().unwrap_or_default());
         }
+        for queued in reports.queued {
+            self.sessions.hear_queued(now, queued);
+        }
+        if !self.held.is_empty() && self.sessions.spare_turns() > 0 {
+            self.admit_sessions(now);
+            self.dispatch(now);
+        }
+    }
+
+    /// The turns of this queue that the other gateways are to hear of now. O(requests).
+    pub fn take_queued_turns(&mut self, now: Instant) -> Vec<QueuedTurn> {
+        let mut turns = std::mem::take(&mut self.withdrawn);
+        for entry in self.entries.values_mut().filter(|entry| !matches!(entry.stage, Stage::Released(_))) {
+            if entry.announced.is_none_or(|then| now >= then + REPEAT_INTERVAL) {
+                entry.announced = Some(now);
+                turns.extend(entry.queued_turn(now, None));
+            }
+        }
+        turns
     }
 
     /// The turn that a request is, if it is one.
@@ -49,111 +91,109 @@ impl FairQueue {
         self.entries.get(&id).is_some_and(|entry| entry.hold.is_some())
     }
 
-    /// Lets a held request into the queue, whether or not there is room for its session.
+    /// Lets a held request into the queue, whether or not there is room for its history.
     pub fn admit_session(&mut self, now: Instant, id: RequestId) {
-        if self.is_held(id) {
-            self.end_hold(now, id);
+        if self.end_hold(now, id) {
             self.enqueue(now, id);
             self.dispatch(now);
+        }
+    }
+
+    /// The request is served even if it misses its SLO.
+    pub fn serve_late(&mut self, id: RequestId) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        if let Some(hold) = &mut entry.hold {
+            hold.last_try = None;
+        }
+        if let Some(due) = &mut entry.due {
+            due.limit.serves_late = true;
         }
     }
 
     /// The reason for the client, once a new session has waited for as long as it may. The caller ends the request.
     pub fn refuse_session(&mut self, now: Instant, id: RequestId) -> Option<String> {
         let entry = self.entries.get(&id)?;
-        entry.hold.filter(|hold| entry.patience(now, *hold).is_zero())?;
-        let turn = entry.turn.as_ref().filter(|turn| turn.kind == Kind::New);
-        let Some(obstacle) = turn.and_then(|turn| self.sessions.obstacle(now, turn, Duration::ZERO)) else {
+        entry.hold?.last_try.filter(|last_try| now >= *last_try)?;
+        if !entry.turn.as_ref()?.is_first {
             self.admit_session(now, id);
             return None;
-        };
-        self.totals.sessions.refused += 1;
-        self.totals.sessions.last_refused_for_compute = obstacle != Obstacle::WorkingSet;
+        }
         let waited_s = now.saturating_duration_since(entry.arrived).as_secs_f64();
-        Some(format!("{}; the request waited for {waited_s:.1} s", obstacle.reason()))
+        self.end_hold(now, id);
+        self.totals.sessions.refused += 1;
+        Some(format!("the KV caches are full with the histories of older sessions; the request waited for {waited_s:.1} s"))
     }
 
-    /// `Some` if a request that has just arrived must wait for its session.
-    pub(super) fn hold(&mut self, now: Instant, entry: &Entry, arrival: &Arrival) -> Option<Hold> {
-        let turn = entry.turn.as_ref().filter(|turn| matches!(turn.kind, Kind::New | Kind::Returning))?;
-        if arrival.is_granted || entry.is_resumed || self.fits_nowhere(arrival) {
+    /// `Some` if a request that has just arrived must wait for room.
+    pub(super) fn hold(&mut self, now: Instant, entry: &mut Entry, arrival: &Arrival) -> Option<Hold> {
+        let turn = entry.turn.as_mut().filter(|turn| turn.may_wait())?;
+        let slo = arrival.limit.filter(|limit| !limit.serves_late).and_then(|limit| limit.ttft);
+        // A wait could only make a cached turn miss the SLO that it would be refused for.
+        let is_exempt =
+            arrival.is_granted || entry.is_resumed || self.fits_nowhere(arrival) || slo.is_some() && !turn.rank.is_outside;
+        self.sessions.hold(now, turn);
+        let cutoff = self.sessions.cutoff(turn.owner);
+        let is_admitted = is_exempt || cutoff.admits(turn);
+        turn.rank.is_outside = !cutoff.has_room(turn);
+        if is_admitted {
             return None;
         }
-        let slo = arrival.limit.filter(|limit| !limit.serves_late).and_then(|limit| limit.ttft);
-        let longest = match (slo, entry.due) {
-            _ if turn.kind == Kind::New && self.accounts[&entry.tenant].held >= HELD_MAX => Duration::ZERO,
-            (Some(slo), Some(due)) => due.last_try().unwrap_or(slo),
-            // The other half of an SLO is for the nodes.
-            (Some(slo), None) => slo / 2,
-            (None, _) => HOLD_MAX,
-        };
-        let longest = longest.min(HOLD_MAX);
-        let obstacle = self.sessions.obstacle(now, turn, longest).or_else(|| self.obstacle_ahead(turn))?;
-        self.sessions.hold(turn);
+        self.sessions.hold(now, turn);
         self.totals.sessions.delayed += 1;
-        Some(Hold { longest, obstacle })
+        let longest = match entry.due {
+            _ if turn.is_first && self.accounts[&entry.tenant].held >= arrival.held_max => Some(Duration::ZERO),
+            Some(due) => due.last_try().or(slo),
+            // The other half of an SLO is for the nodes.
+            None => slo.map(|slo| slo / 2),
+        };
+        Some(Hold { last_try: longest.map(|longest| now + longest) })
     }
 
-    /// Lets held sessions into the queue. Returning sessions go first, then those of the tenant with the smallest working set, each
-    /// tenant's in the order of their arrival. Wakes those whose wait is over.
+    /// Lets held turns into the queue, and wakes those whose last try has come. Spare compute goes to the tenant with the least service.
     pub(super) fn admit_sessions(&mut self, now: Instant) {
         let mut held: Vec<RequestId> = self.held.values().copied().collect();
-        held.sort_by_cached_key(|id| {
-            self.turn(*id).map(|turn| (turn.kind == Kind::New, self.sessions.weighted_blocks(turn.owner)))
-        });
-        let mut blocked = BTreeMap::new();
+        held.sort_by_cached_key(|id| self.accounts[&self.entries[id].tenant].service);
+        let mut cutoffs = BTreeMap::new();
         for id in held {
-            let entry = &self.entries[&id];
-            let (Some(turn), Some(hold)) = (&entry.turn, entry.hold) else { continue };
-            let patience = entry.patience(now, hold);
-            let obstacle = blocked.get(&turn.owner).copied().or_else(|| self.sessions.obstacle(now, turn, patience));
-            let Some(obstacle) = obstacle else {
+            let has_waited_enough = self.has_waited_enough(now, &self.entries[&id]);
+            let Some(Entry { turn: Some(turn), hold: Some(hold), .. }) = self.entries.get_mut(&id) else { continue };
+            let cutoff = *cutoffs.entry(turn.owner).or_insert_with(|| self.sessions.cutoff(turn.owner));
+            if cutoff.admits(turn) || has_waited_enough {
+                turn.rank.is_outside = !cutoff.has_room(turn);
                 self.end_hold(now, id);
                 self.enqueue(now, id);
-                continue;
-            };
-            blocked.insert(turn.owner, obstacle);
-            self.entry(id).hold = Some(Hold { obstacle, ..hold });
-            if patience.is_zero() {
+            } else if hold.last_try.is_some_and(|last_try| now >= last_try) {
                 self.released.push(id);
             }
         }
     }
 
-    /// Each tenant's turns of running sessions that have not begun to decode, although an idle node would have long done so.
-    pub(super) fn queueing_turns(&self, now: Instant) -> BTreeMap<Owner, usize> {
-        let mut queueing = BTreeMap::new();
-        for entry in self.entries.values().filter(|entry| entry.produced < 2) {
-            let Some(turn) = entry.turn.as_ref().filter(|turn| turn.kind == Kind::Running) else { continue };
-            let alone = self.window.capacity.prompt_time(entry.tokens - entry.uncached.min(entry.tokens), entry.tokens);
-            if now.saturating_duration_since(entry.arrived) > 2 * alone + UPDATE_INTERVAL {
-                *queueing.entry(turn.owner).or_default() += 1;
-            }
-        }
-        queueing
+    /// Whether older sessions may no longer go before a turn.
+    pub(super) fn has_waited_enough(&self, now: Instant, entry: &Entry) -> bool {
+        entry.waited(now) >= self.window.capacity.session_wait_max && !planted_queue(QueueBug::HeldForGood)
     }
 
     pub(super) fn describe_held(&self, stats: &mut SessionStats) {
-        for entry in self.held.values().map(|id| &self.entries[id]) {
-            stats.held_blocks += entry.turn.as_ref().map_or(0, Turn::blocks);
-            stats.held_for_compute += u64::from(entry.hold.is_some_and(|hold| hold.obstacle != Obstacle::WorkingSet));
+        stats.held_blocks = self.held.values().filter_map(|id| self.turn(*id)).map(Turn::blocks).sum();
+    }
+
+    /// A request has ended. A turn that no node has had keeps its place for a retry.
+    pub(super) fn end_turn(&mut self, now: Instant, id: RequestId) {
+        self.totals.sessions.abandoned += u64::from(self.end_hold(now, id));
+        let entry = &self.entries[&id];
+        let Some(turn) = &entry.turn else { return };
+        self.sessions.end(now, turn, (!entry.is_prefilled).then(|| entry.waited(now)));
+        if !entry.is_prefilled {
+            self.withdrawn.extend(entry.queued_turn(now, Some(0)));
         }
     }
 
-    pub(super) fn end_hold(&mut self, now: Instant, id: RequestId) {
-        let entry = self.entry(id);
-        if entry.hold.take().is_some() {
-            self.totals.sessions.delayed_us += now.saturating_duration_since(self.entries[&id].arrived).as_micros() as u64;
-        }
-    }
-
-    /// What holds an earlier session of the same tenant, which a new one must not pass.
-    fn obstacle_ahead(&self, turn: &Turn) -> Option<Obstacle> {
-        if turn.kind != Kind::New {
-            return None;
-        }
-        let held = self.held.values().map(|id| &self.entries[id]);
-        let mut own = held.filter(|entry| entry.turn.as_ref().is_some_and(|other| other.owner == turn.owner));
-        own.find_map(|entry| Some(entry.hold?.obstacle))
+    /// Returns whether the request was held.
+    fn end_hold(&mut self, now: Instant, id: RequestId) -> bool {
+        let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.hold.is_some()) else { return false };
+        entry.hold = None;
+        entry.announced = None;
+        self.totals.sessions.delayed_us += now.saturating_duration_since(entry.arrived).as_micros() as u64;
+        true
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct Offer {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Due {
-    limit: Limit,
+    pub limit: Limit,
     /// Its prompt's time on an idle node.
     alone: Duration,
     mark: Option<BlockHash>,
