@@ -320,6 +320,33 @@ mod tests {
     use super::*;
 
     #[test]
+    fn reports_in_any_order_leave_nothing_behind() {
+        let mut sessions = Sessions::default();
+        let capacity = Capacity { block_tokens: 1000, ..Capacity::default() };
+        let weights = BTreeMap::from([(Owner(0), 1)]);
+        let mut now = Instant::now();
+        for step in 0..20_000 {
+            let [session, turn, blocks, kind, idle, wait, ..] = mix(step).to_le_bytes();
+            let mut record = SessionTurn::default();
+            record.session = step / 50 + u64::from(session % 4);
+            record.turn = (turn % 3).into();
+            record.own_blocks = (blocks % 8).into();
+            record.is_continued = true;
+            let report = SessionReport::new(Owner(0), record, (idle < 128).then_some(0));
+            let rank = SessionRank { is_outside: kind < 64, ..SessionRank::default() };
+            if kind < 128 {
+                sessions.hear_queued(now, QueuedTurn { report, rank, is_held: rank.is_outside, waited_us: 0 });
+            } else {
+                sessions.hear(now, report, rank);
+            }
+            now += Duration::from_secs((wait % 8).into());
+            sessions.update(now, capacity, &weights);
+        }
+        sessions.update(now + Duration::from_secs(5 * 3600), capacity, &weights);
+        assert_eq!((sessions.usage.known, sessions.usage.wanted_blocks, sessions.usage.running), (0, 0, 0));
+    }
+
+    #[test]
     fn sessions_and_their_indexes_are_bounded_and_expire() {
         let mut sessions = Sessions::default();
         let now = Instant::now();

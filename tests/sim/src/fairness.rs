@@ -186,7 +186,12 @@ pub fn idle_nodes(seed: u64) -> String {
     let nodes = 1 + seed as usize % 3;
     let shape = Shape { gateways: 3, nodes, blocks: 9000 / u32::from(BLOCK_TOKENS), ..shape(&[1]) };
     let client = Client { pause_us: 16 * SECOND_US, added_tokens: 40, has_id: true, ..agent(seed, 24) };
-    let ttft_s = ttft_max_s(simulate(seed, &shape, &crowd(client, 6 * nodes, &shape), 60).iter(), 60);
+    let mut clients = crowd(client, 6 * nodes, &shape);
+    // A burst of first turns would keep the nodes busy.
+    for (number, client) in (0..).zip(&mut clients) {
+        client.from_us = number * SECOND_US;
+    }
+    let ttft_s = ttft_max_s(simulate(seed, &shape, &clients, 60).iter(), 60);
     assert!(ttft_s < 10.0, "I24: a turn waits for {ttft_s:.0} s in a cluster that is mostly idle");
     format!("longest TTFT {ttft_s:.1} s on {nodes} nodes")
 }

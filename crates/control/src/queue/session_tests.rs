@@ -309,7 +309,7 @@ fn the_queue_serves_the_oldest_session_first_and_an_overdue_one_shot_request_bef
     let mut cluster = Cluster::full();
     cluster.capacity.measured = (1, 1_000_000_000);
     cluster.pass(TICK);
-    let one_shot = |chain| Ask { gateway: 1, id: 0, ..first(chain) };
+    let one_shot = |chain| Ask { gateway: 1, id: 0, own: 2 * HISTORY_BLOCKS, ..first(chain) };
     let [mut last, _, overdue] = [30, 31, 32].map(|chain| cluster.send(one_shot(chain)));
     let [young, middle, old] = [9, 5, 2].map(|chain| cluster.send(Ask { gateway: 1, ..later(chain) }));
     cluster.capacity.cache_blocks = Some(HISTORY_BLOCKS.into());
@@ -398,10 +398,10 @@ fn storage_counts_by_what_it_reads_during_a_pause() {
 }
 
 #[test]
-fn a_history_counts_for_four_pauses_unless_recomputing_is_cheaper() {
-    for (pause_s, keep_s) in [(0, 1), (3, 12), (100, 0)] {
+fn a_history_counts_for_its_tenants_pauses_unless_recomputing_is_cheaper() {
+    for (pauses_s, keep_s) in [([0, 0], 1), ([3, 3], 4), ([1, 7], 13), ([100, 100], 0)] {
         let mut cluster = Cluster::new();
-        for _ in 0..9 {
+        for pause_s in pauses_s.repeat(5) {
             cluster.turn(later(1));
             cluster.pass(pause_s * SECOND);
         }

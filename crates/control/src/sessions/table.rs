@@ -16,8 +16,8 @@ const MEMORY: Duration = Duration::from_secs(4 * 3600);
 const SILENCE_MAX: Duration = Duration::from_micros(2 * CacheUse::REPEAT_US);
 /// A session that stays away for longer has ended, as far as the working set goes.
 const PAUSE_MAX: Duration = Duration::from_secs(256);
-/// An idle history counts for so many mean pauses.
-const KEPT_PAUSES: f64 = 4.0;
+/// An idle history counts for the mean pause and three standard deviations, within these multiples of the mean.
+const KEPT_PAUSES: [f64; 2] = [1.25, 4.0];
 /// Short pauses end first. Until so many are known, a history counts for at least so many seconds.
 const FIRST_PAUSES: u32 = 8;
 const FIRST_KEEP_S: u32 = 8;
@@ -216,11 +216,14 @@ impl Table {
     /// How long an idle history counts. It does not count at all where pauses are long beside `refill`, the time that a node takes to
     /// compute its whole pool: recomputing is then cheaper than keeping others waiting.
     pub fn keep_s(&self, refill: Duration) -> u32 {
-        if self.pause_s.value > KEPT_PAUSES * refill.as_secs_f64().max(FIRST_KEEP_S.into()) {
+        let [least, most] = KEPT_PAUSES;
+        let mean_s = self.pause_s.value;
+        if mean_s > most * refill.as_secs_f64().max(FIRST_KEEP_S.into()) {
             return 0;
         }
         let least_s = if self.pause_s.samples < FIRST_PAUSES { FIRST_KEEP_S } else { 1 };
-        ((KEPT_PAUSES * self.pause_s.value).ceil() as u32).clamp(least_s, PAUSE_MAX.as_secs() as u32)
+        let keep_s = (mean_s + 3.0 * self.pause_s.deviation()).max(least * mean_s).min(most * mean_s);
+        (keep_s.ceil() as u32).clamp(least_s, PAUSE_MAX.as_secs() as u32)
     }
 
     pub fn idle_histories(&self) -> usize {
@@ -229,26 +232,29 @@ impl Table {
 
     /// Takes a state of a history, unless a newer one is known.
     pub fn put(&mut self, mut history: History) {
-        let number = history.record.session;
-        if let Some(known) = self.histories.get_mut(&number) {
+        if let Some(mut known) = self.remove(history.record.session) {
             known.has_run |= history.has_run;
             history.has_run = known.has_run;
-            if !history.replaces(known) {
-                return;
+            if !history.replaces(&known) {
+                return self.insert(known);
             }
             if history.record.turn > known.record.turn && history.record.is_continued && known.waited.is_none() {
-                let ended = if known.stage == Stage::Idle { known.since } else { history.since };
-                let pause = history.since.saturating_duration_since(ended);
-                if pause <= PAUSE_MAX {
-                    self.pause_s.add(pause.as_secs_f64());
-                }
-                if !known.is_short {
-                    self.growth.add(prompt_blocks(&history.record).saturating_sub(prompt_blocks(&known.record)) as f64);
-                }
+                self.measure(&known, &history);
             }
         }
-        self.remove(number);
         self.insert(history);
+    }
+
+    /// Notes the pause and the growth between two turns of a history.
+    fn measure(&mut self, before: &History, after: &History) {
+        let ended = if before.stage == Stage::Idle { before.since } else { after.since };
+        let pause = after.since.saturating_duration_since(ended);
+        if pause <= PAUSE_MAX {
+            self.pause_s.add(pause.as_secs_f64());
+        }
+        if !before.is_short {
+            self.growth.add(prompt_blocks(&after.record).saturating_sub(prompt_blocks(&before.record)) as f64);
+        }
     }
 
     pub fn forget_longest_idle(&mut self) {
