@@ -248,6 +248,8 @@ pub(super) struct FairQueue {
     sessions: Sessions,
     /// Turns that have ended before a node computed them, until the other gateways are told.
     withdrawn: Vec<QueuedTurn>,
+    /// How long older sessions may go before a turn.
+    passed_over_max: Duration,
     arrivals: u64,
     next_update: Option<Instant>,
     /// The last request whose cached prefix was looked up again.
@@ -425,6 +427,7 @@ impl FairQueue {
                 self.refreshed = *id;
             }
         }
+        self.passed_over_max = self.passed_over_max();
         self.admit_sessions(now);
         self.end_stale_offers(now);
         self.retry(now);

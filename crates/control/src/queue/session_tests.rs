@@ -308,6 +308,7 @@ fn room_goes_to_the_oldest_session_at_any_gateway() {
 fn the_queue_serves_the_oldest_session_first_and_an_overdue_one_shot_request_before_it() {
     let mut cluster = Cluster::full();
     cluster.capacity.measured = (1, 1_000_000_000);
+    cluster.capacity.session_wait_max = 2 * WAIT_MAX;
     cluster.pass(TICK);
     let one_shot = |chain| Ask { gateway: 1, id: 0, own: 2 * HISTORY_BLOCKS, ..first(chain) };
     let [mut last, _, overdue] = [30, 31, 32].map(|chain| cluster.send(one_shot(chain)));

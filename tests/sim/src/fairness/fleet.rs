@@ -287,7 +287,11 @@ impl Fleet {
     fn coordinate(&mut self, gateway: usize, call: impl FnOnce(&mut InMemory, Instant)) {
         let now = self.clock();
         call(&mut self.gateways[gateway].machine, now);
-        while let Some((link, frame)) = self.gateways[gateway].machine.poll_frame() {
+        while let Some((link, mut frame)) = self.gateways[gateway].machine.poll_frame() {
+            // These nodes have no links to one another, so they compute what they would fetch.
+            if let Frame::Assignment(assignment) = &mut frame {
+                assignment.options.reads.holder = None;
+            }
             self.schedule(LINK_US, Event::ToNode(link.0 as usize, NodeInput::Frame(LinkNo(gateway as u64), Box::new(frame))));
         }
         while let Some((id, output)) = self.gateways[gateway].machine.poll_output() {

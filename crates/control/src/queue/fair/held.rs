@@ -168,9 +168,20 @@ impl FairQueue {
         }
     }
 
+    /// Turns that began to wait together must all be computed by the end of the longest wait, so they start up to a quarter sooner.
+    pub(super) fn passed_over_max(&self) -> Duration {
+        let capacity = &self.window.capacity;
+        let waiting =
+            self.entries.values().filter(|entry| !matches!(entry.stage, Stage::Released(_)) && entry.ranked_turn().is_some());
+        let tokens: u64 = waiting.map(|entry| u64::from(entry.uncached)).sum();
+        let node_tokens = tokens * capacity.gateways.max(1) as u64 / capacity.nodes.max(1) as u64;
+        let prefill = Duration::from_nanos(node_tokens.saturating_mul(capacity.ns_per_token()));
+        capacity.session_wait_max.saturating_sub(prefill.min(capacity.session_wait_max / 4))
+    }
+
     /// Whether older sessions may no longer go before a turn.
     pub(super) fn has_waited_enough(&self, now: Instant, entry: &Entry) -> bool {
-        entry.waited(now) >= self.window.capacity.session_wait_max && !planted_queue(QueueBug::HeldForGood)
+        entry.waited(now) >= self.passed_over_max && !planted_queue(QueueBug::HeldForGood)
     }
 
     pub(super) fn describe_held(&self, stats: &mut SessionStats) {
