@@ -15,7 +15,8 @@ const COMPLETIONS: &str = "/v1/completions";
 const NODES: u32 = 2;
 const POOL_BLOCKS: u32 = 4096;
 const BLOCK_TOKENS: usize = 16;
-/// The full blocks of an agent's first prompt. A new session has twice as many, so that it does not fit beside them by chance.
+/// The full blocks of an agent's first prompt. A new session has three times as many, so the pools still have blocks for
+/// other requests when it does not fit.
 const HISTORY_TOKENS: usize = 520 * BLOCK_TOKENS;
 /// An answer of this length takes minutes.
 const LONG_ANSWER_TOKENS: usize = 3000;
@@ -98,7 +99,7 @@ impl WorkingSet {
 }
 
 async fn start() -> Cluster {
-    let env = vec![("MILLRACE_CHECKSUM_TIMING".into(), "llama-8b,time-scale=10,prompt-scale=0.02".into())];
+    let env = vec![("MILLRACE_CHECKSUM_TIMING".into(), "llama-8b,time-scale=40,prompt-scale=0.005".into())];
     let plan = Plan { prefill: 0, decode: NODES, kv_blocks: POOL_BLOCKS, env, ..Plan::checksum(0) };
     Cluster::start_with(plan, &["--step-tokens=8192", "--hf-overrides", r#"{"max_position_embeddings": 32768}"#]).await
 }
@@ -188,10 +189,10 @@ async fn a_full_working_set_holds_only_new_sessions_at_every_gateway() {
 
     // The last gateway serves none of the agents.
     let agent = |number| Conversation::new(&cluster, number, HISTORY_TOKENS + 1).with_session_id();
-    let session = |number| Conversation::new(&cluster, number, 2 * HISTORY_TOKENS).with_session_id();
+    let session = |number| Conversation::new(&cluster, number, 3 * HISTORY_TOKENS).with_session_id();
     let mut turns = Vec::new();
     let mut full = empty;
-    while full.tokens + HISTORY_TOKENS <= full.limit_tokens {
+    while full.tokens + 3 * HISTORY_TOKENS <= full.limit_tokens {
         turns.push(agent(turns.len()).stream(gateways[turns.len() % 2]).await);
         full = WorkingSet::agreed(&gateways, |set| set.sessions == turns.len()).await;
         assert!(full.tokens >= turns.len() * HISTORY_TOKENS, "{full:?}");
