@@ -399,6 +399,18 @@ fn storage_counts_by_what_it_reads_during_a_pause() {
 }
 
 #[test]
+fn without_pauses_storage_counts_by_what_it_reads_during_a_turn() {
+    let mut cluster = Cluster::new();
+    cluster.capacity.cache_blocks = Some(100 * CACHE_BLOCKS);
+    cluster.capacity.read_blocks_per_s = Some(100.0);
+    cluster.start(first(1));
+    cluster.pass(10 * SECOND);
+    cluster.finish();
+    cluster.pass(TICK);
+    assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).blocks_max), [Some((CACHE_BLOCKS + 250) * 92 / 100); 2]);
+}
+
+#[test]
 fn a_history_counts_for_its_tenants_pauses_unless_recomputing_is_cheaper() {
     for (pauses_s, keep_s) in [([0, 0], 1), ([3, 3], 4), ([1, 7], 13), ([100, 100], 0)] {
         let mut cluster = Cluster::new();

@@ -16,6 +16,8 @@ const ENTRY_GROWTH_TURNS: f64 = 8.0;
 const ENTRY_PERCENT: u64 = 92;
 /// The share of storage's read rate that histories may count on. Reads queue well below the full rate.
 const READ_SHARE: f64 = 0.5;
+/// The share of a turn's time that reads may take where sessions do not pause.
+const TURN_SHARE: f64 = 0.5;
 
 /// How far into a tenant's line turns may run. `None` stands for its end.
 #[derive(Clone, Copy, Debug, Default)]
@@ -79,11 +81,16 @@ impl Sessions {
         self.room_blocks.map(entry_blocks)
     }
 
-    /// The pools, and as much of storage as can be read back during a mean pause. `None` until all nodes have reported their caches.
+    /// The pools, and as much of storage as can be read back during a mean pause, or a part of a mean turn if that is longer.
+    /// `None` until all nodes have reported their caches.
     pub(super) fn room_blocks(&self) -> Option<u64> {
         let cache_blocks = self.capacity.cache_blocks?;
         let Some(blocks_per_s) = self.capacity.read_blocks_per_s else { return Some(cache_blocks) };
-        let weighted_s: f64 = self.tenants.values().map(|table| table.pause_s.value * table.usage.blocks as f64).sum();
+        let weighted_s: f64 = self
+            .tenants
+            .values()
+            .map(|table| table.pause_s.value.max(TURN_SHARE * table.turn_s.value) * table.usage.blocks as f64)
+            .sum();
         let read_blocks = READ_SHARE * blocks_per_s * weighted_s / self.usage.blocks.max(1) as f64;
         Some(cache_blocks.min(self.capacity.memory_blocks.saturating_add(read_blocks as u64)))
     }

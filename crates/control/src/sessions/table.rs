@@ -45,6 +45,8 @@ pub(super) struct History {
     pub stage: Stage,
     /// When the turn ended, or else when it was last heard of.
     pub since: Instant,
+    /// When the turn was first heard of in this stage.
+    entered: Instant,
     /// Set if the turn came through this gateway.
     request: Option<RequestId>,
     /// How long the turn has waited, if it is known not to have reached a node.
@@ -68,6 +70,7 @@ impl History {
             rank,
             stage: if report.idle_us.is_some() { Stage::Idle } else { Stage::Running },
             since: now.checked_sub(Duration::from_micros(report.idle_us.unwrap_or(0))).unwrap_or(now),
+            entered: now,
             request: None,
             waited: None,
             has_run: false,
@@ -171,6 +174,8 @@ pub(super) struct Table {
     pub usage: Usage,
     /// The seconds from an answer to its history's next turn.
     pub pause_s: Mean,
+    /// The seconds from a turn's admission to its end.
+    pub turn_s: Mean,
     /// The blocks that a turn adds to a long history.
     pub growth: Mean,
     sharing: Sharing,
@@ -240,6 +245,13 @@ impl Table {
             }
             if history.record.turn > known.record.turn && history.record.is_continued && known.waited.is_none() {
                 self.measure(&known, &history);
+            }
+            if known.stage == Stage::Running && known.is_active {
+                if history.stage == Stage::Running && history.record.turn == known.record.turn {
+                    history.entered = known.entered;
+                } else {
+                    self.turn_s.add(history.since.saturating_duration_since(known.entered).as_secs_f64());
+                }
             }
         }
         self.insert(history);
