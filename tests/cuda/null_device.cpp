@@ -9,6 +9,10 @@
 //
 // The ranks of a communicator must all launch, capture or replay a collective alike. NCCL would hang; here the later one is refused.
 //
+// NULL_DEVICE_DELAYS=CALL,DEVICE,COUNT,MS makes the first COUNT such calls on that device sleep, or spin with NULL_DEVICE_SPINS.
+// With NULL_DEVICE_DOWNLOADS_ZEROS=logits, all tokens are equally likely. NULL_DEVICE_BREAKS_REPLAYS gives other logits after a replayed
+// collective.
+//
 // A call on the default stream is traced after a line `default-stream`.
 //
 // A stream queues 1,000 launches and copies. Work leaves the queue only when the host waits or asks for it, or for work that follows
@@ -26,6 +30,8 @@
 
 #include <algorithm>
 #include <atomic>
+#include <chrono>
+#include <cmath>
 #include <cstdarg>
 #include <cstdio>
 #include <cstdlib>
@@ -55,9 +61,18 @@ constexpr size_t CONTEXT_BYTES = 600 << 20;
 // Larger copies are left out, so that weights take no memory.
 constexpr size_t COPY_BYTES_MAX = 1 << 20;
 
+// Smaller downloads are sampled tokens.
+constexpr size_t LOGITS_BYTES_MIN = 1024;
+
+// Whether the last collective was part of a graph.
+std::atomic<bool> has_replayed;
+
+bool has_equal_logits() { return getenv("NULL_DEVICE_DOWNLOADS_ZEROS") && strcmp(getenv("NULL_DEVICE_DOWNLOADS_ZEROS"), "logits") == 0; }
+
 // No kernel runs, so a result is otherwise whatever was last uploaded to its memory.
 void clear_download(void *to, size_t bytes) {
-    if (getenv("NULL_DEVICE_DOWNLOADS_ZEROS")) memset(to, 0, bytes);
+    if (!getenv("NULL_DEVICE_DOWNLOADS_ZEROS") || (has_equal_logits() && bytes < LOGITS_BYTES_MIN)) return;
+    memset(to, has_replayed && getenv("NULL_DEVICE_BREAKS_REPLAYS") ? 0x3f : 0, bytes);
 }
 
 const Card &card() {
@@ -132,6 +147,18 @@ cudaError_t trace(const char *format, ...) {
 template <class T, class V> cudaError_t give(T *to, V value) {
     *to = value;
     return cudaSuccess;
+}
+
+void delay(const char *call) {
+    static const char *const fault = getenv("NULL_DEVICE_DELAYS");
+    static std::atomic<int> delayed;
+    char name[64];
+    int device, count, ms;
+    if (!fault || sscanf(fault, "%63[^,],%d,%d,%d", name, &device, &count, &ms) != 4) return;
+    if (strcmp(name, call) != 0 || device != current_device || delayed++ >= count) return;
+    auto end = std::chrono::steady_clock::now() + std::chrono::milliseconds(ms);
+    while (std::chrono::steady_clock::now() < end)
+        if (!getenv("NULL_DEVICE_SPINS")) usleep(100'000);
 }
 
 cudaError_t refuse_in_capture(const char *name) {
@@ -236,6 +263,9 @@ const char *kernel_name(const void *kernel) {
 
 int collective(const char *kind, const char *name, size_t count, Communicator *communicator, void *stream) {
     constexpr int INVALID_USAGE = 5;
+    // The first collective of a group has one number.
+    if (count > 1) delay(name);
+    has_replayed = false;
     if (!communicator->agrees(capturing ? 'c' : 'l', count)) return trace("refused an %s unlike another rank's\n", name), INVALID_USAGE;
     if (!capturing) return Queues::all().push(stream), note_stream(stream, name), trace("%s %zu\n", kind, count);
     capturing->collectives.emplace_back(kind, count, communicator);
@@ -378,6 +408,7 @@ cudaError_t cudaFree(void *memory) {
 cudaError_t cudaHostAlloc(void **to, size_t bytes, unsigned) { return capturing ? refuse_in_capture("cudaHostAlloc") : give(to, malloc(bytes)); }
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t bytes, cudaMemcpyKind kind, cudaStream_t stream) {
     if (capturing) return kind == cudaMemcpyDeviceToDevice ? enqueue("copy", "cudaMemcpyAsync", stream) : refuse_in_capture("cudaMemcpyAsync");
+    if (kind == cudaMemcpyHostToDevice) delay("upload");
     if (bytes <= COPY_BYTES_MAX) memmove(to, from, bytes);
     if (kind == cudaMemcpyDeviceToHost) clear_download(to, bytes);
     Queues::all().push(stream), note_stream(stream, "cudaMemcpyAsync");
@@ -396,6 +427,7 @@ DEFINE(cudaEventQuery, (void *event), capturing ? refuse_in_capture("cudaEventQu
 cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode *mode) { return std::swap(*mode, capture_mode), cudaSuccess; }
 cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode) {
     static std::atomic<unsigned long long> captures;
+    delay("cudaStreamBeginCapture");
     if (capturing || !stream || stream == cudaStreamLegacy) {
         return trace("refused cudaStreamBeginCapture\n"), last_error = cudaErrorStreamCaptureUnsupported;
     }
@@ -420,6 +452,7 @@ cudaError_t cudaGraphLaunch(cudaGraphExec_t ready, cudaStream_t stream) {
     for (auto [kind, count, communicator] : graph.collectives) {
         if (!communicator->agrees('r', count)) return trace("refused a replay unlike another rank's\n"), last_error = cudaErrorLaunchFailure;
         trace("replayed 0 %s %zu\n", kind, count);
+        has_replayed = true;
     }
     return trace("replayed %zu\n", graph.kernels);
 }
@@ -444,6 +477,7 @@ int ncclGetUniqueId(UniqueId *id) {
     return snprintf(id->name, sizeof id->name, "nccl-%d-%d", getpid(), made++), 0;
 }
 int ncclCommInitRankConfig(Communicator **to, int, UniqueId id) {
+    delay("ncclCommInitRankConfig");
     std::string path = std::string(getenv("NULL_DEVICE_TRACE")) + "/" + id.name;
     return give(to, new Communicator{open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0600), 0});
 }
@@ -474,7 +508,7 @@ long null_recv(int socket, void *to, size_t room, int flags) {
 
 // The driver
 
-IGNORED(cuInit) IGNORED(cuDevicePrimaryCtxRelease_v2)
+DEFINE(cuInit, (), (delay("cuInit"), 0)) IGNORED(cuDevicePrimaryCtxRelease_v2)
 DEFINE(cuCtxSynchronize, (), capturing ? refuse_in_capture("cuCtxSynchronize") : (Queues::all().end_all(), 0))
 DEFINE(cuMemHostRegister_v2, (void *memory, size_t bytes), Registered::all().add(memory, bytes) ? cudaSuccess : cudaErrorInvalidValue)
 DEFINE(cuMemHostUnregister, (void *memory), Registered::all().remove(memory) ? cudaSuccess : cudaErrorInvalidValue)
@@ -485,7 +519,8 @@ DEFINE(cuEventRecord, (void *event, void *stream), (Queues::all().record(event, 
 DEFINE(cuStreamWaitEvent, (void *stream, void *event), (Queues::all().order(stream, event), uncaptured("event", "cuStreamWaitEvent")))
 DEFINE(cuMemcpyHtoDAsync_v2, (void *, void *from, size_t bytes, void *stream),
        Registered::all().may_copy(from, bytes) ? queued_on(stream, "upload", "cuMemcpyHtoDAsync_v2") : cudaErrorInvalidValue)
-CREATES(cuDevicePrimaryCtxRetain) CREATES_DISTINCT(cuStreamCreate) CREATES_DISTINCT(cuEventCreate) CREATES(cuModuleLoadData)
+CREATES(cuDevicePrimaryCtxRetain) CREATES_DISTINCT(cuStreamCreate) CREATES_DISTINCT(cuEventCreate)
+DEFINE(cuModuleLoadData, (void **module), (delay("cuModuleLoadData"), give(module, &state())))
 int cuDriverGetVersion(int *version) { return cudaDriverGetVersion(version); }
 int cuDeviceGetAttribute(int *value, cudaDeviceAttr which, int device) { return cudaDeviceGetAttribute(value, which, device); }
 int cuMemGetInfo_v2(size_t *free, size_t *total) { return cudaMemGetInfo(free, total); }
@@ -515,6 +550,7 @@ int cuLaunchKernel(const char *name, unsigned x, unsigned y, unsigned z, unsigne
     for (unsigned row = 0; row < x && strcmp(name, "sample") == 0; row++) {
         unsigned *result = *static_cast<unsigned **>(arguments[3]) + 2 * row;
         result[0] = 40 + (++sampled * 2654435761u >> 16) % 150, result[1] = 0;
+        if (has_equal_logits()) reinterpret_cast<float *>(result)[1] = -std::log(float(*static_cast<unsigned *>(arguments[1])));
     }
     // Sampling options leave some token, and every score is 0.
     if (strcmp(name, "edit_logits") == 0) {

@@ -82,6 +82,8 @@ pub use generation::GenerationDefaults;
 pub use gguf::{GGUF_ALIGNMENT_MAX, GGUF_KEYS_MAX, GGUF_NAME_BYTES_MAX, GGUF_TENSORS_MAX};
 pub use grammar::{GRAMMAR_BYTES_MAX, GrammarError, Grammars, Matcher};
 pub use mapping::TensorBytes;
+#[doc(hidden)]
+pub use mapping::weight_reads;
 pub use misplaced::explain_missing;
 pub use overrides::HfOverrides;
 pub use parts::{

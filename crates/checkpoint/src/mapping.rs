@@ -9,10 +9,18 @@ use std::io::Read;
 use std::ops::{Deref, Range};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 /// The coarsest timestamps of a file system.
 const TIMESTAMP_STEP_MAX: Duration = Duration::from_secs(2);
+
+static READS: AtomicU64 = AtomicU64::new(0);
+
+/// How many parts of weight files this process has read. While that grows, a load makes progress.
+pub fn weight_reads() -> u64 {
+    READS.load(Ordering::Relaxed)
+}
 
 /// A regular file, mapped read-only for as long as this value lives.
 pub(crate) struct MappedFile {
@@ -53,6 +61,7 @@ impl MappedFile {
     /// Some of its bytes, which are resident no longer than they are held.
     pub(crate) fn lend(&self, range: Range<usize>) -> TensorBytes<'_> {
         assert!(self.map.get(range.clone()).is_some(), "places in a file are checked when it is opened");
+        READS.fetch_add(1, Ordering::Relaxed);
         TensorBytes(Place::Mapped(&self.map, range))
     }
 }

@@ -11,7 +11,7 @@ use crate::exit::Exit;
 
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Example:\n  millctl gpu-check\n  millctl gpu-check --device cuda:1 --model Qwen/Qwen3-8B --report h100.json"
+    after_help = "Example:\n  millctl gpu-check\n  millctl gpu-check --device cuda:1 --model Qwen/Qwen3-8B --report h100.json\n  millctl gpu-check --tensor-parallel-size 8"
 )]
 pub struct GpuCheckArgs {
     /// `cuda:N`; `cpu` runs the golden models without a GPU, and times nothing
@@ -29,6 +29,13 @@ pub struct GpuCheckArgs {
     /// Layers of the random model [default: 32, or as many as fit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(2..), conflicts_with = "model")]
     layers: Option<u16>,
+    /// Also start models on this many GPUs from --device on, and check their collectives and decode steps; timings stay on one GPU, without --model
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64), conflicts_with = "no_check")]
+    tensor_parallel_size: Option<u8>,
+    /// Fail such a start when it makes no progress for this many seconds; 0 turns this off
+    #[arg(long, value_name = "SECONDS", requires = "tensor_parallel_size")]
+    #[arg(default_value_t = millrace_options::defaults::STARTUP_TIMEOUT_S)]
+    startup_timeout: u32,
     /// Skip the checks
     #[arg(long)]
     no_check: bool,
@@ -53,6 +60,8 @@ pub fn run(args: GpuCheckArgs) -> Result<()> {
         ("--models", args.models),
         ("--report", Some(args.report)),
         ("--layers", args.layers.map(|layers| layers.to_string().into())),
+        ("--tensor-parallel-size", args.tensor_parallel_size.map(|size| size.to_string().into())),
+        ("--startup-timeout", Some(args.startup_timeout.to_string().into())),
         ("--disable-fast-paths", args.disable_fast_paths.map(Into::into)),
     ];
     let mut command = Command::new(&program);

@@ -25,7 +25,8 @@ use millrace_kernels::{KvSlab, SlabError};
 use millrace_options::{SpeculativeConfig, SpeculativeMethod};
 use millrace_timing::MockTiming;
 use millrace_types::engine::{
-    Engine, EngineError, OnLayer, RowOptions, RowResult, Sampled, SampledToken, Step, StepInput, StepOutput, step_by_execute,
+    Engine, EngineError, FailureHandler, OnLayer, RowOptions, RowResult, Sampled, SampledToken, Step, StepInput, StepOutput,
+    step_by_execute,
 };
 use millrace_types::ids::TokenId;
 use millrace_types::layout::{KvLayout, Windows};
@@ -221,6 +222,10 @@ fn seed(hash: u64, token: TokenId, position: u32) -> u64 {
 }
 
 impl Engine for ChecksumEngine {
+    fn set_failure_handler(&mut self, _: FailureHandler) {
+        crate::startup::end();
+    }
+
     fn speculation(&self) -> Speculation {
         self.speculation
     }

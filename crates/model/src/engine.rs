@@ -358,7 +358,8 @@ impl ModelEngine {
 
     /// Why it captures no more CUDA graphs.
     pub(crate) fn graph_fault(&self) -> Option<String> {
-        self.decoder.own().graph_fault().map(str::to_owned)
+        let across_ranks = if let Passes::Ranks(leader) = &self.decoder { leader.graph_fault.clone() } else { None };
+        across_ranks.or_else(|| self.decoder.own().graph_fault().map(str::to_owned))
     }
 
     /// The fast paths that this process takes.
@@ -497,6 +498,7 @@ impl Engine for ModelEngine {
     }
 
     fn set_failure_handler(&mut self, handler: FailureHandler) {
+        crate::startup::end();
         if let Some(leader) = self.decoder.leader() {
             leader.begin_serving(handler);
         }

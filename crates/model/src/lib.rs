@@ -32,6 +32,8 @@ pub mod open;
 pub mod ranks;
 mod sampling;
 mod sparse;
+#[doc(hidden)]
+pub mod startup;
 mod tensors;
 mod vision;
 mod warm_up;

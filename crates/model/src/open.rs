@@ -20,12 +20,13 @@ use tch::Device;
 pub(crate) use self::head::Chosen;
 use self::sizing::Beside;
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
-use crate::device::probe::{Probe, ProbeStep, Probed, is_lost};
+use crate::device::probe::{Probe, ProbeStep, Probed, RankCheck, is_lost};
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, Pools, StepLimits};
 use crate::ranks::{Gathered, Topology, child_rank};
 use crate::sampling::draft::DraftModel;
+use crate::startup::{self, Phase};
 use crate::vision::VisionEncoder;
 use crate::warm_up::WarmUp;
 use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings};
@@ -110,7 +111,9 @@ pub(crate) fn checkpoint(model: &Path) -> Result<Checkpoint, ModelError> {
 
 fn checkpoint_meeting(model: &Path, requirements: &Requirements) -> Result<Checkpoint, ModelError> {
     let hub = Hub::from_env().requiring(requirements.clone());
+    startup::locate(model);
     let path = hub.resolve(model, Files::All, &|line| tracing::info!("{line}")).map_err(CheckpointError::from)?;
+    startup::enter(Phase::Files);
     Ok(Checkpoint::open_with(&path, WeightFiles::Required, &requirements.overrides)?)
 }
 
@@ -161,7 +164,9 @@ impl Request<'_> {
             }
         };
         let name = self.model.name.map_or_else(|| checkpoint.default_name(), str::to_owned);
+        startup::enter(Phase::Hash);
         let identity = checkpoint.identity(&name, self.compute.cached_as(self.model.dtype), self.model.block_tokens);
+        startup::enter(Phase::Storage);
         Ok(Opened { engine, slab, identity, positions: checkpoint.spec().max_positions })
     }
 
@@ -183,6 +188,7 @@ impl Request<'_> {
 
     /// Opens a rank's device.
     pub(crate) fn device(&self, choice: DeviceChoice) -> Result<Device, ModelError> {
+        startup::enter(Phase::Device);
         let device = choice.open()?;
         crate::device::check_mock_driver(device, self.placement.paths)?;
         Ok(device)
@@ -263,6 +269,7 @@ impl Request<'_> {
             None => self.probe(checkpoint, &spec, device, step)?.into_iter().collect(),
         };
         let paths = Probed::common_paths(&probed, self.placement.paths).checked(self.placement.checks_paths && !probed.is_empty());
+        startup::enter(Phase::Load);
         // Before the KV pool, which is sized from the memory that it leaves.
         let load = |path: &Path| {
             DraftModel::load(&self.any_checkpoint(path, &Requirements::default())?, checkpoint, self.settings(device, 0), paths)
@@ -313,6 +320,7 @@ impl Request<'_> {
         head: Option<&Chosen>,
     ) -> Result<ModelEngine, PoolError> {
         let (spec, settings, backend) = (checkpoint.spec(), self.settings(device, pools.host), self.backend(pools.device, paths));
+        startup::enter(Phase::Load);
         let mut engine = match gathered {
             Some(ranks) => ModelEngine::on_ranks(checkpoint, &spec, ranks.load(pools, paths, head).map_err(PoolError::Ranks)?)?,
             None => ModelEngine::paged(Source::Checkpoint(checkpoint), &spec, (settings, pools.extra_pages), backend)?,
@@ -329,6 +337,9 @@ impl Request<'_> {
             if let Some(error) = warm_up.run(&mut engine)? {
                 tracing::warn!(%error, "prompts near the longest context will fail; lower --step-tokens or the KV pool's size");
             }
+            let (has_driver, schedules_async) = (paths.driver_of(device).is_some(), self.async_scheduling != Some(false));
+            let check = RankCheck { spec: &spec, paths, has_driver, schedules_async, blocks: pools.device, rows: limits.rows };
+            check.run(&mut engine).map_err(|error| PoolError::Ranks(format!("checking decode steps across ranks: {}", error.0)))?;
         }
         Ok(engine)
     }

@@ -14,6 +14,7 @@ use crate::cuda::padded_rows;
 use crate::device::probe::{is_lost, step_failure};
 use crate::fast_paths::FastPaths;
 use crate::pool_size::{PoolError, StepLimits};
+use crate::startup::{self, Phase};
 
 /// What an engine is warmed up for.
 #[derive(Clone, Copy)]
@@ -83,6 +84,7 @@ fn drafting(mut rows: Vec<StepRow>) -> Vec<StepRow> {
 impl WarmUp {
     /// Writes to slots that nothing has cached yet. Returns the error of a step at the longest context, if the engine can go on after it.
     pub(crate) fn run(self, engine: &mut ModelEngine) -> Result<Option<EngineError>, PoolError> {
+        startup::enter(Phase::WarmUp);
         self.steps(engine).map_err(|error| step_failure(self.device, self.paths, error))
     }
 
@@ -98,7 +100,10 @@ impl WarmUp {
         let borrowed: Vec<_> = cells.filter(|&(slot, page)| !slab.is_mapped(slot, page)).collect();
         borrowed.iter().for_each(|&(slot, page)| slab.set_mapped(slot, page, true));
         let speculation = engine.speculation();
-        let mut run = |rows: Vec<StepRow>| engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(())).map(drop);
+        let mut run = |rows: Vec<StepRow>| {
+            startup::advance();
+            engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(())).map(drop)
+        };
         worst.short(context).into_iter().try_for_each(&mut run)?;
         if self.captures {
             worst.captures().try_for_each(&mut run)?;
@@ -114,6 +119,7 @@ impl WarmUp {
             // The history takes a block too.
             worst.limits.tokens = worst.limits.tokens.min(tokens(blocks - 1).max(1));
         }
+        startup::enter(Phase::WarmUp);
         let long = worst.long(context).into_iter().try_for_each(&mut run);
         let failure = match long {
             Err(error) if engine.is_lost() || is_lost(self.device, self.paths) => return Err(error),

@@ -3,6 +3,7 @@
 
 mod command_line;
 mod core_dumps;
+mod start;
 
 use std::process::ExitCode;
 
@@ -37,20 +38,27 @@ fn run(role: Role, flags: NodeCommandLine) -> ExitCode {
     let node = limits.apply(node, pool_size != PoolSize::Unstated);
     let overrides = engine.hf_overrides.clone().unwrap_or_default();
     let ranks = usize::from(engine.parallel.tensor_parallel_size) * usize::from(engine.parallel.pipeline_parallel_size);
+    if let Err(code) = start::watch(role, &node) {
+        return code;
+    }
     let compute = ComputeArgs::from(engine);
     let default_step = compute.default_step();
     let compute = move |links: HostLinks| compute.on_hosts(Hosts::new(links.index, links.count, move || links.connect()));
     if let Some(follower) = Follower::of(role, &node, &hosts, child_rank().is_some()) {
         let node = node.clone();
-        return follower.run(move |Following { links, on_serving, on_end, .. }| match links.fetch_model(&node, &overrides) {
-            Ok(node) => compute(links).follow(&model(&node), node.threads(), &on_serving, on_end),
-            Err(error) => format!("{error:#}"),
+        return follower.run(move |Following { links, on_serving, on_end, .. }| {
+            start::begin(&links, &node);
+            match links.fetch_model(&node, &overrides) {
+                Ok(node) => compute(links).follow(&model(&node), node.threads(), &on_serving, on_end),
+                Err(error) => format!("{error:#}"),
+            }
         });
     }
     let mut node = limits.on_device(node, default_step);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     node.data_connections.get_or_insert(millrace_options::defaults::data_connections(cores, ranks));
     run_node(role, &node, &hosts, |links| {
+        start::begin(&links, &node);
         let node = links.fetch_model(&node, &overrides)?;
         let steps = StepLimits::new(node.step_tokens, node.rows);
         within_limits(compute(links).paged_on_gpu().open_sized(&model(&node), node.threads(), pool_size, steps)?, &limits)

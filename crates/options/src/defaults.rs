@@ -17,6 +17,8 @@ pub const GPU_MEMORY_UTILIZATION: f64 = GpuNeeds::UTILIZATION;
 pub const HOST_POOL_RATIO: u64 = 2;
 /// `--prompt-step-ms`.
 pub const PROMPT_STEP_MS: u32 = 400;
+/// `--startup-timeout`.
+pub const STARTUP_TIMEOUT_S: u32 = 300;
 /// `--waiting`.
 pub const WAITING: u32 = 1024;
 

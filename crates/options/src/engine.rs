@@ -140,6 +140,13 @@ pub struct LoraFlags {
     pub max_lora_rank: u16,
 }
 
+impl Default for EngineFlags {
+    /// The environment is not read.
+    fn default() -> Self {
+        with_defaults(&[])
+    }
+}
+
 impl Default for LoraFlags {
     /// The environment is not read.
     fn default() -> Self {

@@ -88,6 +88,10 @@ pub struct NodeFlags {
     /// End a node when a step makes no progress for this many seconds and for 20 times its predicted duration; 0 turns this off
     #[arg(long, env = "MILLRACE_STEP_TIMEOUT", value_name = "SECONDS", default_value_t = 30, help_heading = "Scheduler")]
     pub step_timeout: u32,
+    /// End a node whose start makes no progress for this many seconds; 0 turns this off
+    #[arg(long, env = "MILLRACE_STARTUP_TIMEOUT", value_name = "SECONDS", help_heading = "Scheduler")]
+    #[arg(default_value_t = crate::defaults::STARTUP_TIMEOUT_S)]
+    pub startup_timeout: u32,
     /// After SIGTERM, migrate or finish requests, the longest first, and write KV to storage for at most this many seconds
     #[arg(long, env = "MILLRACE_SHUTDOWN_TIMEOUT", default_value_t = 20, value_name = "SECONDS", help_heading = "Scheduler")]
     #[arg(value_parser = clap::value_parser!(u32).range(..=3600))]

@@ -4,6 +4,7 @@
 // MOCK_DRIVER_FAULT plants a fault: launches of kernels whose names begin with its value succeed and do nothing.
 // With `graphs`, that is attention in the padded steps of CUDA graphs. faults.h has subtler ones. With `illegal-KERNEL`, that kernel
 // touches an illegal address, and every later call fails. With `illegal-history`, that is a gather of over 3,000 tokens.
+// With `padded-run-N`, rank 1 computes no attention the Nth time that it runs the same padded step of three short sequences.
 // A test in the same process writes its fault to FAULT_FILE instead.
 // `late-uploads` is no fault: uploads by layer run only when somebody waits for them. With `late-prefetches`, prefetches do.
 // `prefetches-land` runs those that still wait just before the next attention kernel. It may be followed by a `no-wait-for-N`.
@@ -26,6 +27,7 @@
 #include <fstream>
 #include <functional>
 #include <iterator>
+#include <map>
 #include <random>
 #include <string>
 
@@ -102,6 +104,19 @@ static std::string planted() {
 #else
     return getenv("MOCK_DRIVER_FAULT") ? getenv("MOCK_DRIVER_FAULT") : "";
 #endif
+}
+
+// How often a padded step with these contexts has run, which are three numbers for each row. 0 for other steps than the check of ranks.
+static unsigned padded_run(const unsigned *contexts, unsigned rows) {
+    static std::map<unsigned, unsigned> runs;
+    static unsigned last;
+    const char *rank = getenv("MILLRACE_INTERNAL_RANK");
+    if (!rank || strcmp(rank, "1") != 0 || rows != 4) return 0;
+    unsigned end = contexts[1];
+    if (end > 8 || contexts[4] + 2 != end || contexts[7] + 3 != end) return 0;
+    // Each layer has the same contexts.
+    if (end != last) runs[last = end]++;
+    return runs[end];
 }
 
 static Event end_of(Stream *stream) {
@@ -218,6 +233,8 @@ Result cuLaunchKernel(Function *function, unsigned x, unsigned y, unsigned z, un
     if (fault == "illegal-" + function->name || (is_padded && fault == "illegal-graphs")) return is_lost = true, OK;
     if (fault == "illegal-history" && function->name == "gather" && *(unsigned *)args[3] > 3000) return is_lost = true, OK;
     if (is_lost || (!fault.empty() && function->name.rfind(fault, 0) == 0) || (is_padded && fault == "graphs")) return chosen();
+    if (is_padded && fault.rfind("padded-run-", 0) == 0 && fault == "padded-run-" + std::to_string(padded_run(*(unsigned **)args[5], z)))
+        return chosen();
     if (fault == "late-uploads" && function->name.rfind("load_layer", 0) == 0) stream->is_deferred = true;
     bool attends = function->name == "gather" || function->name.rfind("attend", 0) == 0;
     if (attends && fault.rfind("prefetches-land", 0) == 0)

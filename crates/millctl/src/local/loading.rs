@@ -1,7 +1,7 @@
 //! Progress while nodes load the model: one line that is redrawn on a terminal, and a line now and then in a log.
 
 use std::io::{IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
@@ -38,8 +38,11 @@ impl Loading {
 
     /// `log` gives the log file of a process.
     pub fn show(&mut self, states: &[State], log: impl Fn(&str) -> PathBuf) {
-        let Some(line) = line(states, self.elapsed(), resident_bytes) else { return self.clear() };
-        let pool = states.iter().filter(|state| !state.serves).find_map(|state| pool_line(&state.name, &log(&state.name)));
+        let starting = states.iter().filter(|state| !state.serves);
+        let tails: Vec<(&str, String)> = starting.map(|state| (state.name.as_str(), log_tail(&log(&state.name)))).collect();
+        let phase = tails.iter().find_map(|(_, tail)| last_phase(tail)).unwrap_or("loading the model");
+        let Some(line) = line(phase, states, self.elapsed(), resident_bytes) else { return self.clear() };
+        let pool = tails.iter().find_map(|(name, tail)| pool_line(name, tail));
         self.draw(&pool.unwrap_or(line));
     }
 
@@ -77,18 +80,22 @@ impl Drop for Loading {
 }
 
 /// `None` when no node is loading. The bar counts nodes; their memory shows that the others advance.
-fn line(states: &[State], elapsed: Duration, resident: fn(u32) -> Option<u64>) -> Option<String> {
+fn line(phase: &str, states: &[State], elapsed: Duration, resident: fn(u32) -> Option<u64>) -> Option<String> {
     let nodes: Vec<&State> = states.iter().filter(|state| state.kind != Role::Coordinator).collect();
     let (loaded, all) = (nodes.iter().filter(|node| node.serves).count(), nodes.len());
     let filled = (loaded < all).then(|| BAR_CELLS * loaded / all)?;
     let memory = ByteSize(nodes.iter().filter_map(|node| resident(node.pid?)).sum());
     let bar = "#".repeat(filled) + &"-".repeat(BAR_CELLS - filled);
-    Some(format!("loading the model [{bar}] {loaded}/{all} nodes, {memory} in memory, {} s", elapsed.as_secs()))
+    Some(format!("{phase} [{bar}] {loaded}/{all} nodes, {memory} in memory, {} s", elapsed.as_secs()))
+}
+
+/// The phase of its start that a node has logged last.
+fn last_phase(tail: &str) -> Option<&str> {
+    tail.rsplit_once("startup phase: ")?.1.lines().next()
 }
 
 /// The progress of a node that is allocating or page-locking its host pool, which takes minutes for a terabyte.
-fn pool_line(name: &str, log: &Path) -> Option<String> {
-    let tail = log_tail(log);
+fn pool_line(name: &str, tail: &str) -> Option<String> {
     let last = tail.lines().last()?;
     Some(format!("{name}: {}", &last[last.find("host KV pool: ")?..]))
 }
@@ -107,14 +114,14 @@ mod tests {
     fn the_line_counts_nodes_and_their_memory_until_all_have_loaded() {
         let state = |kind, serves| State { pid: Some(1), serves, ..State::new("x", kind) };
         let states = [state(Role::Coordinator, false), state(Role::Decode, true), state(Role::Prefill, false)];
-        let shown = |states| line(states, Duration::from_secs(7), |_| Some(1 << 30));
+        let shown = |states| line("loading the model", states, Duration::from_secs(7), |_| Some(1 << 30));
         assert_eq!(shown(&states).unwrap(), "loading the model [########--------] 1/2 nodes, 2.0 GiB in memory, 7 s");
         assert_eq!(shown(&states[..2]), None);
         assert!(resident_bytes(std::process::id()).unwrap() > 0);
     }
 
     #[test]
-    fn a_node_that_prepares_its_host_pool_shows_that_instead() {
+    fn the_line_shows_a_nodes_phase_or_its_host_pool() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let (sender, said) = std::sync::mpsc::channel();
         let mut loading = Loading::new(std::sync::Arc::new(move |line: &str| sender.send(line.to_owned()).unwrap()));
@@ -128,5 +135,8 @@ mod tests {
         let progress = "12:00 INFO page_lock: host KV pool: allocating 1.0 TiB, 7% done\n";
         assert_eq!(shown(progress), "decode-1: host KV pool: allocating 1.0 TiB, 7% done");
         assert!(shown(&format!("{progress}12:01 INFO page_lock: host KV pool page-locked\n")).starts_with("loading the model"));
+        let phases =
+            "12:02 INFO startup: startup phase: warming up\n12:03 INFO startup: startup phase: capturing CUDA graphs\n12:04 x\n";
+        assert!(shown(phases).starts_with("capturing CUDA graphs [-"));
     }
 }

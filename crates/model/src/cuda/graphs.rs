@@ -145,6 +145,7 @@ impl Graphs {
     }
 
     fn begin_capture(&self, ordinal: usize) -> Result<(Capture, OnStream), ModelError> {
+        crate::startup::capture();
         let (stream, sibling) = (OnStream::enter(ordinal, StreamUse::Capture)?, self.captured.values().next());
         Ok((Capture::begin(ordinal, sibling.map(|sibling| &sibling.graph)).map_err(torch_error)?, stream))
     }

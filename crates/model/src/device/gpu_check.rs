@@ -2,11 +2,12 @@
 //!
 //! Each model gets the fast-path check that a node starts with. `golden` then compares it with transformers' answers, and `start` runs a
 //! node's measurement and warm-up. `speed` times steps, as `agents` does with long contexts. `fallbacks` times each fast path against
-//! what replaces it. The report is written whatever goes wrong, because that is when it is needed.
+//! what replaces it. `ranks` starts models on several GPUs. The report is written whatever goes wrong, because that is when it is needed.
 
 mod agents;
 mod fallbacks;
 mod golden;
+mod ranks;
 mod sampling;
 mod speed;
 mod start;
@@ -52,6 +53,15 @@ struct Args {
     no_check: bool,
     #[arg(long, value_parser = clap::value_parser!(u16).range(2..), conflicts_with = "model")]
     layers: Option<u16>,
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=64))]
+    tensor_parallel_size: u8,
+    #[arg(long, default_value_t = millrace_options::defaults::STARTUP_TIMEOUT_S)]
+    startup_timeout: u32,
+    /// Set for the processes of `ranks`, as is the next.
+    #[arg(long, hide = true)]
+    ranks_model: Option<PathBuf>,
+    #[arg(long, hide = true)]
+    ranks_golden: bool,
     #[command(flatten)]
     fast_paths: millrace_options::FastPathFlags,
 }
@@ -75,6 +85,9 @@ struct Report {
 pub fn run_if_asked() -> Option<ExitCode> {
     std::env::args_os().nth(1).filter(|word| word == COMMAND)?;
     let args = Args::parse_from(std::env::args_os().skip(1));
+    if let Some(model) = &args.ranks_model {
+        ranks::run_rank(&args, model);
+    }
     let fail = |reason: String| {
         eprintln!("gpu-check: {reason}");
         Some(ExitCode::FAILURE)
@@ -106,18 +119,27 @@ fn run(args: &Args, report: &mut Report) -> Outcome {
     tch::set_num_threads(1);
     let (own, mut timed) = (args.model.as_deref().map(open::checkpoint).transpose()?, asked);
     if !args.no_check {
-        for folder in golden_models(args.models.as_deref())? {
-            golden::check(&folder, asked, report)?;
+        let folders = golden_models(args.models.as_deref())?;
+        for folder in &folders {
+            golden::check(folder, asked, report)?;
             asked.refuse_if_lost()?;
         }
         if let Some(checkpoint) = &own {
             timed = asked.checked(checkpoint, Dtype::Bf16, report);
             asked.refuse_if_lost()?;
         }
+        if args.tensor_parallel_size > 1 {
+            millrace_c10d::memory::release_cached(asked.device)?;
+            ranks::check(args, &folders, own.as_ref(), report)?;
+        }
     }
     match asked.device {
         Device::Cuda(ordinal) if !args.no_speed => {
-            let whole = speed::measure((ordinal, timed), own.as_ref(), args.layers, report);
+            let whole = match own.as_ref().filter(|_| args.tensor_parallel_size == 1) {
+                Some(checkpoint) => speed::measure((ordinal, timed), Some(checkpoint), args.layers, report),
+                // A model that needs several GPUs does not fit on the one that is timed.
+                None => speed::measure((ordinal, asked), None, args.layers, report),
+            };
             // A few layers fit where the whole model does not.
             let paths = fallbacks::measure(timed, own.as_ref(), report);
             let agents = agents::measure((ordinal, asked), args.layers, report);

@@ -6,6 +6,7 @@
 mod all_reduce;
 mod compare;
 mod measure;
+mod ranks;
 mod sampling;
 mod steps;
 
@@ -23,8 +24,9 @@ use millrace_types::message::GpuDetails;
 use rkyv::{Archive, Deserialize, Serialize};
 use tch::Device;
 
-pub(crate) use self::all_reduce::{check_all_reduce, check_exchange, slow_link};
+pub(crate) use self::all_reduce::{check_all_reduce, check_exchange, first_collective, slow_link};
 use self::compare::Verdict;
+pub(crate) use self::ranks::{RankCheck, WRONG_STEP_AHEAD};
 pub(crate) use self::steps::relative_error;
 use crate::backend::Row;
 use crate::cuda::{Cuda, CudaSetup, Loader};
@@ -32,6 +34,7 @@ use crate::fast_paths::{FastPath, FastPaths, Used};
 use crate::forward::{Decoder, Forward, StepState};
 use crate::pool_size::{PoolError, StepLimits};
 use crate::sampler::Output;
+use crate::startup::{self, Phase};
 use crate::{ModelError, Settings};
 
 /// Tokens of the excerpt's vocabulary.
@@ -103,6 +106,7 @@ impl Probe<'_> {
             tracing::error!(%path, %reason, "a fast path failed its check and is off; please report this with `millctl gpu-check`");
         }
         if step.is_some_and(|step| step.is_measured) {
+            startup::enter(Phase::Measure);
             self.measure(paths, steps, &mut gpu).map_err(|error| step_failure(device, paths, error.into()))?;
         }
         release_cached(device).map_err(ModelError::from)?;
@@ -161,6 +165,7 @@ impl Loaded {
     }
 
     fn forward(&mut self, rows: &[Row]) -> Result<Output, ModelError> {
+        startup::advance();
         let mut state = StepState { prefetches: Vec::new(), backup: None };
         Ok(self.decoder.forward(rows, &mut state, &mut |_| ControlFlow::Continue(()))?.expect("nothing cancels the step"))
     }

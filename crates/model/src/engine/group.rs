@@ -7,9 +7,14 @@ use millrace_types::engine::{Engine, EngineError};
 use super::ModelEngine;
 use crate::backend::Row;
 use crate::forward::StepState;
-use crate::ranks::Turn;
+use crate::ranks::{Leader, Turn};
 
 impl ModelEngine {
+    /// `None` on a single rank.
+    pub(crate) fn leader(&mut self) -> Option<&mut Leader> {
+        self.decoder.leader()
+    }
+
     /// Returns when a pass over `rows` may start.
     pub(super) fn await_turn(&mut self, rows: &[Row]) -> Result<(), EngineError> {
         while let Some(Turn::Head(round)) = self.vote(rows)? {

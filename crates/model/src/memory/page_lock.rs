@@ -54,6 +54,7 @@ fn populate(slab: &KvSlab, ordinal: usize) -> io::Result<()> {
                 log_due = Instant::now() + LOG_INTERVAL;
                 tracing::info!("host KV pool: allocating {}, {}% done", ByteSize(slab.bytes() as u64), 100 * count / chunks);
             }
+            crate::startup::advance();
             let start = (first + count) % chunks * CHUNK_BYTES;
             slab.populate_range(start..slab.bytes().min(start + CHUNK_BYTES))?;
         }

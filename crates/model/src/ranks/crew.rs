@@ -25,6 +25,7 @@ use super::message::{Message, Setup};
 use super::worker::{Place, Worker};
 use super::{RANK_VARIABLE, handshake};
 use crate::device::probe::{ProbeStep, Probed};
+use crate::startup::{self, Phase};
 
 /// A child's exit status is known soon after its link closes. It is polled this often, this many times.
 const EXIT_POLLS: (Duration, usize) = (Duration::from_millis(10), 25);
@@ -147,6 +148,7 @@ impl Crew {
 
     /// Any failure closes every link, which ends this wait.
     fn next(&self, member: &Member) -> Result<Message, String> {
+        startup::enter(Phase::Ranks);
         member.inbox.recv().map_err(|_| self.fate.fail_in_collective("a rank is gone".into()))
     }
 }

@@ -8,6 +8,8 @@ use std::time::Duration;
 use millrace_types::engine::{EngineError, FailureHandler};
 use parking_lot::{Condvar, Mutex};
 
+use crate::startup;
+
 /// The least silence that is tolerated until the node serves. Pinning or faulting in memory can stall a whole process.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(60);
 /// A collective fails when a peer dies. Its link says which peer and how, a moment later.
@@ -35,6 +37,12 @@ struct State {
 impl Fate {
     pub(super) fn new(timeout: Duration) -> Arc<Self> {
         Arc::new(Self { state: Mutex::default(), ended: Condvar::new(), is_serving: AtomicBool::new(false), timeout })
+    }
+
+    /// Has a start that hangs in this process end the other ranks too. `name` is this rank's.
+    pub(super) fn end_with_start(self: &Arc<Self>, name: String) {
+        let fate = self.clone();
+        startup::as_rank(name, move |cause| _ = fate.end(cause));
     }
 
     /// How long a peer may be silent.
@@ -91,6 +99,7 @@ impl Fate {
             std::thread::spawn(move || {
                 std::thread::sleep(EXIT_WAIT);
                 tracing::error!(cause = last_resort, "a rank has failed; exiting");
+                startup::report_failure(&last_resort);
                 millrace_c10d::exit_now(1)
             });
         }

@@ -32,6 +32,7 @@ use super::{Topology, child_rank, handshake};
 use crate::ModelError;
 use crate::backend::Tokens;
 use crate::open::{Request, sizing};
+use crate::startup::{self, Phase};
 
 /// Messages that may wait for a rank. Rank 0 has at most one pass under way for each stage, and one that scores a prompt.
 /// Each place of the adapter cache may add an eviction and a load.
@@ -43,6 +44,7 @@ const REPORT_BYTES: usize = 1 << 20;
 pub(crate) fn follow(request: &Request<'_>, topology: &Topology, on_serving: &dyn Fn(), on_end: FailureHandler) -> String {
     let follower = Follower { request, topology, fate: Fate::new(topology.timeout), on_serving };
     follower.fate.set_handler(on_end);
+    follower.fate.end_with_start(format!("rank {}", child_rank().unwrap_or_else(|| topology.local_ranks().start)));
     let Err(cause) = match child_rank() {
         Some(index) => follower.run_child(index),
         None => follower.run_host(),
@@ -68,7 +70,9 @@ impl Follower<'_> {
         let parent =
             Link::open(stream, fate, move |message| queue.try_send(message).map_err(|error| error.to_string()), end_parent)?;
         let device = request.device(topology.device(request.placement.device, index)).map_err(|error| named(&error))?;
-        let Message::Probe { model, step } = self.next(&inbox)? else { return Err("the leader did not name the model".into()) };
+        let Message::Probe { model, step } = self.next_order(&inbox)? else {
+            return Err("the leader did not name the model".into());
+        };
         let checkpoint = request.checkpoint(Path::new(OsStr::from_bytes(&model))).map_err(|error| named(&error))?;
         let place = Place { request, topology, index, device, checkpoint: &checkpoint };
         parent.send(&Frame::of(&Message::Offer(place.probe(step)?)));
@@ -77,7 +81,9 @@ impl Follower<'_> {
         let mut worker = place.load(&setup, &memory.map_err(|error| named(&error))?, fate)?;
         if index < setup.head_ranks as usize {
             parent.send(&Frame::of(&Message::Loaded));
-            let Message::LoadHead(load) = self.next(&inbox)? else { return Err("the leader did not name the draft head".into()) };
+            let Message::LoadHead(load) = self.next_order(&inbox)? else {
+                return Err("the leader did not name the draft head".into());
+            };
             worker.head = Some(place.load_head(&load, &worker).map_err(|error| named(&error))?);
         }
         drop(checkpoint);
@@ -105,7 +111,7 @@ impl Follower<'_> {
         let leader = Link::open(stream, fate, on_message, |lost| format!("the leader {lost}"))?;
         let mut crew = Crew::gather(&place, fate)?;
         crew.address = address;
-        let Message::Probe { step, .. } = self.next(&inbox)? else { return Err("the leader did not name the step".into()) };
+        let Message::Probe { step, .. } = self.next_order(&inbox)? else { return Err("the leader did not name the step".into()) };
         leader.send(&Frame::of(&Message::Offer(crew.probe(&place, step)?)));
         let setup = self.setup(&inbox)?;
         sizing::check_follower(request, &checkpoint, setup.host_blocks).map_err(|error| named(&error))?;
@@ -131,7 +137,7 @@ impl Follower<'_> {
     }
 
     fn setup(&self, inbox: &Receiver<Message>) -> Result<Setup, String> {
-        match self.next(inbox)? {
+        match self.next_order(inbox)? {
             Message::Setup(setup) => Ok(setup),
             _ => Err("the leader did not send the setup".into()),
         }
@@ -146,6 +152,7 @@ impl Follower<'_> {
     ) -> Result<Infallible, String> {
         let failed = |error: ModelError| self.fate.fail_in_collective(format!("rank {index}: {error}"));
         let mut tables = KnownTables::default();
+        startup::enter(Phase::Follow);
         loop {
             match self.next(inbox)? {
                 Message::Pass(mut pass) => {
@@ -170,12 +177,19 @@ impl Follower<'_> {
                 Message::LoadAdapter(adapter) => adapters.load_for(adapter, parent),
                 Message::EvictAdapter(digest) => adapters.evict(digest),
                 Message::Serving => {
+                    startup::end();
                     self.fate.begin_serving();
                     (self.on_serving)();
                 }
                 _ => return Err("the leader sent an unexpected message".into()),
             }
         }
+    }
+
+    /// As [`Self::next`], while the node starts.
+    fn next_order(&self, inbox: &Receiver<Message>) -> Result<Message, String> {
+        startup::enter(Phase::Follow);
+        self.next(inbox)
     }
 
     fn next(&self, inbox: &Receiver<Message>) -> Result<Message, String> {

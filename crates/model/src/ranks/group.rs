@@ -30,6 +30,7 @@ use super::signals::{Signal, Signals};
 use super::worker::Place;
 use super::{follower, handshake};
 use crate::pool_size::StepLimits;
+use crate::startup::{self, Phase};
 
 /// Time for the ranks that this one has started to close their connections, and how often they are looked at meanwhile.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
@@ -69,6 +70,7 @@ impl DataGroup {
         (setup.address, setup.model, setup.weights) = (tree.address.to_string(), path, place.checkpoint.weights_digest());
         let frame = Frame::of(&Message::Group(setup.clone()));
         tree.below.iter().for_each(|link| link.send(&frame));
+        startup::enter(Phase::Connect);
         let member = Member { name: "votes", rank: rank.index, size, nccl: false, address: tree.address };
         let join = || Ok::<_, Box<dyn std::error::Error>>(Group::open(&Store::connect(setup.store.parse()?)?, &member)?);
         let votes = join().map_err(|error| fate.fail_in_collective(format!("data-parallel rank {}: {error}", rank.index)))?;
@@ -87,8 +89,9 @@ impl DataGroup {
         }))
     }
 
-    /// Before the first round. An error has failed the group.
+    /// Between two rounds of the start. An error has failed the group.
     pub(super) fn holds_for_all(&self, own: bool) -> Result<bool, String> {
+        startup::enter(Phase::Ranks);
         let exchange = || -> Result<Vec<i64>, Box<dyn std::error::Error>> {
             Ok(self.votes.all_gather(&Tensor::f_from_slice(&[i64::from(own)])?)?.f_view([-1])?.try_into()?)
         };
@@ -195,6 +198,7 @@ impl Tree<'_> {
         on_lost: impl FnOnce(Lost) -> String + Send + 'static,
     ) -> Result<GroupSetup, String> {
         let (_, inbox) = self.open(peer, stream, on_lost)?;
+        startup::enter(Phase::Follow);
         inbox.recv().map_err(|_| self.fate.fail_in_collective(format!("data-parallel rank {peer} is gone")))
     }
 

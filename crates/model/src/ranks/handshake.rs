@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::link::{Frame, receive};
 use super::message::Message;
 use super::worker::Place;
+use crate::startup::{self, Phase};
 
 /// A follower speaks as soon as it has connected.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,6 +25,7 @@ pub(super) fn accept(
     let (hosts, own) = (&place.topology.hosts, terms(place));
     let mut missing: Vec<usize> = (1..hosts.count).collect();
     while !missing.is_empty() {
+        startup::enter(Phase::Hosts);
         tracing::info!(node_ranks = ?missing, "waiting for the other hosts");
         let (mut stream, address) = (hosts.connect)().map_err(|error| format!("waiting for --node-rank {missing:?}: {error}"))?;
         let Ok(Message::Hello { host, terms }) = receive(&mut stream, &|| HELLO_TIMEOUT) else { continue };
@@ -45,6 +47,7 @@ pub(super) fn accept(
 pub(super) fn dial(place: &Place<'_>) -> Result<(UnixStream, IpAddr), String> {
     let hosts = &place.topology.hosts;
     let hello = Frame::of(&Message::Hello { host: hosts.index as u32, terms: terms(place) });
+    startup::enter(Phase::Hosts);
     let (mut stream, address) = (hosts.connect)().map_err(|error| error.to_string())?;
     hello.write(&mut stream).map_err(|error| format!("greeting the leader: {error}"))?;
     match receive(&mut stream, &|| WELCOME_TIMEOUT).map_err(|lost| format!("the leader {lost}"))? {
@@ -56,6 +59,7 @@ pub(super) fn dial(place: &Place<'_>) -> Result<(UnixStream, IpAddr), String> {
 
 /// Flags come before the digests, which some of them change.
 fn terms(Place { request, topology, checkpoint, device, .. }: &Place<'_>) -> Terms {
+    startup::enter(Phase::Hash);
     let (parallel, compute) = (topology.parallel, request.compute);
     let digest = |bytes: [u8; 32]| bytes[..16].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let device = match (device.is_cuda(), request.has_device_pool()) {

@@ -34,6 +34,7 @@ use crate::backend::{Collective, GraphMode, Row};
 use crate::cuda::StepStream;
 use crate::engine::BackendChoice;
 use crate::forward::{HeadForward, HeadSetup, Prediction, SharedExperts, load_head};
+use crate::startup::{self, Phase};
 
 /// The number of every pass of a head. Only one is under way, and those of the model count from 1.
 const PASS: u64 = 0;
@@ -127,6 +128,7 @@ impl Place<'_> {
 
 impl HeadPart {
     fn load(setup: HeadSetup<'_>, worker: &Worker) -> Result<Self, ModelError> {
+        startup::enter(Phase::Load);
         let (group, device) = (worker.group.clone(), setup.settings.device);
         let expert_group = worker.expert_group.filter(|_| setup.spec.decoder.placement.rank.parallel.data > 1);
         let (view, width, stream) = (setup.slab.clone(), setup.spec.state_width() as i64, StepStream::of(device, worker.paths));

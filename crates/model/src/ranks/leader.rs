@@ -30,7 +30,7 @@ use super::tables::KnownTables;
 use super::worker::{Place, Worker};
 use super::{Topology, head};
 use crate::ModelError;
-use crate::backend::{Row, recurrent};
+use crate::backend::{GraphMode, Row, recurrent};
 use crate::device::probe::{ProbeStep, Probed};
 use crate::fast_paths::FastPaths;
 use crate::forward::{Forward, HeadForward, HeadSetup, StateBackup, StepState};
@@ -64,6 +64,7 @@ impl<'a> Gathered<'a> {
     ) -> Result<Self, String> {
         let name = topology.data_rank.map_or_else(|| "rank 0".into(), |rank| format!("data-parallel rank {}", rank.index));
         let (place, guard) = (Place { request, topology, index: 0, device, checkpoint }, Guard(Fate::new(topology.timeout), name));
+        guard.0.end_with_start(guard.1.clone());
         let group = topology.data_rank.map(|rank| DataGroup::gather(&place, rank, &guard.0)).transpose()?;
         let mut crew = Crew::gather(&place, &guard.0)?;
         crew.address = group.as_ref().map_or(crew.address, |group| group.address);
@@ -105,6 +106,9 @@ impl<'a> Gathered<'a> {
             let mut details = group.details.lock();
             details.weight_bytes = crate::open::sizing::resident_bytes(place.request, place.checkpoint, &spec, paths);
             details.expert_bytes = worker.stage.expert_bytes() as u64;
+            drop(details);
+            // A rank that still loads must not look like a warm-up that hangs.
+            group.holds_for_all(true)?;
         }
         let summary = place.topology.summary();
         let spec = place.checkpoint.spec();
@@ -113,6 +117,8 @@ impl<'a> Gathered<'a> {
         let is_in_step = summary.pipeline == 1 && summary.hosts == 1 && group.is_none();
         Ok(Leader {
             launches_ahead: is_in_step && !recurrent::is_recurrent(&spec) && worker.stage.launcher().is_some(),
+            is_eager: false,
+            graph_fault: None,
             launches: Launches::default(),
             tables: KnownTables::default(),
             reads_by_layer: is_in_step && place.request.has_device_pool() && worker.stage.reads_by_layer(),
@@ -150,6 +156,10 @@ pub(crate) struct Leader {
     pub(crate) reads_by_layer: bool,
     /// Whether it is a [`Launcher`](crate::backend::Launcher).
     pub(crate) launches_ahead: bool,
+    /// Set while the startup check wants all ranks to run without their graphs.
+    pub(crate) is_eager: bool,
+    /// Why they never replay a graph, if that check has failed.
+    pub(crate) graph_fault: Option<String>,
     launches: Launches,
     /// As the ranks have them.
     tables: KnownTables,
@@ -248,7 +258,7 @@ impl Leader {
         pass.round = self.membership.as_mut().map(|own| own.round.take().expect("the group has voted for this pass"));
         pass.is_beside_load = self.reads_by_layer && state.backup.is_some();
         if !pass.is_beside_load {
-            pass.graph = self.worker.stage.decide_graph(rows);
+            pass.graph = self.decide_graph(rows);
         }
         self.send(&mut pass, rows, state.backup.as_mut())?;
         let (ledger, layers, mut reports) = (&self.crew.ledger, self.layout.layers, Reports::default());
@@ -324,6 +334,10 @@ impl Leader {
         // That went through rank 0's own view, which the real counts do not see. It left the states that the devices keep alone.
         let is_kept = |slot: &usize| self.deferred.as_ref().is_some_and(|deferred| deferred.has(*slot));
         self.seen_writes.iter_mut().enumerate().filter(|(slot, _)| !is_kept(slot)).for_each(|(_, seen)| *seen = u64::MAX);
+    }
+
+    fn decide_graph(&mut self, rows: &[Row]) -> GraphMode {
+        if self.is_eager || self.graph_fault.is_some() { GraphMode::Eager } else { self.worker.stage.decide_graph(rows) }
     }
 
     fn as_sent<'a>(&self, rows: &[Row<'a>]) -> Vec<Row<'a>> {

@@ -14,6 +14,7 @@ use rkyv::util::AlignedVec;
 
 use super::fate::Fate;
 use super::message::Message;
+use crate::startup::Neighbour;
 
 /// Between two beats, and the unit in which silence is counted.
 const TICK: Duration = Duration::from_millis(250);
@@ -49,8 +50,12 @@ impl Link {
         let (link, mut reader) = (Self(Arc::new(Mutex::new(duplicate()?))), duplicate()?);
         let (beating, closing, watched) = (link.clone(), link.clone(), fate.clone());
         fate.at_end(move |cause| closing.close(&stream, cause));
+        let neighbour = Neighbour::add();
         fate.spawn("rank-beat", move || {
             while beating.0.lock().write_all(&[0; 4]).is_ok() {
+                if neighbour.take_news() {
+                    beating.send(&Frame::of(&Message::Starting));
+                }
                 std::thread::sleep(TICK);
             }
             Ok(())
@@ -59,6 +64,7 @@ impl Link {
             loop {
                 match receive(&mut reader, &|| watched.timeout()) {
                     Ok(Message::Failed(cause)) => return Err(cause),
+                    Ok(Message::Starting) => neighbour.hear(),
                     Ok(message) => on_message(message)?,
                     Err(_) if watched.cause().is_some() => return Ok(()),
                     Err(lost) => return Err(on_lost(lost)),

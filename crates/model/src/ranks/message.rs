@@ -59,6 +59,8 @@ pub(super) enum Message {
     Group(GroupSetup),
     /// Either way, between the same.
     Signal(Signal),
+    /// Either way, while the node starts: the sender, or a rank behind it, has made progress.
+    Starting,
     /// Either way: why the sender ends.
     Failed(String),
 }

@@ -26,11 +26,12 @@ use super::pages::Share;
 use super::tensor_group::{TensorGroup, torch};
 use crate::backend::{Collective, Launcher, Row};
 use crate::cuda::{StepStream, device_memory};
-use crate::device::probe::{ProbeStep, Probed, check_all_reduce, check_exchange, slow_link};
+use crate::device::probe::{ProbeStep, Probed, check_all_reduce, check_exchange, first_collective, slow_link};
 use crate::fast_paths::FastPaths;
 use crate::forward::{RankSetup, Stage, load_stage};
 use crate::lora::RankLoader;
 use crate::open::Request;
+use crate::startup::{self, Phase};
 use crate::{ModelError, device, pool_size};
 
 /// What a rank has before it loads.
@@ -107,8 +108,12 @@ impl Place<'_> {
     pub(super) fn load(&self, setup: &Setup, memory: &SharedSlab, fate: &Arc<Fate>) -> Result<Worker, String> {
         let (rank, named) =
             (self.topology.rank(self.index), |error: &dyn std::fmt::Display| format!("rank {}: {error}", self.index));
+        startup::enter(Phase::Connect);
         let [tensor, previous, next, expert_group] = self.join(setup).map_err(|error| fate.fail_in_collective(named(&error)))?;
         let groups = [("tensor-parallel", tensor), ("data-parallel", expert_group)];
+        for group in [tensor, expert_group].into_iter().flatten().filter(|_| self.device.is_cuda()) {
+            first_collective(group, self.device, setup.paths).map_err(|error| fate.fail_in_collective(named(&error)))?;
+        }
         let tensor = tensor.map(|group| self.tensor_group(group, fate)).transpose();
         let tensor = tensor.map_err(|error| fate.fail_in_collective(named(&error)))?;
         let spec = self.checkpoint.spec().for_rank(rank).map_err(|error| named(&error))?;
@@ -132,6 +137,7 @@ impl Place<'_> {
             check().map_err(|error| fate.fail_in_collective(named(&error)))?;
         }
         let (checkpoint, layout) = (self.checkpoint, self.layout());
+        startup::enter(Phase::Load);
         heap::keep_freed();
         let stage = load_stage(RankSetup { checkpoint, spec: &spec, layout, slab: &view, settings, backend, group });
         let (mut stage, share) = (stage.map_err(|error| named(&error))?, self.share(self.index..self.index + 1)?);

@@ -199,6 +199,7 @@ impl Drive {
         let counts = self.node.counts();
         let load = Load { stale_frames: counts.stale_frames, resumes: counts.resumes, ..self.node.batch().load() };
         self.status.send_replace(Status {
+            engine_phase: None,
             metrics: Some(self.observer.metrics.clone()),
             phase,
             load,

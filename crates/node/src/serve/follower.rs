@@ -14,9 +14,10 @@ use millrace_core::message::Role;
 use rustix::process::{Signal, getppid, kill_process};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::args::NodeFlags;
+use super::health::Status;
 use super::hosts::{HostFlags, HostLinks};
 use super::priority;
 use super::process::exit_on_signal;
@@ -86,7 +87,8 @@ impl<'a> Follower<'a> {
     async fn host(self, follow: impl FnOnce(Following) -> String + Send + 'static) -> Result<()> {
         let Self { node, hosts, .. } = self;
         let identity = Identity::load(&node.certs).with_context(|| format!("certificates of {}", node.certs.display()))?;
-        let (shutdown, probe) = (Shutdown::new(), Arc::new(Readiness::default()));
+        let (shutdown, status) = (Shutdown::new(), watch::Sender::new(Status::default()));
+        let probe = Arc::new(Readiness { is_serving: AtomicBool::new(false), status: status.subscribe() });
         shutdown.on_signals().context("signal handlers")?;
         if node.exit_with_parent {
             shutdown.on_stdin_end().context("watching standard input")?;
@@ -103,14 +105,14 @@ impl<'a> Follower<'a> {
         );
         let on_serving = Box::new(move || {
             loading.abort();
-            probe.0.store(true, Ordering::Relaxed);
+            probe.is_serving.store(true, Ordering::Relaxed);
             let _ = writeln!(std::io::stdout(), "{line}");
         });
         let lowered = move |following| {
             priority::lower(priority::ENGINE);
             follow(following)
         };
-        let weights = Weights::new(None, Default::default(), hosts.nnodes.into());
+        let weights = Weights::new(None, status, hosts.nnodes.into());
         let links = HostLinks::open(hosts, &identity, shutdown.clone()).await?.with_weights(weights);
         let cause = start(links, on_serving, lowered)?.recv().await;
         if shutdown.has_begun() { Ok(()) } else { bail!(cause.unwrap_or_default()) }
@@ -144,12 +146,17 @@ fn start(
     Ok(ended)
 }
 
-#[derive(Default)]
-struct Readiness(AtomicBool);
+struct Readiness {
+    is_serving: AtomicBool,
+    status: watch::Receiver<Status>,
+}
 
 impl Probe for Readiness {
     fn ready(&self) -> Result<(), String> {
-        if self.0.load(Ordering::Relaxed) { Ok(()) } else { Err("waiting for the node's other ranks".into()) }
+        match self.is_serving.load(Ordering::Relaxed) {
+            true => Ok(()),
+            false => Err(self.status.borrow().with_engine_phase("waiting for the node's other ranks")),
+        }
     }
 
     /// The leader has the node's metrics.

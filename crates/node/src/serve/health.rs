@@ -60,6 +60,8 @@ pub(super) struct Status {
     /// `None` until the model has loaded.
     pub(super) metrics: Option<Arc<Metrics>>,
     pub(super) phase: Phase,
+    /// What the engine does while it loads, if it says so.
+    pub(super) engine_phase: Option<&'static str>,
     pub(super) load: Load,
     pub(super) tiers: TierLoad,
     /// On a GPU: its pool, and the blocks that admitted sequences need there.
@@ -72,6 +74,13 @@ pub(super) struct Status {
     pub(super) background: BackgroundStats,
 }
 
+impl Status {
+    /// Why a process whose engine loads is not ready.
+    pub(super) fn with_engine_phase(&self, reason: &str) -> String {
+        self.engine_phase.map_or_else(|| reason.to_owned(), |phase| format!("{reason}: {phase}"))
+    }
+}
+
 pub(super) struct NodeProbe {
     pub(super) name: String,
     pub(super) status: watch::Receiver<Status>,
@@ -80,9 +89,10 @@ pub(super) struct NodeProbe {
 
 impl Probe for NodeProbe {
     fn ready(&self) -> Result<(), String> {
-        match self.status.borrow().phase {
+        let status = self.status.borrow();
+        match status.phase {
             _ if self.shutdown.has_begun() => Err("draining".into()),
-            Phase::Loading => Err("loading the model".into()),
+            Phase::Loading => Err(status.with_engine_phase("loading the model")),
             phase @ (Phase::AwaitingWeights | Phase::FetchingWeights { .. }) => Err(phase.weights_progress().unwrap_or_default()),
             Phase::Joining => Err("not joined to the cluster yet".into()),
             Phase::Indexing => Err("indexing the stored KV".into()),

@@ -106,6 +106,17 @@ impl HostLinks {
         Self { weights: Some(weights), ..self }
     }
 
+    /// A function that has `/readyz` name a phase of the engine's start.
+    #[doc(hidden)]
+    pub fn phase_reporter(&self) -> impl Fn(&'static str) + Send + use<> {
+        let status = self.weights.as_ref().map(|weights| weights.status.clone());
+        move |phase| {
+            if let Some(status) = &status {
+                status.send_modify(|status| status.engine_phase = Some(phase));
+            }
+        }
+    }
+
     /// `node` with the model that the engine is to open. If this host lacks the model, it comes from other nodes first, or is left
     /// for the engine to download. A leader that has called this offers its model in turn.
     ///

@@ -42,7 +42,7 @@ const CLAIM_LINGER: Duration = Duration::from_secs(10);
 pub(super) struct Weights {
     /// `None` on a follower, which binds one when it has to.
     endpoint: Option<Endpoint>,
-    status: watch::Sender<Status>,
+    pub(super) status: watch::Sender<Status>,
     /// The hosts of a node wait for each other, so none of them may wait for a claim.
     is_alone: bool,
     /// What the engine was told to open, unless the model is not offered.

@@ -65,7 +65,10 @@ resources:
 command: [millctl]
 {{- end -}}
 
-{{/* The startup probe allows 30 minutes for reading weights. */}}
+{{/*
+The startup probe waits only for the health port. No fixed time suits every download, so a node watches its own start: it exits when that
+makes no progress for --startup-timeout, and the kubelet restarts it.
+*/}}
 {{- define "millrace.probes" -}}
 startupProbe:
   httpGet: {path: /livez, port: health}

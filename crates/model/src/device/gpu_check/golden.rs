@@ -103,6 +103,23 @@ pub(super) fn check(folder: &Path, asked: Target, report: &mut Report) -> Outcom
     Ok(())
 }
 
+/// The blocks that [`check_engine`] needs.
+pub(super) fn blocks(folder: &Path, layout: KvLayout) -> Outcome<usize> {
+    Ok(read(&folder.join(FILE))?.iter().map(|golden| golden.blocks(layout)).sum())
+}
+
+/// The golden tokens of `folder`, on an engine in f32 that has been opened as a node's.
+pub(super) fn check_engine(folder: &Path, engine: &mut dyn Engine, layout: KvLayout) -> Outcome {
+    let goldens = read(&folder.join(FILE))?;
+    let mut live = sequences(&goldens, layout);
+    while !live.is_empty() {
+        crate::startup::advance();
+        step(engine, &mut live, 64, Vec::new())?;
+        live.retain(|sequence| !sequence.is_finished());
+    }
+    Ok(())
+}
+
 fn read(file: &Path) -> Outcome<Vec<Golden>> {
     let golden = |line: &str| -> Outcome<Golden> {
         let mut row: Value = serde_json::from_str(line)?;
@@ -276,7 +293,7 @@ fn sequences(goldens: &[Golden], layout: KvLayout) -> Vec<Sequence<'_>> {
     goldens.iter().map(|golden| Sequence { golden, slots: slots.by_ref().take(golden.blocks(layout)).collect(), done: 0 }).collect()
 }
 
-fn step(engine: &mut ModelEngine, sequences: &mut [Sequence], chunk: usize, prefetches: Vec<Prefetch>) -> Outcome {
+fn step(engine: &mut dyn Engine, sequences: &mut [Sequence], chunk: usize, prefetches: Vec<Prefetch>) -> Outcome {
     let rows: Vec<StepRow> = sequences.iter().map(|sequence| sequence.row(chunk)).collect();
     let mut input = StepInput::new(rows.clone());
     input.prefetches = prefetches;

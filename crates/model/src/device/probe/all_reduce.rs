@@ -20,6 +20,14 @@ const TIMED_BYTES: i64 = 64 << 20;
 /// NVLink, PCIe and InfiniBand are faster than this many bytes a second, and TCP seldom is.
 const SLOW_BYTES_PER_S: f64 = 5e9;
 
+/// NCCL connects the members of a group in its first collective. All of them must call this.
+pub(crate) fn first_collective(group: &Group, device: Device, paths: FastPaths) -> Result<(), ModelError> {
+    let _stream = StepStream::of(device, paths).enter()?;
+    let number = Tensor::f_zeros([1], (Kind::Float, device))?;
+    group.all_reduce(&number).map_err(|error| ModelError::other(error.to_string()))?;
+    Ok(number.f_double_value(&[0]).map(drop)?)
+}
+
 /// All ranks of the stage must call it.
 pub(crate) fn check_all_reduce(
     group: &dyn Collective,

@@ -16,6 +16,7 @@ use crate::cuda::{LargeSteps, Reference, check_copies};
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::forward::Forward;
 use crate::pool_size::StepLimits;
+use crate::startup::{self, Phase};
 use crate::{Compute, Dtype, ModelError, Settings};
 
 /// What the check has found.
@@ -39,6 +40,7 @@ impl Verdict {
 impl Probe<'_> {
     /// Fails if the device is lost, a library is missing, or only the plain path is left and that is wrong too.
     pub(super) fn compare(&self, asked: FastPaths, steps: StepLimits) -> Result<Verdict, ModelError> {
+        startup::enter(Phase::Check);
         let (excerpt, plain) = (self.excerpt(), asked.plain());
         let reference = self.reference(&excerpt, plain)?;
         let trial = Trial::new(self, &excerpt, &mut self.load_to_check(&excerpt, plain)?)?;
@@ -66,6 +68,7 @@ impl Probe<'_> {
             Err(error) if is_out_of_memory(&error) => tracing::warn!(%error, "the largest steps could not be checked"),
             Err(error) => return Err(error),
         }
+        startup::kernels_are_loaded();
         Ok(verdict)
     }
 

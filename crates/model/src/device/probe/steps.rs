@@ -119,7 +119,7 @@ impl<'a> Trial<'a> {
         tolerance: f32,
     ) -> Result<(), ModelError> {
         let errors = outputs.iter().flat_map(|(index, output)| row_errors(output, &logits[*index], self.excerpt.vocab_size));
-        let (phase, error) = (phase.name(), self.typical(errors.collect()));
+        let (phase, error) = (phase.name(), typical(self.excerpt, errors.collect()));
         tracing::debug!(phase, source, error, tolerance, "steps compared");
         match error <= tolerance {
             true => Ok(()),
@@ -150,14 +150,14 @@ impl<'a> Trial<'a> {
             _ => TOLERANCE_BF16,
         }
     }
+}
 
-    /// The largest error. With experts the median, because rounding sends some tokens to another expert.
-    fn typical(&self, mut errors: Vec<f32>) -> f32 {
-        errors.sort_by(f32::total_cmp);
-        let largest = errors[errors.len() - 1];
-        let has_experts = self.excerpt.layers.iter().any(|layer| matches!(layer.mlp, Mlp::Moe(_)));
-        if has_experts && largest.is_finite() { errors[(errors.len() - 1) / 2] } else { largest }
-    }
+/// The largest error. With experts the median, because rounding sends some tokens to another expert.
+pub(super) fn typical(spec: &ModelSpec, mut errors: Vec<f32>) -> f32 {
+    errors.sort_by(f32::total_cmp);
+    let largest = errors[errors.len() - 1];
+    let has_experts = spec.layers.iter().any(|layer| matches!(layer.mlp, Mlp::Moe(_)));
+    if has_experts && largest.is_finite() { errors[(errors.len() - 1) / 2] } else { largest }
 }
 
 fn eager_logits(loaded: &mut Loaded, steps: &[(Phase, Vec<StepRow>)]) -> Result<Vec<Vec<f32>>, ModelError> {
@@ -190,7 +190,7 @@ fn steps(spec: &ModelSpec, blocks: usize) -> Vec<(Phase, Vec<StepRow>)> {
 }
 
 /// How far each row is from the plain path's logits; infinite for what is missing or not a number.
-fn row_errors(output: &Output, plain: &[f32], vocab: usize) -> Vec<f32> {
+pub(super) fn row_errors(output: &Output, plain: &[f32], vocab: usize) -> Vec<f32> {
     let mut logits = output.logits.chunks(vocab);
     let error = |(index, want): (usize, &[f32])| match output.rows.get(index) {
         Some(RowSample::Logits) => logits.next().map(|got| relative_error(got, want)),

@@ -33,6 +33,11 @@ impl Leader {
         self.membership.as_ref().map(|own| own.group.clone() as Arc<dyn RankGroup>)
     }
 
+    /// Whether `own` holds on every rank of its data-parallel group, all of which must ask between the same two rounds.
+    pub(crate) fn holds_for_group(&self, own: bool) -> Result<bool, EngineError> {
+        self.membership.as_ref().map_or(Ok(own), |member| member.group.holds_for_all(own).map_err(EngineError))
+    }
+
     /// Offers the group a pass over `rows`, which may be none. After [`Turn::Model`] that pass must start. `None` without a group.
     pub(crate) fn vote(&mut self, rows: &[Row]) -> Result<Option<Turn>, EngineError> {
         let Some(group) = self.membership.as_ref().map(|own| own.group.clone()) else { return Ok(None) };

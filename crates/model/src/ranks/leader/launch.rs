@@ -35,7 +35,7 @@ impl Leader {
         let rows: &[Row] = &self.as_sent(rows);
         let mut pass = Pass::new(self.next_number(), rows, prefetches, &self.layout);
         pass.is_launched = true;
-        pass.graph = self.worker.stage.decide_graph(rows);
+        pass.graph = self.decide_graph(rows);
         self.add_changes(&mut pass);
         self.on_all_ranks(|this| {
             this.send_pass(&pass);
