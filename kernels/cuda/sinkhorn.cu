@@ -15,3 +15,22 @@ extern "C" __global__ void sinkhorn(float *matrices, u32 count, u32 side, u32 it
         }
     }
 }
+
+// What comes before that iteration. `logits`: [count][2 + side][side]. Row 0 becomes the weights of the streams in a sublayer's input
+// and row 1 those of its output, in place. The softmax of each other row goes to `matrices`. One thread for each row.
+extern "C" __global__ void stream_weights(float *logits, u32 count, u32 side, float eps, float *matrices) {
+    u32 index = blockIdx.x * blockDim.x + threadIdx.x, token = index / (2 + side), row = index % (2 + side);
+    if (token >= count) return;
+    float *own = logits + (u64)index * side;
+    if (row < 2) {
+        for (u32 at = 0; at < side; at++) {
+            float sigmoid = 1.0f / (1.0f + expf(-own[at]));
+            own[at] = row == 0 ? sigmoid + eps : 2.0f * sigmoid;
+        }
+        return;
+    }
+    float largest = own[0], total = 0.0f;
+    for (u32 at = 1; at < side; at++) largest = fmaxf(largest, own[at]);
+    for (u32 at = 0; at < side; at++) total += expf(own[at] - largest);
+    for (u32 at = 0; at < side; at++) matrices[((u64)token * side + row - 2) * side + at] = expf(own[at] - largest) / total + eps;
+}

@@ -87,7 +87,8 @@ class Decode(unittest.TestCase):
         config = json.loads((model / "config.json").read_text())
         (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 8192}))
         flags = "--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=512 --max-num-seqs=1 --tensor-parallel-size=2"
-        with cluster("L4", model, f"{flags} --speculative-tokens=0") as running:
+        # With vLLM's top k, the graphs of the warm-up would serve every context.
+        with cluster("L4", model, f"{flags} --speculative-tokens=0 --disable-fast-paths=sparse-top-k") as running:
             before = running.calls()
             self.assertEqual(running.complete([5] * 5000, 5)["completion_tokens"], 5)
             for device, calls in running.calls().items():

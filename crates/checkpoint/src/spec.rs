@@ -29,6 +29,8 @@ pub use layer_inputs::{LayerEmbeddings, LayerInput};
 pub use page_map::{BlockBytes, CachePages, PageMap};
 pub(crate) use page_size::BLOCK_TOKENS_MAX;
 pub use parallel::{Parallel, ParallelError, Placement, Rank};
+#[doc(hidden)]
+pub use sparse::INDEX_SCORE_TOKENS;
 pub use sparse::{CompressedKeys, Compressor, HyperConnections, IndexKeys, Indexer, SparseAttention, SparseKeys, StreamMix};
 pub use vision::{Projection, Projector, TowerLayer, TowerSpec};
 pub(crate) use weight::Values;

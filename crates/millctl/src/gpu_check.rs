@@ -43,7 +43,7 @@ pub struct GpuCheckArgs {
     #[arg(long, conflicts_with = "no_check")]
     no_speed: bool,
     /// Fast paths to turn off: kernels, flash, packed-matmul, graphs, chunked-scan, fused-moe, marlin-moe, marlin, paged-flash,
-    /// grouped-gemm
+    /// grouped-gemm, sparse-attention, sparse-top-k, sparse-flash
     #[arg(long, value_name = "PATHS")]
     disable_fast_paths: Option<String>,
 }

@@ -27,7 +27,7 @@ pub(crate) use self::launcher::{Launcher, Tokens};
 pub(crate) use self::row::{Row, Sample, begins_with};
 pub(crate) use self::shape::{CacheId, attention_shape, element, host_element};
 pub(crate) use self::tail::Tail;
-pub(crate) use self::tensor_ops::{TensorOps, sinkhorn};
+pub(crate) use self::tensor_ops::{TensorOps, stream_weights};
 use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, LayerInput, Mamba2, Mlp, Model, Moe, Norm, ShortConv};
 use crate::ModelError;
 use crate::fast_paths::Used;

@@ -40,7 +40,8 @@ impl FastPaths {
         .without(FastPath::FusedMoe)
         .without(FastPath::MarlinMoe)
         .without(FastPath::Marlin)
-        .without(FastPath::PagedFlash);
+        .without(FastPath::PagedFlash)
+        .without(FastPath::SparseTopK);
 
     /// Every path, each after those that it needs. Graphs come last, because they replay all the others.
     pub(crate) fn each() -> impl Iterator<Item = FastPath> {
@@ -65,7 +66,9 @@ impl FastPaths {
 
     pub(crate) fn has(self, path: FastPath) -> bool {
         let needs: &[FastPath] = match path {
-            FastPath::Graphs | FastPath::ChunkedScan | FastPath::GroupedGemm => &[FastPath::Kernels],
+            FastPath::Graphs | FastPath::ChunkedScan | FastPath::GroupedGemm | FastPath::SparseAttention => &[FastPath::Kernels],
+            FastPath::SparseTopK => &[FastPath::SparseAttention],
+            FastPath::SparseFlash => &[FastPath::SparseAttention, FastPath::PagedFlash],
             FastPath::Marlin | FastPath::MarlinMoe => &[FastPath::Kernels, FastPath::PackedMatmul],
             _ => &[],
         };

@@ -2,7 +2,7 @@
 //! the sublayer's input, so the backend's own norms, MLPs and all-reduces work unchanged.
 
 use millrace_checkpoint::{ModelSpec, Streams, spec};
-use tch::{Kind, Tensor};
+use tch::Tensor;
 
 use crate::ModelError;
 use crate::backend::{Backend, Loader, TensorOps};
@@ -62,8 +62,9 @@ impl HyperConnections {
 
     /// That input, of `streams`.
     pub(crate) fn merged(&self, streams: &Tensor) -> Result<Tensor, ModelError> {
-        let [.., merged] = self.head.as_ref().expect("the last stage merges the streams").weigh(streams)?;
-        Ok(merged)
+        let head = self.head.as_ref().expect("the last stage merges the streams");
+        let [streams, logits] = head.logits(streams)?;
+        Ok(logits.f_sigmoid()?.f_add_scalar_(head.shape.eps)?.f_bmm(&streams)?.f_squeeze_dim(1)?)
     }
 }
 
@@ -81,13 +82,16 @@ impl StreamMix {
         Ok(Self { shape: of.shape, norm_eps: of.norm_eps, projection, bias: loader.f32_tensor(&spec.bias)? })
     }
 
+    pub(crate) fn shape(&self) -> Streams {
+        self.shape
+    }
+
     /// Replaces the streams in `hidden` with the input of a sublayer.
     pub(crate) fn split<B: TensorOps>(&self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<Split, ModelError> {
-        let (count, Streams { iterations, eps, .. }) = (self.shape.count as i64, self.shape);
-        let [streams, logits, input] = self.weigh(&backend.states(pass)?)?;
-        let mixing = logits.f_slice(1, 2 * count, None, 1)?.f_reshape([-1, count, count])?.f_softmax(2, Kind::Float)?;
-        let mixing = backend.sinkhorn(mixing.f_add_scalar(eps)?, iterations, eps)?;
-        let output_weights = logits.f_narrow(1, count, count)?.f_sigmoid()?.f_mul_scalar_(2.0)?.f_unsqueeze(2)?;
+        let [streams, logits] = self.logits(&backend.states(pass)?)?;
+        let [input_weights, output_weights, mixing] = backend.stream_weights(logits, self.shape)?;
+        let input = input_weights.f_unsqueeze(1)?.f_bmm(&streams)?.f_squeeze_dim(1)?;
+        let output_weights = output_weights.f_unsqueeze(2)?;
         let split = Split { streams: mixing.f_transpose(1, 2)?.f_bmm(&streams)?, input, output_weights };
         let mut changed = split.input.f_empty_like()?;
         changed.f_copy_(&split.input)?;
@@ -95,14 +99,11 @@ impl StreamMix {
         Ok(split)
     }
 
-    /// The streams as `[tokens, streams, hidden]`, the logits of their weights, and their weighted sum.
-    fn weigh(&self, states: &Tensor) -> Result<[Tensor; 3], ModelError> {
-        let count = self.shape.count as i64;
-        let streams = states.f_view([states.size()[0], count, -1])?;
+    /// The streams as `[tokens, streams, hidden]`, and the logits of their weights as `[tokens, rows, streams]`.
+    fn logits(&self, states: &Tensor) -> Result<[Tensor; 2], ModelError> {
+        let (tokens, count) = (states.size()[0], self.shape.count as i64);
         let logits = unweighted_norm(states, self.norm_eps)?.f_linear(&self.projection, Some(&self.bias))?;
-        let weights = logits.f_narrow(1, 0, count)?.f_sigmoid()?.f_add_scalar_(self.shape.eps)?;
-        let sum = weights.f_unsqueeze(1)?.f_bmm(&streams)?.f_squeeze_dim(1)?;
-        Ok([streams, logits, sum])
+        Ok([states.f_view([tokens, count, -1])?, logits.f_view([tokens, -1, count])?])
     }
 }
 

@@ -305,7 +305,7 @@ impl Request<'_> {
         engine.take_images(vision.within(sizing::beside_pool(self, checkpoint, beside, pools.host)?));
         engine.gpu = Probed::details(&probed, &engine.used());
         engine.warnings.extend(Probed::warning(&probed));
-        engine.warnings.extend(crate::cuda::missing_kernels(self.placement.paths, device));
+        engine.warnings.extend(crate::cuda::missing_kernels(self.placement.paths, device, checkpoint.spec().is_sparse()));
         engine.warnings.iter().for_each(|(what, cure)| tracing::warn!("{what}; {cure}"));
         engine.await_group().map_err(|error| PoolError::Ranks(error.0))?;
         Ok((engine, draft_model))

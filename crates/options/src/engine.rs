@@ -199,6 +199,12 @@ pub enum FastPath {
     PagedFlash,
     /// One matmul for all experts that Marlin does not take; it needs `kernels`
     GroupedGemm,
+    /// Millrace's kernels for sparse attention and its indexer; it needs `kernels`
+    SparseAttention,
+    /// vLLM's kernel that chooses an indexer's best entries; it needs `sparse-attention`
+    SparseTopK,
+    /// FlashAttention 3 on the entries that sparse MLA has chosen; it needs `sparse-attention` and `paged-flash`
+    SparseFlash,
 }
 
 impl FastPath {

@@ -127,6 +127,7 @@ mod tests {
         use std::path::PathBuf;
 
         use super::super::*;
+        use crate::cuda::sparse::Module;
         use crate::cuda::{DeltaShape, open_library, ops_text, text};
         use crate::{DecodeShape, Element};
 
@@ -155,7 +156,13 @@ mod tests {
             assert!(!spills(&attention, c"--gpu-architecture=sm_90", &[c"--maxrregcount=24"]).is_empty(), "the log names spills");
             let delta = DeltaShape::new([16, 32], [128, 128], 4, element).text().unwrap();
             let mut found = Vec::new();
-            for text in [attention, ops_text(element).unwrap(), delta] {
+            let sparse = [
+                Module::Entries,
+                Module::Scores { dim: 128, is_aligned: true },
+                Module::Attention { key_dim: 576, value_dim: 512, is_aligned: true },
+            ];
+            let sparse = sparse.into_iter().flat_map(|module| [false, true].map(|is_fp8| module.text(element, is_fp8).unwrap()));
+            for text in [attention, ops_text(element).unwrap(), delta].into_iter().chain(sparse) {
                 for architecture in [c"--gpu-architecture=sm_80", c"--gpu-architecture=sm_90", c"--gpu-architecture=sm_120"] {
                     found.extend(spills(&text, architecture, &[]).iter().map(|line| format!("{architecture:?}: {line}")));
                 }

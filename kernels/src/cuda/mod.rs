@@ -12,6 +12,8 @@ mod gpu;
 mod library;
 mod ops;
 mod quantized;
+#[doc(hidden)]
+pub mod sparse;
 mod stream;
 mod text;
 
@@ -26,6 +28,8 @@ pub use gpu::{
 pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,
 };
+#[doc(hidden)]
+pub use ops::SoftplusRouter;
 pub use ops::{
     AddNorm, Addend, EditRow, EditedRows, ExpertMatvec, GateKind, GatedActivation, LatentNorm, LatentRope, Ops, SampleRow,
 };

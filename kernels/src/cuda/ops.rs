@@ -5,6 +5,7 @@
 mod fused;
 mod latent;
 mod logits;
+mod route;
 
 use cudarc::driver::{CudaFunction, LaunchConfig, PushKernelArg, sys};
 use cudarc::nvrtc::Ptx;
@@ -12,6 +13,8 @@ use cudarc::nvrtc::Ptx;
 pub use self::fused::{AddNorm, Addend, GateKind, GatedActivation};
 pub use self::latent::{LatentNorm, LatentRope};
 pub use self::logits::{EditRow, EditedRows};
+#[doc(hidden)]
+pub use self::route::SoftplusRouter;
 use super::compile::machine_code;
 use super::gpu::{GpuError, OnDevice, doing, open_context};
 use super::stream::Compute;
@@ -31,6 +34,7 @@ pub struct Ops {
     logits: logits::Functions,
     sample: CudaFunction,
     expert_matvec: CudaFunction,
+    route_softplus: CudaFunction,
 }
 
 /// How one row of logits is sampled.
@@ -114,10 +118,22 @@ impl Ops {
             add_norm: function("add_norm")?,
             gated_activation: function("gated_activation")?,
             sinkhorn: function("sinkhorn")?,
+            stream_weights: function("stream_weights")?,
         };
         let latent = latent::Functions { split: function("latent_split")?, rotate: function("latent_rotate")? };
         let logits = logits::Functions { edit_logits: function("edit_logits")?, top_logprobs: function("top_logprobs")? };
-        Ok(Self { element, capability, stream: Compute::of(&context), fused, latent, logits, sample, expert_matvec })
+        let route_softplus = function("route_softplus")?;
+        Ok(Self {
+            element,
+            capability,
+            stream: Compute::of(&context),
+            fused,
+            latent,
+            logits,
+            sample,
+            expert_matvec,
+            route_softplus,
+        })
     }
 
     /// The device's compute capability, major and minor.

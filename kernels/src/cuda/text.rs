@@ -68,6 +68,7 @@ pub fn ops_text(element: Element) -> Option<String> {
         include_str!("../../cuda/add_norm.cu"),
         include_str!("../../cuda/activation.cu"),
         include_str!("../../cuda/sinkhorn.cu"),
+        include_str!("../../cuda/route.cu"),
         include_str!("../../cuda/latent.cu"),
         include_str!("../../cuda/expert_matvec.cu"),
     ]

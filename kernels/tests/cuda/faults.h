@@ -64,15 +64,45 @@ class Tampered {
         std::for_each(rows, rows + count, [=](long long &row) { row %= outputs; });
     }
 
+    // A field of an argument that is a struct of `bytes`.
+    template <class T> T &field(int index, size_t bytes, size_t offset) {
+        char *own = (char *)memory.emplace_back(bytes).data();
+        std::copy_n((char *)args[index], bytes, own);
+        return args[index] = own, *(T *)(own + offset);
+    }
+
+    // The structs are those of entries.cuh and entries.cu.
+    void sparse(const std::string &fault, const std::string &kernel) {
+        auto seen = [&](size_t offset) -> unsigned & { return field<unsigned>(0, 120, offset); };
+        bool reads = kernel == "sparse_attend" || kernel == "sparse_pages";
+        if (fault == "one-index-head-less" && kernel == "index_scores") {
+            unsigned heads = arg<unsigned>(4);
+            size_t count = size_t{heads} * field<unsigned>(1, 16, 8);
+            float *weights = copy<float>(3, count);
+            for (size_t at = heads - 1; at < count; at += heads) weights[at] = 0;
+        }
+        if (fault == "unchosen" && reads) field<void *>(0, 120, 96) = nullptr;
+        if (fault == "short-window" && reads && seen(112) > 1) seen(112)--;
+        if (fault == "no-sinks" && kernel == "sparse_attend") arg<void *>(5) = nullptr;
+        if (fault == "first-part" && kernel == "sparse_merge") arg<unsigned>(1) = 1;
+        if (fault == "next-position" && kernel == "sparse_finish") field<int>(1, 64, 44)++;
+        if (fault == "first-vector" && kernel == "sparse_finish" && field<void *>(6, 48, 0)) field<size_t>(2, 24, 8) = 0;
+        if (fault == "no-norm-bias" && kernel == "sparse_finish") field<void *>(1, 64, 8) = nullptr;
+        if (fault == "no-gates" && kernel == "sparse_pool") arg<void *>(2) = nullptr;
+    }
+
 public:
     // `y` and `z` are sides of the grid. This must live until the kernel has run.
     Tampered(const std::string &fault, const std::string &kernel, unsigned y, unsigned z, void **args) : args(args) {
         if (fault.empty()) return;
         auto is = [&](const char *name, const char *of) { return fault == name && kernel == of; };
         if (kernel.rfind("attend", 0) == 0) attend(fault, z);
+        sparse(fault, kernel);
         if (kernel == "merge") contexts(fault, 2, y);
         if (is("misaligned", "add_norm")) arg<char *>(0) += 1;
         if (is("beyond-the-end", "gather")) arg<char *>(4) += 64;
+        if (is("other-stream-eps", "stream_weights")) arg<float>(3) = 0.1f;
+        if (is("no-router-bias", "route_softplus")) arg<void *>(3) = nullptr;
         if (is("no-sinks", "merge")) arg<void *>(3) = nullptr;
         if (is("no-qk-norm", "split")) arg<void *>(1) = nullptr;
         if (is("no-rope", "split")) arg<void *>(3) = nullptr;

@@ -43,6 +43,10 @@ struct Fiber {
     ucontext_t context;
     jmp_buf at;
     bool started, over;
+    // It waits at a barrier while that barrier's turn is this one, and is not worth a switch.
+    const unsigned *awaited;
+    unsigned turn;
+    bool can_run() const { return !over && !(awaited && *awaited == turn); }
 };
 static std::vector<Fiber> fibers(THREADS_MAX);
 static ucontext_t home;
@@ -86,7 +90,7 @@ static void run_block(bool backwards) {
         moved = false;
         for (unsigned i = 0; i < threads; i++) {
             unsigned thread = backwards ? threads - 1 - i : i;
-            if (!fibers[thread].over) resume(thread);
+            if (fibers[thread].can_run()) resume(thread);
             all = all && fibers[thread].over;
         }
         if (!all && !moved) {
@@ -105,7 +109,11 @@ struct Barrier {
             turn++;
             moved = true;
         }
+        Fiber &fiber = fibers[threadIdx.x];
+        fiber.awaited = &turn;
+        fiber.turn = mine;
         while (turn == mine) yield();
+        fiber.awaited = nullptr;
     }
 };
 static Barrier block_barrier, warp_barriers[THREADS_MAX / WARP];
@@ -126,6 +134,7 @@ static void launch(Dim grid, unsigned threads, bool backwards, std::function<voi
 }  // namespace processor
 
 static inline void __syncthreads() { processor::block_barrier.wait(blockDim.x); }
+static inline void __syncwarp() { processor::warp_barrier(); }
 
 template <class T> static inline T __shfl_xor_sync(unsigned, T x, int step) {
     static T exchanged[processor::THREADS_MAX];

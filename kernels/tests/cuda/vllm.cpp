@@ -218,6 +218,23 @@ Results unpermute(const Call &call) {
     return {};
 }
 
+// An indexer's top k. A GPU gives no order, and here the best comes last.
+Results top_k_per_row(const Call &call) {
+    const Tensor &logits = call["logits"], &indices = call["indices"];
+    int64_t rows = call.integer("numRows"), stride = call.integer("stride0"), k = call.integer("topK");
+    REQUIRE(logits.sizes == Sizes({rows, stride}) && call.integer("stride1") == 1 && indices.sizes == Sizes({rows, k}));
+    REQUIRE(call["rowStarts"].len() == rows && call["rowEnds"].len() == rows);
+    for (int64_t row = 0; row < rows; row++) {
+        int64_t start = call["rowStarts"].ints()[row], end = call["rowEnds"].ints()[row];
+        REQUIRE(0 <= start && start <= end && end <= stride);
+        Sizes best = ranked(Floats(logits.floats() + row * stride + start, logits.floats() + row * stride + end));
+        int64_t found = std::min(k, end - start);
+        if (call.is_faulty && end - start > k) best[0] = best[k];
+        for (int64_t at = 0; at < k; at++) indices.ints()[row * k + at] = at < found ? best[found - 1 - at] : -1;
+    }
+    return {};
+}
+
 // Marlin
 
 // Where a warp finds the code of an output and a column, among the 1,024 of a tile. Its lanes hold the operands of mma.m16n8k16.
@@ -311,7 +328,7 @@ Results attend(const Call &call) {
     int64_t rows = tables.sizes[0], heads = q.sizes[1], block = k.sizes[1], width = v.sizes[3], left = call.integer("window_size_left");
     const int32_t *starts = call["cu_seqlens_q"].ints(), *contexts = call["seqused_k"].ints();
     REQUIRE(call["cu_seqlens_q"].len() == rows + 1 && call["seqused_k"].len() == rows && starts[rows] == q.sizes[0] && call.flag("is_causal"));
-    REQUIRE(q.dtype == k.dtype && q.strides[2] == 1 && k.strides[3] == 1 && v.strides[3] == 1 && k.sizes[3] == q.sizes[2] && block % 16 == 0);
+    REQUIRE(q.dtype == k.dtype && q.strides[2] == 1 && k.strides[3] == 1 && v.strides[3] == 1 && k.sizes[3] == q.sizes[2] && (is_three || block % 16 == 0));
     REQUIRE(latent ? latent.sizes == Sizes({q.sizes[0], heads, width}) && latent.strides[2] == 1 : width == q.sizes[2]);
     REQUIRE(v.dtype == k.dtype && (!q.is_fp8() || (is_three && !latent)));
     int32_t dtype = q.is_fp8() ? aoti_torch_dtype_bfloat16() : q.dtype;
@@ -387,6 +404,8 @@ const struct {
     {"_moe_C", "moe_sum", "Tensor input, Tensor output, Tensor? topk_ids, Tensor? expert_map", "()", sum},
     {"_moe_C", "moe_unpermute", "Tensor permuted_hidden_states, Tensor topk_weights, Tensor inv_permuted_idx, Tensor? expert_first_token_offset, "
         "int topk, Tensor hidden_states", "()", unpermute},
+    {"_C", "top_k_per_row_prefill", "Tensor logits, Tensor rowStarts, Tensor rowEnds, Tensor indices, int numRows, int stride0, "
+        "int stride1, int topK", "()", top_k_per_row},
     {"_C", "marlin_gemm", MARLIN_FIRST MARLIN_LAST, "Tensor", marlin},
     {"_moe_C", "moe_wna16_marlin_gemm", MARLIN_FIRST "Tensor sorted_token_ids, Tensor expert_ids, Tensor num_tokens_past_padded, Tensor topk_weights, "
         "int moe_block_size, int top_k, bool mul_topk_weights, " MARLIN_LAST ", int thread_k, int thread_n, int blocks_per_sm", "Tensor", marlin_experts},
@@ -406,7 +425,7 @@ const struct {
 Call read(const char *arguments, const StableIValue *stack) {
     Call call;
     char type[16], name[32];
-    for (int len; sscanf(arguments, "%15s %31[a-z0-9_]%n", type, name, &len) == 2; arguments += len + (arguments[len] == ',')) {
+    for (int len; sscanf(arguments, "%15s %31[A-Za-z0-9_]%n", type, name, &len) == 2; arguments += len + (arguments[len] == ',')) {
         StableIValue word = *stack++;
         if (strchr(type, '?') && word) word = *std::unique_ptr<StableIValue>(bits<StableIValue *>(word));
         if (strncmp(type, "Tensor", 6) != 0) call.words[name] = word;

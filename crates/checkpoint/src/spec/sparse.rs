@@ -3,6 +3,10 @@
 use super::{Cache, Layer, Linear, Mixer, ModelSpec, Norm, Weight};
 use crate::{Compress, Indexing, Latent, Streams};
 
+/// Tokens of a step that an indexer scores at a time on a GPU. Their scores are all that grows with the context in a sparse layer.
+#[doc(hidden)]
+pub const INDEX_SCORE_TOKENS: usize = 256;
+
 /// Attention of all heads over one cached vector for each token or each few tokens, of which a token reads some.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]

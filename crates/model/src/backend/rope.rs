@@ -11,7 +11,8 @@ pub(crate) struct Rope {
     pub(crate) inverse_frequencies: Tensor,
     /// Those of rows with [`Row::long_rope`](super::Row::long_rope).
     pub(crate) long: Option<Tensor>,
-    scale: f64,
+    /// Of cosines and sines.
+    pub(crate) scale: f64,
 }
 
 /// Cosines and sines that broadcast over heads. Of a step's tokens they are `[tokens, 1, rotated elements / 2]` each.

@@ -1,10 +1,12 @@
 //! What a backend offers to layers that are written once, in LibTorch's operators (`sparse`, `hyper_connections`).
 
+use millrace_checkpoint::Streams;
 use tch::{Kind, Tensor};
 
 use super::weights::Norm;
 use super::{Backend, CacheId, Row};
 use crate::ModelError;
+use crate::cuda::SparseKernels;
 use crate::lora::absorbed::AbsorbedDeltas;
 use crate::sparse::Sequences;
 
@@ -28,6 +30,26 @@ pub(crate) trait TensorOps: Backend {
     /// `linear(x)`, with the adapters of the pass's rows.
     fn matmul(&mut self, linear: &Self::Linear, x: &Tensor) -> Result<Tensor, ModelError>;
 
+    /// `x` as [`Self::matmul`] reads it, for an input of several matmuls.
+    fn rounded(&self, x: &Tensor) -> Result<Tensor, ModelError> {
+        Ok(x.shallow_clone())
+    }
+
+    /// As [`Self::matmul`], but the result may stay in the engine's dtype.
+    fn matmul_rounded(&mut self, linear: &Self::Linear, x: &Tensor) -> Result<Tensor, ModelError> {
+        self.matmul(linear, x)
+    }
+
+    /// The kernels that replace LibTorch's operators in sparse layers.
+    fn sparse_kernels(&self) -> Option<&SparseKernels> {
+        None
+    }
+
+    /// A weight as those kernels read it.
+    fn tensor(_: &Self::Floats) -> Option<&Tensor> {
+        None
+    }
+
     /// What the adapters of the pass's rows add to MLA's up projection of this key, in the type of [`super::Loader::tensor_options`].
     fn absorbed_deltas(&self, key: u64, heads: i64) -> Result<Option<AbsorbedDeltas>, ModelError>;
 
@@ -43,14 +65,23 @@ pub(crate) trait TensorOps: Backend {
         Ok(weights.f_unsqueeze(1)?.f_bmm(&of_heads.f_to_kind(Kind::Float)?.f_view([-1, heads, count])?)?.f_squeeze_dim(1)?)
     }
 
-    /// See [`sinkhorn`].
-    fn sinkhorn(&self, matrices: Tensor, iterations: usize, eps: f64) -> Result<Tensor, ModelError> {
-        sinkhorn(matrices, iterations, eps)
+    /// See [`stream_weights`]. It may change `logits`.
+    fn stream_weights(&self, logits: Tensor, shape: Streams) -> Result<[Tensor; 3], ModelError> {
+        stream_weights(&logits, shape)
     }
 }
 
+/// From the logits of hyper-connections, `[tokens, 2 + streams, streams]`: the weights of the streams in a sublayer's input and those
+/// of its output in each, `[tokens, streams]`, and the matrices that mix the streams.
+pub(crate) fn stream_weights(logits: &Tensor, Streams { iterations, eps, .. }: Streams) -> Result<[Tensor; 3], ModelError> {
+    let input = logits.f_select(1, 0)?.f_sigmoid()?.f_add_scalar_(eps)?;
+    let output = logits.f_select(1, 1)?.f_sigmoid()?.f_mul_scalar_(2.0)?;
+    let mixing = logits.f_slice(1, 2, None, 1)?.f_softmax(2, Kind::Float)?.f_add_scalar_(eps)?;
+    Ok([input, output, sinkhorn(mixing, iterations, eps)?])
+}
+
 /// Makes `[count, side, side]`, whose rows add up to one, doubly stochastic. Columns are normalised first and last.
-pub(crate) fn sinkhorn(mut matrices: Tensor, iterations: usize, eps: f64) -> Result<Tensor, ModelError> {
+fn sinkhorn(mut matrices: Tensor, iterations: usize, eps: f64) -> Result<Tensor, ModelError> {
     for pass in 1..2 * iterations {
         let sums = matrices.f_sum_dim_intlist(if pass % 2 == 1 { 1 } else { 2 }, true, Kind::Float)?.f_add_scalar_(eps)?;
         let _ = matrices.f_div_(&sums)?;

@@ -40,6 +40,7 @@ use crate::cuda::pool::{Pool, Uploads};
 use crate::cuda::recurrent::{Sequences, open_kernels};
 use crate::cuda::residual::Residual;
 use crate::cuda::sample::{EditUploads, Launched, SamplePlan};
+use crate::cuda::sparse::SparseKernels;
 use crate::cuda::spills::{Landing, Spills};
 use crate::cuda::stream::{OnStream, StepStream};
 use crate::cuda::weights::Linear;
@@ -90,6 +91,8 @@ pub(crate) struct Cuda {
     batches_states: bool,
     /// The model's context, if its attention is sparse.
     sparse_positions: Option<usize>,
+    /// `None` where LibTorch's operators compute sparse layers, and for other models.
+    sparse: Option<SparseKernels>,
     /// Whether it is the only rank.
     is_alone: bool,
     /// The ranks of a data-parallel group pad a pass only to a size that they have agreed on.
@@ -164,6 +167,7 @@ impl Cuda {
         Ok(Self {
             graphs: if has_graphs { decode::graphs(spec, &pool, device)? } else { None },
             launches: launch::Launches::default(),
+            sparse: if spec.is_sparse() { SparseKernels::open(&pool, setup)? } else { None },
             schedule: Schedule::default(),
             graph_mode: None,
             uploads: Uploads::default(),

@@ -7,7 +7,7 @@
 
 use millrace_c10d::cublas::Cublas;
 use millrace_checkpoint::{Experts as Shape, Groups, Score};
-use millrace_kernels::cuda::{Ops, device_capability};
+use millrace_kernels::cuda::{Ops, SoftplusRouter, device_capability};
 use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
@@ -19,6 +19,7 @@ use crate::cuda::lora::Lora;
 use crate::cuda::vllm::{FusedMoe, Kernels, MarlinMoe};
 use crate::cuda::weights::{Matmul, Stacked, Tiles};
 use crate::fast_paths::{FastPath, FastPaths};
+use crate::tensors::on_device;
 
 /// Groups that `_grouped_mm` takes on a GPU.
 const GROUPS_MAX: usize = 1023;
@@ -81,14 +82,38 @@ impl Moe<Cuda> {
     }
 
     /// Each token's experts and their weights, `[tokens, chosen]` each.
-    fn route(&self, normed: &Tensor, ids: &Tensor, lora: &Lora) -> Result<[Tensor; 2], ModelError> {
+    fn route(&self, normed: &Tensor, ids: &Tensor, ops: Option<&Ops>, lora: &Lora) -> Result<[Tensor; 2], ModelError> {
         let logits = lora.added(self.router_key, normed, normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
+        if let Some(ops) = ops.filter(|_| self.sqrt_softplus && self.shape.router.groups.is_none()) {
+            return self.route_by_softplus(&logits, ids, ops);
+        }
         let (fused, bias) =
             (self.experts.fused.filter(|_| !self.sqrt_softplus && self.token_experts.is_none()), self.score_bias.as_ref());
         match fused.map(|fused| fused.route(&self.shape, &logits, bias)).transpose()?.flatten() {
             Some(routed) => Ok(routed),
             None => route(&self.shape, bias, &self.scores(&logits, ids)?),
         }
+    }
+
+    /// [`route`] of [`Self::scores`] in one kernel.
+    fn route_by_softplus(&self, logits: &Tensor, ids: &Tensor, ops: &Ops) -> Result<[Tensor; 2], ModelError> {
+        let (tokens, router) = (logits.size()[0], &self.shape.router);
+        let empty = |kind| Tensor::f_empty([tokens, self.shape.chosen as i64], (kind, logits.device()));
+        let (taken, weights) = (empty(Kind::Int64)?, empty(Kind::Float)?);
+        let ids = ids.f_to_kind(Kind::Int64)?.f_contiguous()?;
+        ops.route_softplus(&SoftplusRouter {
+            logits: on_device(logits),
+            tokens: tokens as usize,
+            experts: self.shape.count,
+            chosen: self.shape.chosen,
+            bias: self.score_bias.as_ref().map(on_device),
+            table: self.token_experts.as_ref().map(|table| (on_device(table), on_device(&ids))),
+            sum_eps: router.normalised.then_some(ROUTER_SUM_EPS),
+            scale: router.scale as f32,
+            taken: on_device(&taken),
+            weights: on_device(&weights),
+        })?;
+        Ok([taken, weights])
     }
 
     /// `[tokens, experts]`. With a table of experts, each counts as often as a token's id lists it, so that others get no weight.
@@ -109,7 +134,7 @@ impl Moe<Cuda> {
         ops: Option<&Ops>,
         lora: &Lora,
     ) -> Result<Tensor, ModelError> {
-        let mut routed = self.route(normed, ids, lora)?;
+        let mut routed = self.route(normed, ids, ops, lora)?;
         if let Some(scales) = &self.expert_scales {
             routed[1] = routed[1].f_mul(&scales.f_index_select(0, &routed[0].f_reshape([-1])?)?.f_view_as(&routed[1])?)?;
         }

@@ -11,7 +11,7 @@ use crate::cuda::plan::{Ground, Plan, SingleTokens, View, small};
 use crate::cuda::vllm::PagedRows;
 
 /// Tables are padded to a multiple of so many positions, the kernels' largest tile, so that a tile never reads beyond them.
-const TILE_POSITIONS: usize = 256;
+pub(super) const TILE_POSITIONS: usize = 256;
 
 /// The steps that paged FlashAttention computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -37,6 +37,7 @@ use millrace_types::layout::KvLayout;
 use tch::{Kind, Tensor};
 
 use self::ahead::Prepared;
+pub(super) use self::caches::DeviceCache;
 use self::caches::LayerCaches;
 pub(crate) use self::copies::check_copies;
 pub(super) use self::layered::Uploads;

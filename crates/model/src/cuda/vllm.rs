@@ -6,6 +6,7 @@
 mod flash;
 mod marlin;
 mod moe;
+mod top_k;
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -17,6 +18,7 @@ use tch::{Device, Kind};
 pub(super) use self::flash::{PagedCall, PagedFlash, PagedRows};
 pub(super) use self::marlin::{MarlinGemm, MarlinMoe, MarlinType, MarlinWeights};
 pub(super) use self::moe::{Blocks, FusedMoe};
+pub(super) use self::top_k::TopK;
 use crate::fast_paths::{FastPath, FastPaths};
 
 /// Names a folder like the wheel's `vllm`.
@@ -49,12 +51,12 @@ pub(crate) fn available(paths: FastPaths, device: Device) -> FastPaths {
     fn checked<K: Kernels>(paths: FastPaths, device: Device) -> FastPaths {
         if load::<K>(device, paths).is_some() { paths } else { paths.without(K::PATH) }
     }
-    let checks = [checked::<FusedMoe>, checked::<MarlinMoe>, checked::<MarlinGemm>, checked::<PagedFlash>];
+    let checks = [checked::<FusedMoe>, checked::<MarlinMoe>, checked::<MarlinGemm>, checked::<PagedFlash>, checked::<TopK>];
     checks.iter().fold(paths, |paths, check| check(paths, device))
 }
 
 /// A warning with its cure, if a GPU lacks some of these `paths` that it could use.
-pub(crate) fn missing_kernels(paths: FastPaths, device: Device) -> Option<(String, String)> {
+pub(crate) fn missing_kernels(paths: FastPaths, device: Device, is_sparse: bool) -> Option<(String, String)> {
     fn fault<K: Kernels>(paths: FastPaths, device: Device) -> Option<(String, &'static String)> {
         let is_missing = device.is_cuda() && paths.has(K::PATH) && load::<K>(device, paths).is_none();
         K::opened()
@@ -64,7 +66,8 @@ pub(crate) fn missing_kernels(paths: FastPaths, device: Device) -> Option<(Strin
             .filter(|reason| is_missing && *reason != TOO_OLD)
             .map(|reason| (K::PATH.to_string(), reason))
     }
-    let faults = [fault::<FusedMoe>, fault::<MarlinMoe>, fault::<MarlinGemm>, fault::<PagedFlash>];
+    let paths = if is_sparse { paths } else { paths.without(FastPath::SparseTopK) };
+    let faults = [fault::<FusedMoe>, fault::<MarlinMoe>, fault::<MarlinGemm>, fault::<PagedFlash>, fault::<TopK>];
     let (names, reasons): (Vec<_>, Vec<_>) = faults.iter().filter_map(|fault| fault(paths, device)).unzip();
     let what = format!("vLLM's kernels cannot be used, so these fast paths are off: {}", names.join(", "));
     Some((what, format!("{}; --disable-fast-paths {} accepts that", reasons.first()?, names.join(","))))

@@ -5,7 +5,8 @@ use tch::{Kind, Tensor};
 
 use super::Scope;
 use super::compressor::Compressor;
-use super::sequences::{Cache, Piece};
+use super::ops::{Finish, HeadNorm, Pooling};
+use super::sequences::Cache;
 use crate::ModelError;
 use crate::backend::rope::Rotation;
 use crate::backend::weights::{Bytes, Norm};
@@ -55,6 +56,15 @@ impl<B: Backend> Indexer<B> {
         })
     }
 
+    /// Its keys, then its heads and their elements.
+    pub(super) fn shape(&self) -> (Cache, [i64; 2]) {
+        (self.cache, [self.heads, self.head_dim])
+    }
+
+    pub(super) fn pooling(&self) -> Option<Pooling<'_, B>> {
+        if let Keys::Compressed(compressor) = &self.keys { Some(compressor.pooling()) } else { None }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         let keys = match &self.keys {
             Keys::PerToken(input, _) => input.bytes(),
@@ -69,38 +79,26 @@ impl<B: TensorOps> Indexer<B> {
         match &self.keys {
             Keys::Compressed(compressor) => compressor.write_cache(scope, normed),
             Keys::PerToken(input, norm) => {
-                let keys = B::norm(norm, &scope.backend.matmul(input, normed)?)?.f_unsqueeze(1)?;
-                scope.angles.rotate(&keys, self.rotation)?;
-                scope.write_all(self.cache.index, &keys)
+                let keys = scope.backend.matmul_rounded(input, normed)?;
+                let finish = Finish::new(Some(HeadNorm::Weighted(norm, self.head_dim)), Some(self.rotation));
+                scope.write_finished(self.cache.index, &keys, &finish)
             }
         }
     }
 
-    /// `[tokens, top_k]`: the best entries of each token, and incomplete ones if it has fewer. `None` if no token has more.
+    /// See [`Scope::best_entries`].
     pub(super) fn choose(
         &self,
         scope: &mut Scope<'_, B>,
         [normed, latent]: [&Tensor; 2],
         top_k: i64,
     ) -> Result<Option<Tensor>, ModelError> {
-        let ratio = self.cache.ratio;
-        if scope.sequences.longest() / ratio <= top_k {
+        if !scope.has_more_entries(self.cache, top_k) {
             return Ok(None);
         }
-        let queries = scope.backend.matmul(&self.query, latent)?.f_view([-1, self.heads, self.head_dim])?;
-        scope.angles.rotate(&queries, self.rotation)?;
-        let (queries, weights) = (queries.f_to_kind(self.kind)?, scope.backend.matmul(&self.head_weights, normed)?);
-        let best = |piece: Piece| match piece.context / ratio <= top_k {
-            true => piece.of(&scope.sequences.first_entries(top_k)?),
-            false => Ok(self.scores(scope, &piece, [&queries, &weights])?.f_topk(top_k, 1, true, false)?.1),
-        };
-        scope.sequences.by_piece(|context| context / ratio * (2 * self.heads + self.head_dim), best).map(Some)
-    }
-
-    /// `[tokens, entries]`.
-    fn scores(&self, scope: &Scope<'_, B>, piece: &Piece, [queries, weights]: [&Tensor; 2]) -> Result<Tensor, ModelError> {
-        let (entries, own) = (scope.sequences.all(piece, self.cache.ratio)?, [piece.of(queries)?, piece.of(weights)?]);
-        let (id, places) = scope.places(self.cache, &entries)?;
-        Ok(scope.backend.index_scores(id, &places, &own)?.f_masked_fill_(&entries.hidden, f64::NEG_INFINITY)?)
+        let queries = scope.backend.matmul_rounded(&self.query, latent)?.f_view([-1, self.heads, self.head_dim])?;
+        let queries = scope.finished(&queries, &Finish::new(None, Some(self.rotation)))?;
+        let weights = scope.backend.matmul(&self.head_weights, normed)?;
+        scope.best_entries(self.cache, [&queries.f_to_kind(self.kind)?, &weights], top_k)
     }
 }

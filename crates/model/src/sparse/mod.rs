@@ -1,11 +1,13 @@
-//! Sparse attention, a mixer that is written once for both backends in LibTorch's operators (`docs/design/sparse-attention.md`).
+//! Sparse attention, a mixer that is written once for both backends (`docs/design/sparse-attention.md`).
 //!
-//! A layer gathers the entries that its tokens attend to, so it reads nothing else of its cache. Matmuls with weights, norms and the
-//! cache stay the backend's.
+//! Its layers are made of the operations in `ops`, which read nothing of a cache but the entries that tokens attend to. Matmuls with
+//! weights, norms and the cache stay the backend's.
 
 mod attention;
+mod check;
 mod compressor;
 mod indexer;
+mod ops;
 mod sequences;
 
 use millrace_checkpoint::ModelSpec;
@@ -14,7 +16,9 @@ use tch::{Kind, Tensor};
 
 use self::attention::Queries;
 pub(crate) use self::attention::SparseAttention;
-pub(crate) use self::sequences::Sequences;
+pub(crate) use self::check::{Outline, Trial};
+pub(crate) use self::ops::{Finish, HeadNorm, Pooling, Recent, Seen};
+pub(crate) use self::sequences::{Cache, Sequences};
 use crate::ModelError;
 use crate::backend::rope::{Angles, Rope};
 use crate::backend::weights::Layer;
@@ -47,8 +51,8 @@ struct Scope<'a, B> {
     backend: &'a mut B,
     sequences: &'a Sequences,
     layer: usize,
-    rope: &'a Rope,
-    angles: &'a Angles,
+    /// The layer's, with the angles of the pass's tokens.
+    rope: Option<(&'a Rope, &'a Angles)>,
 }
 
 impl SparseModel {
@@ -70,14 +74,20 @@ impl SparseModel {
         pass: &mut B::Pass<'_>,
         rows: &[Row],
     ) -> Result<SparsePass<'_>, ModelError> {
-        let (sequences, mut chosen) = (backend.sequences(pass, rows)?.seen_from(self.first_position), None);
+        let mut own = self.pass(backend, pass, rows)?;
         if let Some(top_k) = self.shared_top_k.filter(|_| self.rank.stage > 0) {
             let all = backend.states(pass)?;
-            chosen = Some(all.f_slice(1, -top_k, None, 1)?.f_to_kind(Kind::Int64)?);
+            own.chosen = Some(all.f_slice(1, -top_k, None, 1)?.f_to_kind(Kind::Int64)?);
             backend.set_states(pass, all.f_slice(1, 0, -top_k, 1)?)?;
         }
+        Ok(own)
+    }
+
+    /// As [`Self::begin`], without chosen entries.
+    pub(crate) fn pass<B: TensorOps>(&self, backend: &B, pass: &B::Pass<'_>, rows: &[Row]) -> Result<SparsePass<'_>, ModelError> {
+        let sequences = backend.sequences(pass, rows)?.seen_from(self.first_position);
         let angles = self.ropes.iter().map(|rope| rope.at(sequences.positions())).collect::<Result<_, _>>()?;
-        Ok(SparsePass { model: self, sequences, angles, chosen, queries: None })
+        Ok(SparsePass { model: self, sequences, angles, chosen: None, queries: None })
     }
 }
 
@@ -119,7 +129,7 @@ impl SparsePass<'_> {
     }
 
     fn scope<'a, B: Backend>(&'a self, backend: &'a mut B, layer: &Layer<B>) -> Scope<'a, B> {
-        let rope = layer.rope.expect("sparse attention has RoPE");
-        Scope { backend, sequences: &self.sequences, layer: layer.index, rope: &self.model.ropes[rope], angles: &self.angles[rope] }
+        let rope = layer.rope.map(|rope| (&self.model.ropes[rope], &self.angles[rope]));
+        Scope { backend, sequences: &self.sequences, layer: layer.index, rope }
     }
 }

@@ -28,6 +28,8 @@ pub(crate) struct Sequences {
     table_starts: Tensor,
     /// Those of [windowed](Backend::is_windowed) caches, if there are any, then those of the others.
     tables: Vec<Tensor>,
+    /// Each of `tables` after its column of `table_starts`, in i32. Empty where no kernel reads them.
+    kernel_tables: Vec<[Tensor; 2]>,
     block_tokens: i64,
     /// A slot that no sequence has. With one, neighbouring rows of one token are computed together.
     spare_slot: Option<i64>,
@@ -49,11 +51,11 @@ pub(super) struct Piece {
 
 /// One of a layer's caches.
 #[derive(Clone, Copy)]
-pub(super) struct Cache {
+pub(crate) struct Cache {
     /// In the layer's list.
-    pub(super) index: usize,
+    pub(crate) index: usize,
     /// Tokens of an entry.
-    pub(super) ratio: i64,
+    pub(crate) ratio: i64,
 }
 
 /// Some tokens: their positions, `[tokens, 1]`, and the starts of their tables.
@@ -101,6 +103,7 @@ impl Sequences {
             positions: all.f_narrow(0, 0, count)?,
             table_starts: all.f_narrow(0, count, count)?.f_unsqueeze(1)?,
             tables: vec![all.f_slice(0, 2 * count, None, 1)?],
+            kernel_tables: Vec::new(),
             block_tokens: block_tokens as i64,
             spare_slot: spare_slot.map(|slot| slot as i64),
             groups,
@@ -138,6 +141,7 @@ impl Sequences {
             positions: positions.shallow_clone(),
             table_starts: tables[0].f_as_strided([count, tables.len() as i64], [1, apart], None)?,
             tables: tables.iter().map(Tensor::shallow_clone).collect(),
+            kernel_tables: Vec::new(),
             block_tokens: block_tokens as i64,
             spare_slot: Some(spare_slot as i64),
             groups: vec![Piece { tokens: 0..count, is_chunk: false, context: context as i64 }],
@@ -146,22 +150,46 @@ impl Sequences {
         })
     }
 
+    /// For a backend with kernels for sparse layers.
+    pub(crate) fn with_kernel_tables(mut self) -> Result<Self, ModelError> {
+        for (kind, slots) in (0..).zip(&self.tables) {
+            let starts = self.table_starts.f_select(1, kind)?.f_to_kind(Kind::Int)?.f_contiguous()?;
+            self.kernel_tables.push([starts, slots.f_to_kind(Kind::Int)?]);
+        }
+        Ok(self)
+    }
+
+    /// Where each token's table begins, and all tables.
+    pub(crate) fn kernel_tables(&self, is_windowed: bool) -> &[Tensor; 2] {
+        &self.kernel_tables[if is_windowed { 0 } else { self.tables.len() - 1 }]
+    }
+
+    /// Whether a sequence has several tokens in the pass.
+    pub(crate) fn has_chunks(&self) -> bool {
+        self.groups.iter().any(|group| group.is_chunk)
+    }
+
+    /// See [`Self::seen_from`].
+    pub(crate) fn first_position(&self) -> usize {
+        self.first_position as usize
+    }
+
     /// For a CPU backend, in which LibTorch otherwise has one thread.
     pub(crate) fn with_threads(self, threads: usize) -> Self {
         Self { threads, ..self }
     }
 
     /// Later tokens see no position before this. Only for caches with an entry for each token.
-    pub(super) fn seen_from(self, first_position: usize) -> Self {
+    pub(crate) fn seen_from(self, first_position: usize) -> Self {
         Self { first_position: first_position as i64, ..self }
     }
 
-    pub(super) fn positions(&self) -> &Tensor {
+    pub(crate) fn positions(&self) -> &Tensor {
         &self.positions
     }
 
     /// The most positions that any token sees.
-    pub(super) fn longest(&self) -> i64 {
+    pub(crate) fn longest(&self) -> i64 {
         self.groups.iter().map(|group| group.context).max().unwrap_or(0)
     }
 
@@ -208,6 +236,10 @@ impl Sequences {
 
     pub(super) fn tokens(&self, piece: &Piece) -> Result<Tokens, ModelError> {
         self.every(piece.tokens.clone(), 1)
+    }
+
+    pub(super) fn all_tokens(&self) -> Result<Tokens, ModelError> {
+        self.every(0..self.positions.size()[0], 1)
     }
 
     /// The tokens of a piece that end a run of `ratio`, if any may. Of separate sequences it is all, so that shapes do not depend on
@@ -284,6 +316,20 @@ impl Tokens {
         Ok(Entries { indices: indices.f_masked_fill(&hidden, 0)?, hidden, table_starts: self.table_starts.shallow_clone() })
     }
 
+    /// The entries of `ratio` tokens in these `groups`, which have `size` each.
+    pub(super) fn members(&self, groups: Entries, size: i64, ratio: i64) -> Result<Entries, ModelError> {
+        let within = Tensor::f_arange(size, (Kind::Int64, self.positions.device()))?;
+        let indices = groups.indices.f_mul_scalar(size)?.f_unsqueeze(2)?.f_add(&within)?.f_flatten(1, 2)?;
+        let of_groups = groups.hidden.f_unsqueeze(2)?.f_expand([-1, -1, size], false)?.f_flatten(1, 2)?;
+        Ok(Entries { hidden: of_groups.f_logical_or(&self.lack(&indices, ratio)?)?, indices, ..groups })
+    }
+
+    /// Hides those of the `recent` positions that are in a complete run of `run`.
+    pub(super) fn after_last_run(&self, recent: Entries, run: i64) -> Result<Entries, ModelError> {
+        let first = self.positions.f_add_scalar(1)?.f_divide_scalar_mode(run, "trunc")?.f_mul_scalar_(run)?;
+        Ok(Entries { hidden: recent.hidden.f_logical_or(&recent.indices.f_lt_tensor(&first)?)?, ..recent })
+    }
+
     /// Which of these entries end after a token, or before the first position that it sees.
     fn lack(&self, indices: &Tensor, ratio: i64) -> Result<Tensor, ModelError> {
         let last = if ratio == 1 { indices.shallow_clone() } else { indices.f_mul_scalar(ratio)?.f_add_scalar_(ratio - 1)? };
@@ -305,12 +351,6 @@ impl<B: Backend> Scope<'_, B> {
         let (id, places) = self.places(cache, entries)?;
         let (sequences, count) = places.size2()?;
         Ok(self.backend.gather_entries(id, &places.f_flatten(0, 1)?, kind)?.f_view([sequences, count, -1])?)
-    }
-
-    /// Caches a vector for each token of the pass.
-    pub(super) fn write_all(&mut self, cache: usize, vectors: &Tensor) -> Result<(), ModelError> {
-        let tokens = self.sequences.every(0..vectors.size()[0], 1)?;
-        self.write(Cache { index: cache, ratio: 1 }, (&tokens, false), vectors)
     }
 
     /// Caches the entries that `tokens` complete. With `is_batch`, those that complete none write to the spare slot.

@@ -19,6 +19,7 @@ pub(super) struct Functions {
     pub(super) add_norm: CudaFunction,
     pub(super) gated_activation: CudaFunction,
     pub(super) sinkhorn: CudaFunction,
+    pub(super) stream_weights: CudaFunction,
 }
 
 /// What is added to the hidden states, `[tokens, width]`.
@@ -175,5 +176,27 @@ impl Ops {
         launch.arg(&matrices).arg(&count).arg(&side).arg(&iterations).arg(&eps);
         // SAFETY: the arguments are those of `sinkhorn` in sinkhorn.cu, and the length is checked.
         doing("sinkhorn", unsafe { launch.launch(grid) }).map(drop)
+    }
+
+    /// Turns the first two rows of each of `logits`, `[count, 2 + side, side]`, into the weights of hyper-connections, in place. The
+    /// softmax of the others goes to `matrices`, for [`Ops::sinkhorn`].
+    ///
+    /// # Errors
+    /// As [`Ops::sample`].
+    #[doc(hidden)]
+    pub fn stream_weights(
+        &self,
+        [logits, matrices]: [OnDevice<f32>; 2],
+        [count, side]: [usize; 2],
+        eps: f32,
+    ) -> Result<(), GpuError> {
+        let logits = logits.at_least("logits of streams", count * (2 + side) * side)?;
+        let matrices = matrices.at_least("numbers for matrices", count * side * side)?;
+        let grid = config((count * (2 + side)).div_ceil(WARP).max(1), WARP);
+        let [count, side] = [count, side].map(|number| number as u32);
+        let mut launch = self.stream.launch_builder(&self.fused.stream_weights);
+        launch.arg(&logits).arg(&count).arg(&side).arg(&eps).arg(&matrices);
+        // SAFETY: the arguments are those of `stream_weights` in sinkhorn.cu, and the lengths are checked.
+        doing("stream_weights", unsafe { launch.launch(grid) }).map(drop)
     }
 }

@@ -5,13 +5,14 @@
 //!
 //! Kernels change with the size of a step, so `large` repeats the operations at the node's largest.
 //!
-//! `inputs` makes the numbers and the steps, `passes` runs what needs the pool, `matmuls` the rest, and `limits` judges.
+//! `inputs` makes the numbers and the steps, `passes` and `sparse` run what needs the pool, `matmuls` the rest, and `limits` judges.
 
 mod inputs;
 mod large;
 mod limits;
 mod matmuls;
 mod passes;
+mod sparse;
 #[cfg(test)]
 mod tests;
 

@@ -16,6 +16,7 @@ use crate::cuda::graphs::{Graphs, Padded, Size, copied, is_replayable};
 use crate::cuda::padded::{PaddedPlan, PlanBuffer, padded_rows};
 use crate::cuda::pool::Pool;
 use crate::cuda::sample::SamplePlan;
+use crate::cuda::sparse::SparseKernels;
 use crate::sparse::Sequences;
 
 /// `None` if the pool does not run our kernels.
@@ -79,7 +80,11 @@ impl Cuda {
         let is_decode =
             fits && rows.iter().all(is_replayable) && (results == rows.len() || may_reorder) && self.pool.overflow(rows) == 0;
         let size = padded_rows(rows.len()).filter(|_| is_decode)?;
-        let context = self.sparse_positions.map_or(Some(0), |positions| Sequences::graph_context(rows, size, positions))?;
+        let context = match self.sparse_positions {
+            None => 0,
+            Some(positions) if self.sparse.as_ref().is_some_and(SparseKernels::reads_lengths) => positions,
+            Some(positions) => Sequences::graph_context(rows, size, positions)?,
+        };
         Some(Size { rows: size, context })
     }
 

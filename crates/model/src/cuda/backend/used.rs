@@ -7,14 +7,20 @@ use std::collections::BTreeMap;
 use super::Cuda;
 use crate::backend::weights::{FeedForward, Layer, Mixer, Mlp, Model, Moe};
 use crate::cuda::paged::Paged;
+use crate::cuda::sparse::SparseKernels;
 use crate::cuda::weights::{Linear, MARLIN, MARLIN_EXPERTS, UNQUANTIZED};
 use crate::fast_paths::{FastPath, Used};
+use crate::sparse::Outline;
 
 pub(super) fn of(backend: &Cuda, model: &Model<Cuda>) -> Used {
     let linears = model.layers.iter().flat_map(linears).map(|(_, linear)| linear).chain(model.ends.iter().map(|ends| ends.head()));
     let experts = model.layers.iter().filter_map(moe).map(|moe| moe.experts.matmul_name());
     let mut matmuls = BTreeMap::new();
     linears.flat_map(Linear::matmul_names).chain(experts).for_each(|name| *matmuls.entry(name).or_default() += 1);
+    let any_sparse = |takes: fn(&SparseKernels, usize, &Outline<Cuda>) -> bool| {
+        let mut outlines = model.layers.iter().filter_map(|layer| Some((layer.index, Outline::of(layer)?)));
+        backend.sparse.as_ref().is_some_and(|kernels| outlines.any(|(layer, outline)| takes(kernels, layer, &outline)))
+    };
     let paths = [
         (FastPath::Kernels, backend.ops.is_some()),
         (FastPath::Flash, backend.attention.views.iter().any(|view| view.flash && view.paged == Paged::Never)),
@@ -25,6 +31,12 @@ pub(super) fn of(backend: &Cuda, model: &Model<Cuda>) -> Used {
         (FastPath::PagedFlash, backend.attention.views.iter().any(|view| view.paged != Paged::Never)),
         (FastPath::GroupedGemm, model.layers.iter().filter_map(moe).any(|moe| moe.experts.grouped(moe.shape.count).is_some())),
         (FastPath::ChunkedScan, backend.chunking.is_some()),
+        (FastPath::SparseAttention, backend.sparse.is_some()),
+        (
+            FastPath::SparseTopK,
+            any_sparse(|kernels, _, own| own.index.and(own.seen.top_k).and_then(|k| kernels.top_k(k)).is_some()),
+        ),
+        (FastPath::SparseFlash, any_sparse(|kernels, layer, own| kernels.uses_flash(layer, &own.seen, own.queries[1]))),
         (FastPath::Graphs, backend.graphs.is_some()),
     ];
     Used { paths: paths.into_iter().filter_map(|(path, is_used)| is_used.then_some(path)).collect(), matmuls }

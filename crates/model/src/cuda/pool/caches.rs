@@ -27,15 +27,15 @@ pub(super) struct LayerCaches {
 }
 
 /// A cache of all slots.
-pub(super) struct DeviceCache {
+pub(in crate::cuda) struct DeviceCache {
     /// Whether it is in window slots.
-    pub(super) is_windowed: bool,
+    pub(in crate::cuda) is_windowed: bool,
     /// Where it begins in a slot.
     pub(super) offset: usize,
     /// Of the host's block.
     pub(super) pages: Range<usize>,
     /// `[slots, parts, heads, entries, dim]`, or a state's `[slots, numbers]` in f32.
-    pub(super) view: Tensor,
+    pub(in crate::cuda) view: Tensor,
 }
 
 /// Lays the rank's layers over the full and the window `slots`, `[slots, bytes]` each.
@@ -92,6 +92,14 @@ pub(super) fn for_kernels(layers: &[LayerCaches], shard: &KvShard) -> Vec<ShardL
     layers.iter().map(layer).collect()
 }
 
+#[cfg(test)]
+impl DeviceCache {
+    /// A cache that belongs to no pool.
+    pub(in crate::cuda) fn of_view(view: Tensor) -> Self {
+        Self { is_windowed: false, offset: 0, pages: 0..0, view }
+    }
+}
+
 impl LayerCaches {
     /// Each of its runs, after the host's page and its cache.
     pub(super) fn runs<'a>(&'a self, shard: &'a KvShard) -> impl Iterator<Item = (usize, &'a DeviceCache, &'a PageRun)> {
@@ -117,6 +125,12 @@ impl Pool {
     /// See [`crate::backend::Backend::is_windowed`].
     pub(in crate::cuda) fn is_windowed(&self, id: CacheId) -> bool {
         self.layers[id.layer].caches[id.cache].is_windowed
+    }
+
+    /// Those of each layer.
+    pub(in crate::cuda) fn caches(&self) -> Vec<Vec<DeviceCache>> {
+        let shared = |cache: &DeviceCache| DeviceCache { pages: cache.pages.clone(), view: cache.view.shallow_clone(), ..*cache };
+        self.layers.iter().map(|layer| layer.caches.iter().map(shared).collect()).collect()
     }
 
     /// The cache that a layer's kernels use.

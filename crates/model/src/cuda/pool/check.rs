@@ -6,7 +6,7 @@ use tch::{Kind, Tensor};
 
 use super::Pool;
 use crate::ModelError;
-use crate::backend::Row;
+use crate::backend::{CacheId, Row};
 use crate::cuda::{plan, reference};
 
 impl Pool {
@@ -33,6 +33,31 @@ impl Pool {
         let (cells, places) = (self.layer(layer), self.places_of(layer, rows, |row| 0..row.end())?);
         let sides = cells.size();
         reference::scatter(cells, &values(&[places.size1()?, sides[1] * sides[2], sides[4]])?.f_to_kind(self.kind)?, &places)
+    }
+
+    /// As [`Self::fill_contexts`] for the complete entries of a cache of single vectors.
+    pub(in crate::cuda) fn fill_entries(
+        &self,
+        id: CacheId,
+        rows: &[Row],
+        values: impl FnOnce(&[i64]) -> Result<Tensor, ModelError>,
+    ) -> Result<(), ModelError> {
+        let (rows, each) = (self.on_device(rows), self.layers[id.layer].caches[id.cache].view.size()[3]);
+        let rows = self.window_rows(&rows).filter(|_| self.is_windowed(id)).unwrap_or(rows);
+        let ratio = self.block_tokens() as i64 / each;
+        let place = |row: &Row, at: i64| i64::from(row.table[(at / each) as usize].0) * each + at % each;
+        let places: Vec<i64> =
+            rows.iter().flat_map(|row| (0..i64::from(row.end()) / ratio).map(move |at| place(row, at))).collect();
+        if places.is_empty() {
+            return Ok(());
+        }
+        let entries = values(&[places.len() as i64, self.entry_dim(id)])?;
+        self.write_entries(id, &plan::whole(&places, self.cells.device())?, &entries)
+    }
+
+    /// Numbers of an entry of such a cache.
+    pub(in crate::cuda) fn entry_dim(&self, id: CacheId) -> i64 {
+        self.layers[id.layer].caches[id.cache].view.size()[4]
     }
 
     /// What a layer has cached of the new tokens of `rows`: `[tokens * parts, kv_heads * head_dim]`.

@@ -111,9 +111,11 @@ impl Run<'_> {
         model.ends.iter().try_for_each(|ends| self.linear("LM head", ends.head(), large.sequences as i64))?;
         let attending =
             Vec::from_iter(self.layers().iter().filter(|layer| matches!(layer.mixer, Mixer::Attention(_) | Mixer::Mla(_))));
-        for step in large.steps().iter().filter(|_| !attending.is_empty()) {
+        for step in large.steps().iter().filter(|_| !attending.is_empty() || model.sparse.is_some()) {
             self.backend.pool.restart(true);
             self.pass(step, |run, pass| {
+                // The plain path of sparse layers bounds its memory, so the reference computes all their rows.
+                run.layers().iter().try_for_each(|layer| run.sparse(pass, layer, &step.name))?;
                 attending.iter().try_for_each(|layer| run.write_cache(pass, layer, &step.name))?;
                 run.narrow_reference(pass)?;
                 attending.iter().try_for_each(|layer| run.attend(pass, layer, &step.name))

@@ -38,9 +38,11 @@ impl Run<'_> {
             counts.into_iter().try_for_each(|tokens| self.experts(layer, moe, tokens as i64))?;
         }
         let model = self.model;
-        if model.hyper_connections.is_some() {
-            let matrices = self.noise.next(&[NORM_ROWS, 4, 4])?.f_softmax(2, Kind::Float)?;
-            self.take("Sinkhorn's iteration", Operation::Single, self.backend.sinkhorn(matrices, 20, 1e-6))?;
+        if let Some([mix, _]) = self.layers().iter().find_map(|layer| layer.stream_mixes.as_ref()) {
+            let streams = mix.shape().count as i64;
+            let weights = self.backend.stream_weights(self.noise.next(&[NORM_ROWS, 2 + streams, streams])?, mix.shape());
+            let rows = weights.and_then(|[input, output, mixing]| Ok(Tensor::f_cat(&[input, output, mixing.f_flatten(0, 1)?], 0)?));
+            self.take("the mixing of residual streams", Operation::Single, rows)?;
         }
         model
             .ends

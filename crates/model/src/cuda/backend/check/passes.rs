@@ -17,7 +17,7 @@ use crate::cuda::weights::Linear;
 /// Of the random hidden states. They are small, so that what an MLP adds can be read from the sum.
 const HIDDEN_SCALE: f64 = 1.0 / 64.0;
 /// The deviation of attention scores. A few tokens then weigh much, so a wrong scale or a missing token changes the result.
-const SCORE_DEVIATION: f64 = 2.0;
+pub(super) const SCORE_DEVIATION: f64 = 2.0;
 /// With a soft cap the deviation is at least this share of it, so that the cap matters.
 const SOFTCAP_SHARE: f64 = 1.0 / 6.0;
 
@@ -106,7 +106,7 @@ impl Run<'_> {
         let (heads, dim, sinks, operation) = match &layer.mixer {
             Mixer::Attention(heads) => (heads.heads, heads.head_dim, heads.sinks.as_ref(), Operation::Attention),
             Mixer::Mla(mla) => (mla.heads, mla.shape.plain_dim + mla.shape.turned_dim, None, Operation::LatentAttention),
-            _ => return Ok(()),
+            _ => return self.sparse(pass, layer, step),
         };
         self.backend.pool.fill_contexts(layer.index, pass.rows, |sides| self.noise.next(sides))?;
         let queries = self.activations(&[tokens(pass), heads as i64, dim as i64])?.f_mul_scalar(self.query_gain(layer, dim)?)?;
@@ -157,16 +157,16 @@ impl Run<'_> {
 }
 
 /// Without the padding, which only one side may have.
-fn tokens(pass: &Pass) -> i64 {
+pub(super) fn tokens(pass: &Pass) -> i64 {
     pass.rows.iter().map(|row| row.tokens.len() as i64).sum()
 }
 
-fn without_padding(pass: &Pass, activations: &Tensor) -> Result<Tensor, ModelError> {
+pub(super) fn without_padding(pass: &Pass, activations: &Tensor) -> Result<Tensor, ModelError> {
     Ok(activations.f_narrow(0, 0, tokens(pass).min(pass.plan.tokens()))?)
 }
 
 /// A copy, with zeros for the padding.
-fn with_padding(pass: &Pass, activations: &Tensor) -> Result<Tensor, ModelError> {
+pub(super) fn with_padding(pass: &Pass, activations: &Tensor) -> Result<Tensor, ModelError> {
     let mut sides = activations.size();
     sides[0] = pass.plan.tokens() - sides[0];
     Ok(Tensor::f_cat(&[activations, &Tensor::f_zeros(sides, (activations.kind(), activations.device()))?], 0)?)

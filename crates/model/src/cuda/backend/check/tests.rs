@@ -111,6 +111,31 @@ mod slow {
     }
 
     #[test]
+    fn a_fault_of_each_sparse_kernel_is_caught_in_every_dtype() {
+        let _lock = mocks::ops();
+        for dtype in DTYPES {
+            Case::new("tiny-deepseek-v4", dtype).catches(&[
+                ("other-stream-eps", "the mixing of residual streams"),
+                ("one-index-head-less", "the indexer's choice"),
+                ("unchosen", "sparse attention"),
+                ("short-window", "sparse attention"),
+                ("no-sinks", "sparse attention"),
+                ("next-position", "a norm with RoPE"),
+                ("no-norm-bias", "a norm with RoPE"),
+                ("no-router-bias", "the mixture of experts"),
+                ("first-vector", "the new KV"),
+                ("no-gates", "the compressed KV"),
+            ]);
+            let faults = [
+                ("one-index-head-less", "the indexer's choice"),
+                ("unchosen", "sparse attention"),
+                ("first-part", "sparse attention"),
+            ];
+            Case::new("tiny-glm-moe-dsa", dtype).catches(&faults);
+        }
+    }
+
+    #[test]
     fn a_fault_of_a_recurrent_layer_is_caught_in_every_dtype() {
         let _lock = mocks::ops();
         DTYPES.into_iter().for_each(|dtype| Case::new("tiny-qwen3-5", dtype).catches(&[("other-decay", "the delta rule")]));
