@@ -1,8 +1,9 @@
-//! Quantised safetensors checkpoints: FP8, MXFP4, NVFP4, AWQ, GPTQ, compressed-tensors and ModelOpt.
+//! Quantised safetensors checkpoints: FP8, MXFP4, NVFP4, AWQ, GPTQ, AutoRound, compressed-tensors and ModelOpt.
 //!
 //! `method` reads `quantization_config`, `layout` finds the tensors that make up each weight, and `read` turns all formats into one
 //! [`QuantizedMatrix`]. Only weights are quantised here: activation scales in the files are not used.
 
+mod auto_round;
 mod layout;
 mod method;
 mod read;

@@ -6,6 +6,7 @@
 use serde_json::Value;
 
 use super::Code;
+use super::auto_round::{self, Selection};
 use crate::CheckpointError;
 use crate::json_file::JsonFile;
 
@@ -45,6 +46,8 @@ pub(crate) struct Method {
     pub(super) targets: Vec<(String, Format)>,
     /// Whether only those modules are quantised.
     pub(super) targets_only: bool,
+    /// AutoRound's own way to say all that.
+    pub(super) selection: Option<Selection>,
 }
 
 /// What decides the size of a quantised weight.
@@ -95,6 +98,7 @@ impl Method {
             "mxfp4" => Ok(Self::new(Kind::Mxfp4, Code::Fp4, Some([1, MX_BLOCK]))),
             "awq" => awq(&json),
             "gptq" => gptq(&json),
+            "auto-round" => auto_round::read(&json),
             "compressed-tensors" => compressed_tensors(&json),
             other => refuse(&json, "quant_method", other),
         };
@@ -116,7 +120,7 @@ impl Method {
         json.map(|json| modelopt(&json.object("quantization")?.unwrap_or(json))).transpose().map(Option::flatten)
     }
 
-    fn new(kind: Kind, code: Code, block: Option<[usize; 2]>) -> Self {
+    pub(super) fn new(kind: Kind, code: Code, block: Option<[usize; 2]>) -> Self {
         Self {
             kind,
             blocks: block.into_iter().collect(),
@@ -127,6 +131,7 @@ impl Method {
             ignored: Vec::new(),
             targets: Vec::new(),
             targets_only: false,
+            selection: None,
         }
     }
 }
@@ -274,12 +279,12 @@ fn compressed_tensors(json: &JsonFile) -> Result<Method> {
     Ok(method)
 }
 
-fn refuse<T>(json: &JsonFile, field: &str, value: impl ToString) -> Result<T> {
+pub(super) fn refuse<T>(json: &JsonFile, field: &str, value: impl ToString) -> Result<T> {
     Err(CheckpointError::unsupported(&json.path, format!("{}{field}", json.prefix), value))
 }
 
 /// Refuses a field that is set to anything but null, false or an empty object.
-fn absent(json: &JsonFile, field: &str) -> Result<()> {
+pub(super) fn absent(json: &JsonFile, field: &str) -> Result<()> {
     match json.get(field) {
         None | Some(Value::Bool(false)) => Ok(()),
         Some(Value::Object(object)) if object.is_empty() => Ok(()),
@@ -288,14 +293,14 @@ fn absent(json: &JsonFile, field: &str) -> Result<()> {
     }
 }
 
-fn one_of(json: &JsonFile, field: &str, allowed: &[&str]) -> Result<()> {
+pub(super) fn one_of(json: &JsonFile, field: &str, allowed: &[&str]) -> Result<()> {
     match json.text(field)? {
         Some(text) if !allowed.iter().any(|word| word.eq_ignore_ascii_case(text)) => refuse(json, field, text),
         _ => Ok(()),
     }
 }
 
-fn four_bits(json: &JsonFile, field: &str) -> Result<()> {
+pub(super) fn four_bits(json: &JsonFile, field: &str) -> Result<()> {
     json.get(field).filter(|bits| bits.as_f64() != Some(4.0)).map_or(Ok(()), |bits| refuse(json, field, bits))
 }
 
@@ -307,7 +312,7 @@ fn members(json: &JsonFile, field: &str) -> Result<Vec<JsonFile>> {
 }
 
 /// `group_size` as a block of one row; -1 stands for the whole row.
-fn group(json: &JsonFile) -> Result<Option<[usize; 2]>> {
+pub(super) fn group(json: &JsonFile) -> Result<Option<[usize; 2]>> {
     if json.get("group_size").is_some_and(|size| size == -1) {
         return Ok(None);
     }

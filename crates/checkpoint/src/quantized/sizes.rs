@@ -55,7 +55,12 @@ impl Checkpoint {
             return Estimated::new();
         };
         let (spec, modules) = (self.spec(), Modules::new(&self.config, &method));
-        spec.weights().into_iter().filter_map(|weight| Some((weight.name.clone(), modules.format(weight)?))).collect()
+        let mut weights = spec.weights();
+        weights.retain(|weight| !modules.ignores(weight));
+        if let Some(selection) = &method.selection {
+            return selection.formats(&self.config, &weights);
+        }
+        weights.into_iter().filter_map(|weight| Some((weight.name.clone(), modules.format(weight)?))).collect()
     }
 }
 
@@ -86,13 +91,17 @@ impl<'a> Modules<'a> {
         }
     }
 
-    /// Unless the config lists their targets, quantisers take the projections of the layers, less those that it ignores.
+    fn ignores(&self, weight: &Weight) -> bool {
+        self.ignored.iter().any(|pattern| pattern.find_iter(weight.name.trim_end_matches(".weight")).next().is_some())
+    }
+
+    /// Unless the config lists their targets, quantisers take the projections of the layers.
     fn format(&self, weight: &Weight) -> Option<Format> {
-        let (Self { method, ignored, named, patterns }, module) = (self, weight.name.trim_end_matches(".weight"));
+        let (Self { method, named, patterns, .. }, module) = (self, weight.name.trim_end_matches(".weight"));
         let matches = |pattern: &SysRegex| pattern.find_iter(module).next().is_some();
         let own = named.get(without_expert(module)).copied();
         let taken = if method.kind == Kind::Mxfp4 { module.contains(".experts.") } else { module.contains("_proj") };
-        if own.is_none() && (method.targets_only || !taken) || ignored.iter().any(matches) {
+        if own.is_none() && (method.targets_only || !taken) {
             return None;
         }
         let matched = || patterns.iter().find(|(pattern, _)| matches(pattern)).map(|(_, format)| *format);

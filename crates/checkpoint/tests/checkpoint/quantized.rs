@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
+mod auto_round;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
