@@ -13,6 +13,7 @@ from unittest import mock
 import mock_driver
 import null_device
 from mock_driver import DATA, goldens
+from test_mock_driver import gpu_check
 
 SMALL = DATA / "tiny-llama-gqa-tied"
 TWO = "--tensor-parallel-size=2"
@@ -64,6 +65,22 @@ class Numbers(unittest.TestCase):
     def test_a_wrong_step_ahead_on_one_rank_is_a_warning(self):
         _, [found] = self.start(SMALL, TWO, WRONG_STEP_AHEAD)
         self.assertRegex(found, "a step ahead on several ranks differs from the eager step")
+
+    def test_gpu_check(self):
+        for fault, wrong in [(None, []), (WRONG_REPLAY, ["f32", "bf16"])]:
+            with self.subTest(fault):
+                done, report = gpu_check(f"--device=cpu --models={SMALL} {TWO}", mock_driver.environment(fault))
+                own = {check["check"]: check["ok"] for check in report["checks"] if "on 2 ranks" in check["check"]}
+                steps = "decode steps against eager ones on 2 ranks in"
+                expected = {"golden tokens on 2 ranks in f32": True, "start on 2 ranks in bf16": True}
+                expected |= {f"{steps} {dtype}": dtype not in wrong for dtype in ("f32", "bf16")}
+                self.assertEqual(own, expected, done.stdout + done.stderr)
+                self.assertEqual(done.returncode, int(bool(wrong)))
+
+    def test_gpu_check_refuses_a_size_that_no_model_allows(self):
+        done, report = gpu_check(f"--device=cpu --models={SMALL} --tensor-parallel-size=7", dict(os.environ))
+        self.assertEqual(done.returncode, 1)
+        self.assertIn("no golden model allows --tensor-parallel-size 7", report["error"])
 
 
 class Graphs(unittest.TestCase):

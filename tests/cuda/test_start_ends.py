@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import sys
+import time
 import unittest
 from collections.abc import Iterator
 from pathlib import Path
@@ -117,6 +118,12 @@ class SlowStarts(unittest.TestCase):
         expected = ["connecting the ranks", "loading the weights", "waiting for other ranks", "warming up"]
         self.assertEqual(phases[phases.index(expected[0]) :][:5], [*expected, "capturing CUDA graphs"])
         self.assert_serves(GROUP, slow, EXPERTS)
+
+    def test_the_deadline_ends_with_the_start(self):
+        with up(TWO, {}) as running:
+            time.sleep(2 * TIMEOUT_S + 1)
+            self.assertEqual(running.complete([5, 6, 7], 4)["completion_tokens"], 4)
+            self.assertNotIn("no progress", running.log("decode"))
 
     def test_one_long_compile_in_the_driver(self):
         self.assert_serves(TWO, {"NULL_DEVICE_DELAYS": f"cuModuleLoadData,0,1,{3000 * TIMEOUT_S}"} | SPINS)
