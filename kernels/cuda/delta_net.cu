@@ -1,7 +1,8 @@
 // A Gated DeltaNet layer (arXiv 2412.06464) between its two projections, for all sequences of a step in two launches.
 //
-// The shape is given as macros: KEY_HEADS, VALUE_HEADS, KEY_DIM, VALUE_DIM, TAPS, TILED, MAMBA (see mamba.cu), and DELTA_THREADS, which is
-// VALUE_DIM rounded up to whole warps. A state is floats at the start of its page: [VALUE_HEADS][KEY_DIM][VALUE_DIM], the convolution's last
+// The shape is given as macros: KEY_HEADS, VALUE_HEADS, KEY_DIM, VALUE_DIM, TAPS, TILED, MAMBA (see mamba.cu), SIGMOID_GATE, KIMI (each
+// row of a head's state has its own decay), perhaps DECAY_LOWER_BOUND, and DELTA_THREADS, which is VALUE_DIM rounded up to whole warps.
+// A state is floats at the start of its page: [VALUE_HEADS][KEY_DIM][VALUE_DIM], the convolution's last
 // inputs [TAPS - 1][CHANNELS], and the number of tokens seen.
 //
 // A segment is the tokens of one sequence in one block. Sequence `i` has the segments from `sequences[i]` to `sequences[i + 1]`, perhaps
@@ -15,8 +16,9 @@ struct Segment {
 
 constexpr u32 NO_SLOT = 0xffffffffu;
 constexpr int KEYS = KEY_HEADS * KEY_DIM, VALUES = VALUE_HEADS * VALUE_DIM, CHANNELS = 2 * KEYS + VALUES;
-// A token's inputs: the channels, the output's gates, then beta and the decay of each value head. Mamba-2 has its own order.
-constexpr int INPUTS = CHANNELS + VALUES + (MAMBA ? 1 : 2) * VALUE_HEADS, FIRST_CHANNEL = MAMBA ? VALUES : 0;
+constexpr int HEAD_DECAYS = KIMI ? KEY_DIM : 1;
+// A token's inputs: the channels, the output's gates, then beta and the decays of each value head. Mamba-2 has its own order.
+constexpr int INPUTS = CHANNELS + VALUES + (MAMBA ? 1 : 1 + HEAD_DECAYS) * VALUE_HEADS, FIRST_CHANNEL = MAMBA ? VALUES : 0;
 constexpr int MATRICES = VALUES * KEY_DIM;
 constexpr float L2_EPS = 1e-6f;
 
@@ -57,12 +59,25 @@ extern "C" __global__ void delta_conv(const ELEMENT *inputs, const float *taps, 
 }
 
 #if !MAMBA
+// What a token leaves of a state. `rate` is negative.
+__device__ __forceinline__ float decay_of(float rate, float time_step) {
+#ifdef DECAY_LOWER_BOUND
+    return expf(DECAY_LOWER_BOUND * sigmoid(-rate * time_step));
+#else
+    return expf(rate * softplus(time_step));
+#endif
+}
+
 // The delta rule, the RMS norm of its output and the gate. A block takes the value head blockIdx.x of the sequence blockIdx.y, and a
-// thread one column of its matrix. `rates`, `dt_bias`: [VALUE_HEADS]. `norm`: [VALUE_DIM]. `out`: [tokens][VALUES].
+// thread one column of its matrix. `rates`: [VALUE_HEADS]. `dt_bias`: [VALUE_HEADS][HEAD_DECAYS]. `norm`: [VALUE_DIM].
+// `out`: [tokens][VALUES].
 extern "C" __global__ void __launch_bounds__(DELTA_THREADS)
     delta_rule(const ELEMENT *inputs, const float *convolved, const float *rates, const float *dt_bias, const float *norm, float eps,
                const u32 *sequences, const Segment *segments, u8 *pages, u64 slot_bytes, ELEMENT *out) {
     __shared__ float query[KEY_DIM], key[KEY_DIM], of_warp[DELTA_THREADS / 32];
+#if KIMI
+    __shared__ float row_decay[KEY_DIM];
+#endif
     u32 head = blockIdx.x, first = sequences[blockIdx.y], end = sequences[blockIdx.y + 1];
     if (first == end) return;
     u32 key_head = TILED ? head % KEY_HEADS : head / (VALUE_HEADS / KEY_HEADS), from = segments[first].from;
@@ -78,19 +93,25 @@ extern "C" __global__ void __launch_bounds__(DELTA_THREADS)
         Segment segment = segments[index];
         for (u64 token = segment.first_token; token < segment.first_token + segment.tokens; token++) {
             const float *channels = convolved + token * CHANNELS;
-            const ELEMENT *gates = inputs + token * INPUTS + CHANNELS;
+            const ELEMENT *gates = inputs + token * INPUTS + CHANNELS, *time_steps = gates + VALUES + VALUE_HEADS;
             for (int i = threadIdx.x; i < KEY_DIM; i += DELTA_THREADS) {
                 query[i] = channels[key_head * KEY_DIM + i];
                 key[i] = channels[KEYS + key_head * KEY_DIM + i];
+#if KIMI
+                row_decay[i] = decay_of(rates[head], number(time_steps[head * KEY_DIM + i]) + dt_bias[head * KEY_DIM + i]);
+#endif
             }
             float value = has_column ? channels[2 * KEYS + value_at] : 0.0f, gate = has_column ? number(gates[value_at]) : 0.0f;
-            float beta = sigmoid(number(gates[VALUES + head])), dt = number(gates[VALUES + VALUE_HEADS + head]) + dt_bias[head];
-            float decay = expf(rates[head] * softplus(dt));
+            float beta = sigmoid(number(gates[VALUES + head]));
+            float decay = KIMI ? 1.0f : decay_of(rates[head], number(time_steps[head]) + dt_bias[head]);
             __syncthreads();
             // Each thread sums the squares for itself, which is cheaper than another barrier.
             float recalled = 0.0f, key_squares = 0.0f, query_squares = 0.0f, read = 0.0f;
 #pragma unroll
             for (int i = 0; i < KEY_DIM; i++) {
+#if KIMI
+                state[i] *= row_decay[i];
+#endif
                 recalled += key[i] * state[i];
                 key_squares += key[i] * key[i];
             }
@@ -110,7 +131,8 @@ extern "C" __global__ void __launch_bounds__(DELTA_THREADS)
             squares = 0.0f;
             for (int warp = 0; warp < DELTA_THREADS / 32; warp++) squares += of_warp[warp];
             if (has_column) {
-                put(out + token * VALUES + value_at, read * rsqrtf(squares / VALUE_DIM + eps) * norm[threadIdx.x] * gate * sigmoid(gate));
+                float normed = read * rsqrtf(squares / VALUE_DIM + eps) * norm[threadIdx.x];
+                put(out + token * VALUES + value_at, normed * (SIGMOID_GATE ? 1.0f : gate) * sigmoid(gate));
             }
         }
         if (has_column && segment.slot != NO_SLOT) {

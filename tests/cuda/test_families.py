@@ -50,7 +50,9 @@ class Families(unittest.TestCase):
                 # With very few rows, experts need no sort and take other kernels.
                 one, some, many = (running.decode(rows) for rows in (1, 8, 64))
                 self.assertLessEqual(many.launches, LAUNCH_GROWTH_MAX * some.launches, note)
-                is_sparse = "index_topk" in (model / "config.json").read_text()
+                is_sparse = any(
+                    field in (model / "config.json").read_text() for field in ["index_topk", "indexer_budget"]
+                )
                 per_layer = SPARSE_LAUNCHES_PER_LAYER_MAX if is_sparse else LAUNCHES_PER_LAYER_MAX
                 self.assertLessEqual(many.launches, per_layer * layers, note)
                 for step in (one, many):

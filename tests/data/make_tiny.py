@@ -43,6 +43,13 @@ GRANITE = {
     "logits_scaling": 1.7, "rms_norm_eps": 0.01, "shared_intermediate_size": 40, "intermediate_size": 24, "mamba_n_heads": 6,
 }
 LFM2 = {"num_key_value_heads": 2, "norm_eps": 0.01, "layer_types": ["conv", "full_attention", "conv"]}
+# With few heads, an indexer's scores would often tie at zero.
+QWEN4 = {
+    "hidden_size": 32, "intermediate_size": 48, "num_key_value_heads": 2, "head_dim": 16, "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4, "linear_key_head_dim": 8, "linear_value_head_dim": 6, "hc_count": 3, "hc_lowrank": 8,
+    "indexer_n_heads": 16, "indexer_head_dim": 8, "indexer_budget": 48,
+    "rope_parameters": {"rope_type": "default", "rope_theta": 1e4, "partial_rotary_factor": 0.5, "mrope_section": [2, 1, 1]},
+}
 MODELS = {
     "tiny-llama-yarn": ("llama", {"num_key_value_heads": 2, "head_dim": 16, "rope_parameters": YARN}),
     "tiny-deepseek-v2-groups": ("deepseek_v2", LATENT | {
@@ -111,6 +118,21 @@ MODELS = {
         "n_groups": 2, "ssm_state_size": 8, "conv_kernel": 3, "chunk_size": 32, "use_conv_bias": False, "use_bias": True, "mlp_bias": True,
         "n_routed_experts": 4, "moe_intermediate_size": 24, "moe_shared_expert_intermediate_size": 40, "time_step_min": 1e-9,
     }),
+    "tiny-qwen4": ("qwen4_text", QWEN4 | {"num_hidden_layers": 2, "full_attention_interval": 2, "attention_bias": True}),
+    "tiny-qwen4-moe-multimodal": ("qwen4_moe", QWEN4 | {
+        "layer_types": ["linear_attention", "linear_attention", "indexed_attention"], "output_gate_type": "sigmoid",
+        "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "shared_expert_intermediate_size": 16,
+        "ple_layer_ids": [2], "ple_embed_dim": 24, "heads_per_ngram": 2, "ngram_vocab_size_base": 50,
+        "make_ngram_vocab_size_divisible_by": 16, "split_ngram_parts": 3,
+    }),
+    # The second of two pipeline stages begins with a layer that shares an indexer.
+    "tiny-glm5-next": ("glm5_next", LATENT | {
+        "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 4, "qk_rope_head_dim": 0, "n_routed_experts": 4,
+        "layer_types": ["linear_attention", "indexed_attention", "indexed_attention", "linear_attention"],
+        "indexer_types": ["full", "full", "shared", "full"], "mlp_layer_types": ["dense", "dense", "dense", "sparse"],
+        "index_topk": 48, "index_kpool": 4, "index_n_heads": 16, "index_head_dim": 8, "linear_num_heads": 4, "linear_head_dim": 8,
+        "hc_mult": 3, "swiglu_limit": 1.5,
+    }),
     "tiny-smollm3": ("smollm3", {"num_key_value_heads": 2, "no_rope_layer_interval": 2, "tie_word_embeddings": True}),
     "tiny-granite": ("granite", {
         "num_key_value_heads": 2, "embedding_multiplier": 3.0, "residual_multiplier": 0.22, "attention_multiplier": 0.2,
@@ -172,6 +194,14 @@ VISION = {
         "depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "patch_size": 2, "out_hidden_size": 48,
         "num_position_embeddings": 4, "deepstack_visual_indexes": [],
     },
+    "qwen4_moe": {
+        "depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "patch_size": 2, "out_hidden_size": 32,
+        "num_position_embeddings": 4,
+    },
+    "glm5_next": {
+        "depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "patch_size": 2, "out_hidden_size": 32,
+        "projection_intermediate_size": 8,
+    },
     "qwen2_5_vl": {"depth": 1, "hidden_size": 8, "intermediate_size": 8, "num_heads": 1, "patch_size": 2, "out_hidden_size": 48},
 }
 
@@ -219,11 +249,16 @@ def make(name, seed):
             module.scaling = module.qk_head_dim**-0.5
     with torch.no_grad():
         for key, weights in sorted(model.state_dict().items()):
+            if not weights.is_floating_point():
+                continue
             if weights.dim() > 1:
                 # Recurrent layers normalise small outputs, which amplifies rounding; a wide head keeps ties rare.
-                factor = 1 if not kind.startswith(("qwen3_5", "qwen3_next", "nemotron", "lfm2_moe")) else 4 if "lm_head" in key else 0.5
+                recurrent = ("qwen3_5", "qwen3_next", "qwen4", "glm5_next", "nemotron", "lfm2_moe")
+                factor = 1 if not kind.startswith(recurrent) else 4 if "lm_head" in key else 0.5
                 weights.normal_(0, SCALE * factor)
-            elif key.endswith("bias") or (kind.startswith(("gemma2", "gemma3", "qwen3_5", "qwen3_next")) and zero_centred(key)):
+            elif kind == "glm5_next" and key.endswith(("A_log", "dt_bias")):
+                weights.uniform_(*(-0.5, 0.5) if key.endswith("A_log") else (-8, 0))  # Decays from slow to fast.
+            elif key.endswith("bias") or (kind.startswith(("gemma2", "gemma3", "qwen3_5", "qwen3_next", "qwen4")) and zero_centred(key)):
                 weights.normal_(0, 0.1)
             elif kind == "gemma4" and key.endswith("q_norm.weight"):
                 weights.uniform_(0.7, 1.3).mul_(len(weights) ** -0.5)  # Nothing else scales its attention scores.
@@ -239,8 +274,8 @@ def make(name, seed):
 
 
 def zero_centred(key):
-    """Whether Gemma 3 and Qwen3.5 add one to this weight."""
-    return key.endswith("norm.weight") and "linear_attn" not in key
+    """Whether Gemma 3, Qwen3.5 and Qwen4 add one to this weight."""
+    return ".ple.norm_" in key or (key.endswith("norm.weight") and "linear_attn" not in key)
 
 
 def sturdy(model, row):
@@ -250,7 +285,7 @@ def sturdy(model, row):
         if type(module).__name__ == "Mistral4TopkRouter":
             module.register_forward_hook(lambda router, _, out: gaps.append(-out[0][-1].topk(router.top_k + 1).values.diff()[-1]))
     with torch.no_grad():
-        for weights in rounded.state_dict().values():
+        for weights in filter(torch.is_floating_point, rounded.state_dict().values()):
             weights.copy_(weights.to(torch.bfloat16).to(torch.float32))
         logits = rounded(torch.tensor([row["prompt_ids"]]), use_cache=False).logits[0, -1]
     right = torch.tensor(row["logits_first"])
@@ -261,6 +296,8 @@ def answer(model, length, seed, tokens=ANSWER):
     """The row of one prompt, every position computed anew without a cache."""
     generator = torch.Generator().manual_seed(1000 * seed + length)
     prompt = torch.randint(3, VOCAB, (length,), generator=generator).tolist()
+    if getattr(model.config.get_text_config(), "ple_layer_ids", None) and length > 2:
+        prompt[-2] = COMMON["eos_token_id"]  # It ends an n-gram.
     ids, top5, first = list(prompt), [], None
     for _ in range(tokens):
         with torch.no_grad():

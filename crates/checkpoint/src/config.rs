@@ -68,7 +68,8 @@ impl ModelConfig {
             let reason = format!("{} is not between 0 and 1", self.norm.eps);
             return Err(CheckpointError::malformed(file, "rms_norm_eps", reason));
         }
-        self.attention.validate(file, self.layers, self.positions != Positions::Learned)?;
+        let lacks_rotary_key = self.attention.turned_dim() == 0 && extras.no_rope_layers.len() == self.layers;
+        self.attention.validate(file, self.layers, self.positions != Positions::Learned && !lacks_rotary_key)?;
         if let Positions::Rotary(rope) = &self.positions {
             rope.validate(file, extras.rotated(&self))?;
         }

@@ -98,6 +98,10 @@ impl Extras {
             hashed_layers,
             latent_norm_eps,
             short_conv,
+            decay_lower_bound,
+            mean_of_streams,
+            gated_streams,
+            ngram_embeddings,
         } = self;
         let mut digest = Digest(blake3::Hasher::new_derive_key("millrace 2026 model extras v1"));
         digest.0.update(&config);
@@ -119,10 +123,14 @@ impl Extras {
         digest.rope(window_rope.as_ref());
         digest.optional(long_rope.as_ref().map(|long| long.short_tokens));
         digest.rope(long_rope.as_ref().map(|LongRope { short_tokens: _, rope }| rope));
-        if let Some(DeltaNet { layers, key_heads, value_heads, key_dim, value_dim, conv_taps, tiled, mamba }) = delta_net {
+        if let Some(DeltaNet { layers, key_heads, value_heads, key_dim, value_dim, conv_taps, tiled, mamba, sigmoid_gate, kimi }) =
+            delta_net
+        {
             digest.counts(&[*key_heads, *value_heads, *key_dim, *value_dim, *conv_taps, usize::from(*tiled), layers.len()]);
             digest.counts(layers);
             digest.part("mamba", mamba.iter().flat_map(|&Mamba { bias, conv_bias }| [bias, conv_bias].map(f64::from)));
+            digest.flag("sigmoid_gate", *sigmoid_gate);
+            digest.flag("kimi", *kimi);
         }
         digest.flag("delta_inputs_by_head", *delta_inputs_by_head);
         digest.part("no_rope_layers", no_rope_layers.iter().map(|&layer| layer as f64));
@@ -162,6 +170,12 @@ impl Extras {
             digest.part("short_conv", [*taps as f64, (*bias).into()]);
             digest.part("short_conv_layers", layers.iter().map(|&layer| layer as f64));
         }
+        digest.part("decay_lower_bound", *decay_lower_bound);
+        digest.flag("mean_of_streams", *mean_of_streams);
+        if let Some(crate::GatedStreams { count, rank }) = *gated_streams {
+            digest.part("gated_streams", [count as f64, rank as f64]);
+        }
+        digest.part("ngram_embeddings", ngram_embeddings.iter().flat_map(crate::NgramEmbeddings::numbers));
         *digest.0.finalize().as_bytes()
     }
 }

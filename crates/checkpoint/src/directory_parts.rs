@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 use crate::parts::count;
+use crate::sparse::COMPRESSED_BLOCK_MAX;
 use crate::{
     Attention, AttentionKind, CheckpointError, EXPERTS_MAX, Experts, Extras, Grouped, LAYERS_MAX, Mlp, MlpKind, Norm, NormKind,
-    Positions,
+    POSITIONS_MAX, Positions,
 };
 
 type Result<T> = std::result::Result<T, CheckpointError>;
@@ -88,9 +89,7 @@ pub(crate) fn turned(json: &JsonFile, hidden_size: usize, attention: Attention, 
 
 /// A number of layers that a list may have as its length.
 pub(crate) fn layers(json: &JsonFile, field: &str) -> Result<usize> {
-    let layers = json.needed(field)?;
-    count(&json.path, field, layers, LAYERS_MAX)?;
-    Ok(layers)
+    bounded(json, field, LAYERS_MAX)
 }
 
 /// `window` for the layers that [`layers_of_type`] finds sliding.
@@ -129,6 +128,34 @@ pub(crate) fn layers_of_type(json: &JsonFile, layers: usize, kind: &str, period:
         Some(other) => Err(CheckpointError::unsupported(&json.path, "layer_types", other)),
         None => Ok((0..layers).filter(|&layer| types[layer] == kind).collect()),
     }
+}
+
+/// For families whose attention always has an indexer: a copy in which `layer_types` has one name for it, `full_attention`.
+pub(crate) fn indexed_as_full(json: &JsonFile) -> JsonFile {
+    const INDEXED: [&str; 3] = ["indexed_attention", "deepseek_sparse_attention", "qwen_sparse_attention"];
+    json.clone().edited(|fields| {
+        let types = fields.get_mut("layer_types").and_then(Value::as_array_mut).into_iter().flatten();
+        for kind in types.filter(|kind| kind.as_str().is_some_and(|name| INDEXED.contains(&name))) {
+            *kind = "full_attention".into();
+        }
+    })
+}
+
+/// A count from 1 to `max` that must be there.
+pub(crate) fn bounded(json: &JsonFile, field: &str, max: usize) -> Result<usize> {
+    let found = json.needed(field)?;
+    count(&json.path, field, found, max)?;
+    Ok(found)
+}
+
+/// The groups that an indexer chooses, and the tokens of each, from the fields that have its budget of tokens and that size.
+pub(crate) fn pooled_budget(json: &JsonFile, budget_field: &str, pool_field: &str) -> Result<(usize, usize)> {
+    let budget = bounded(json, budget_field, POSITIONS_MAX)?;
+    let pool = bounded(json, pool_field, COMPRESSED_BLOCK_MAX)?;
+    if !budget.is_multiple_of(pool) {
+        return json.wrong(budget_field, &format!("{budget} is not a multiple of {pool_field} {pool}"));
+    }
+    Ok((budget / pool, pool))
 }
 
 /// Experts in all layers, chosen by softmax, with weights that add up to one.

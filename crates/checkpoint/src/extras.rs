@@ -51,7 +51,7 @@ pub struct Extras {
     pub delta_inputs_by_head: bool,
     /// Layers without RoPE; ascending.
     pub no_rope_layers: Vec<usize>,
-    /// With [`Self::sandwich_norms`]: attention and the MLP take the hidden state without a norm.
+    /// Attention and the MLP take the hidden state without a norm.
     pub no_input_norms: bool,
     /// The outputs of attention and of the MLP are multiplied by this before they join the residual stream.
     pub residual_scale: Option<f64>,
@@ -91,7 +91,7 @@ pub struct Extras {
     pub window_heads: Option<crate::Grouped>,
     /// So many last layers have no keys and values. Each reads those of the last other layer with the same window.
     pub shared_kv_layers: usize,
-    /// Attention reads only the entries that an indexer chooses. The model's attention is described as MLA.
+    /// Attention reads only the entries that an indexer chooses. Unless it is grouped, it is described as MLA.
     pub indexing: Option<crate::Indexing>,
     /// With [`Self::indexing`]: those entries are compressed.
     pub compression: Option<crate::Compression>,
@@ -105,6 +105,14 @@ pub struct Extras {
     pub latent_norm_eps: Option<f64>,
     /// Gated convolutions that stand in for attention.
     pub short_conv: Option<ShortConv>,
+    /// With [`DeltaNet::kimi`]: the logarithm of a decay is this times a sigmoid, and not a negated softplus.
+    pub decay_lower_bound: Option<f64>,
+    /// With [`Self::streams`]: the final norm takes their mean.
+    pub mean_of_streams: bool,
+    /// With [`Self::no_input_norms`]: residual streams whose gates have the only norms of the hidden state.
+    pub gated_streams: Option<crate::GatedStreams>,
+    /// With [`Self::gated_streams`]: what some layers first add to them.
+    pub ngram_embeddings: Option<crate::NgramEmbeddings>,
 }
 
 /// LFM2's recurrent layers (arXiv 2511.23404): `C * conv(B * x)`, where `B`, `C` and `x` are projections of the hidden state of its
@@ -235,6 +243,10 @@ pub struct DeltaNet {
     pub tiled: bool,
     /// Set where the layers are Mamba-2.
     pub mamba: Option<Mamba>,
+    /// The output is multiplied by the sigmoid of its gate, and not by the SiLU.
+    pub sigmoid_gate: bool,
+    /// The layers are Kimi Delta Attention (arXiv 2510.26692): each row of a head's state has a decay of its own.
+    pub kimi: bool,
 }
 
 /// Mamba-2 (arXiv 2405.21060) is Gated DeltaNet that writes a value without subtracting what the state recalls of its key. Its C, B and
@@ -323,6 +335,25 @@ impl LayerTable {
 }
 
 impl DeltaNet {
+    /// Gated DeltaNet without any of its variants. A reader adds the layers and the sizes.
+    pub(crate) const GATED: Self = Self {
+        layers: Vec::new(),
+        key_heads: 0,
+        value_heads: 0,
+        key_dim: 0,
+        value_dim: 0,
+        conv_taps: 0,
+        tiled: false,
+        mamba: None,
+        sigmoid_gate: false,
+        kimi: false,
+    };
+
+    /// The decays of one value head for one token.
+    pub fn head_decays(&self) -> usize {
+        if self.kimi { self.key_dim } else { 1 }
+    }
+
     /// Channels of the convolution: queries, keys and values of all heads, in this order, which Mamba-2 reverses.
     pub fn channels(&self) -> usize {
         2 * self.key_heads * self.key_dim + self.value_heads * self.value_dim

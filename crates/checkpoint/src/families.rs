@@ -14,6 +14,7 @@ mod gemma4;
 mod gemma4_unified;
 mod glm4_moe;
 mod glm4_moe_lite;
+mod glm5_next;
 mod glm_moe_dsa;
 mod gpt2;
 mod gpt_oss;
@@ -40,6 +41,8 @@ mod qwen3_5_moe;
 mod qwen3_moe;
 mod qwen3_next;
 mod qwen3_vl_moe;
+mod qwen4;
+mod qwen4_moe;
 mod smollm3;
 
 use std::fmt;
@@ -122,6 +125,9 @@ families! {
     Lfm2Moe => lfm2_moe: "LFM2 MoE, LFM2.5 MoE",
     Mistral4 => mistral4: "Mistral Small 4",
     GraniteMoe => granitemoe: "Granite 3 MoE",
+    Qwen4 => qwen4: "Qwen4",
+    Qwen4Moe => qwen4_moe: "Qwen4 MoE",
+    Glm5Next => glm5_next: "GLM-5.3-Flash",
     #[cfg(test)]
     Example => example: "",
 }

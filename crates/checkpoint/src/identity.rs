@@ -18,8 +18,8 @@ impl Checkpoint {
 
     /// How KV of this model is cached. [`crate::ModelSpec::page_map`] says what each page holds.
     ///
-    /// Where the layers' caches differ in size, `block_tokens` may be raised to a multiple. A Gated DeltaNet model keeps its released
-    /// layout: one page for each layer, in the first such block whose pages hold a state. With LongRoPE a block has all pages twice:
+    /// Where the layers' caches differ in size, `block_tokens` may be raised to a multiple. A Gated DeltaNet model with dense attention
+    /// keeps its released layout: one page for each layer, in the first such block whose pages hold a state. With LongRoPE a block has all pages twice:
     /// those of short sequences, then those of long ones.
     ///
     /// # Panics
@@ -27,7 +27,7 @@ impl Checkpoint {
     #[must_use]
     pub fn kv_layout(&self, dtype: KvDtype, block_tokens: u16) -> KvLayout {
         let dtype = if self.fp8_kv && dtype == KvDtype::Int8 { KvCacheDtype::Fp8 } else { dtype.into() };
-        let Some(net) = self.extras.delta_net.as_ref().filter(|net| net.mamba.is_none()) else {
+        let Some(net) = self.extras.delta_net.as_ref().filter(|net| net.mamba.is_none() && self.extras.indexing.is_none()) else {
             return self.spec().kv_layout(dtype, block_tokens);
         };
         let small = |value: usize| u16::try_from(value).expect("bounded when the configuration was read");
@@ -75,6 +75,12 @@ pub(crate) fn check_state_fits(file: &Path, config: &ModelConfig, extras: &Extra
     let vector_bytes = KvCacheDtype::Fp8.vector_bytes(head_dim);
     let bytes_max = BLOCK_TOKENS_MAX * parts.count() * kv_heads * vector_bytes;
     let of_conv = extras.short_conv.as_ref().map(|conv| ((conv.taps - 1) * config.hidden_size + 1) * size_of::<f32>());
+    if let Some((ngrams, streams)) = extras.ngram_embeddings.as_ref().zip(extras.gated_streams) {
+        let bytes =
+            ngrams.conv_taps * ngrams.ngram_size * (streams.count * config.hidden_size + ngrams.head_dim) * size_of::<f32>();
+        let field = "bytes of the state that ple_conv_kernel_size and ngram_size ask for";
+        crate::parts::count(file, field, bytes, bytes_max)?;
+    }
     match extras.delta_net.as_ref().map(|net| net.state_bytes()).or(of_conv).filter(|&bytes| bytes > bytes_max) {
         Some(bytes) => {
             Err(CheckpointError::limit(file, "bytes of a linear_attention layer's state", bytes as u64, bytes_max as u64))

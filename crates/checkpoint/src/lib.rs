@@ -41,6 +41,7 @@ pub mod lora;
 mod mapping;
 mod misplaced;
 mod names;
+mod ngrams;
 mod overrides;
 mod parts;
 mod python_json;
@@ -85,6 +86,7 @@ pub use mapping::TensorBytes;
 #[doc(hidden)]
 pub use mapping::weight_reads;
 pub use misplaced::explain_missing;
+pub use ngrams::NgramEmbeddings;
 pub use overrides::HfOverrides;
 pub use parts::{
     Attention, AttentionKind, EXPERTS_MAX, EXPERTS_TOTAL_MAX, Experts, Grouped, Groups, LATENT_MAX, LATENT_NORM_EPS, Latent, Mlp,
@@ -94,7 +96,7 @@ pub use quantized::{Code, QuantizedMatrix};
 pub use request_defaults::RequestDefaults;
 pub use rope::{Llama3Scaling, ROPE_THETA_MAX, Rope, Scaling, Yarn};
 pub use safetensors::SAFETENSORS_HEADER_BYTES_MAX;
-pub use sparse::{Compress, Compression, Indexing, Streams};
+pub use sparse::{Compress, Compression, GatedStreams, Indexing, Streams};
 pub use spec::ModelSpec;
 pub use stream::{DecodeStream, Special};
 pub use template::{CHAT_FUEL, CHAT_TEXT_BYTES_MAX, ChatOptions, TemplateTraits};
@@ -257,6 +259,9 @@ impl Checkpoint {
     /// numbers have to be put in order (a copy): GPT-2's linear layers, and what is turned in GGUF's Llama and in DeepSeek.
     pub fn tensor(&self, name: &str) -> Result<TensorView<'_>, CheckpointError> {
         let missing = || CheckpointError::MissingTensor { file: self.path.clone(), tensor: name.into(), expected: Vec::new() };
+        if let Some(joined) = self.joined(name, None)? {
+            return Ok(joined);
+        }
         match self.quantized(name)? {
             Some(matrix) => {
                 let shape = vec![matrix.rows, matrix.groups.len()];

@@ -54,6 +54,8 @@ const GGUF_TENSORS: &Renames = &[
 ];
 /// Where multimodal checkpoints keep their text model.
 const TEXT_PREFIXES: [&str; 3] = ["model.language_model.", "language_model.", "model.text_model."];
+/// How names begin in a model that was saved without its LM head.
+const HEADLESS: [&str; 4] = ["layers.", "embed_tokens.", "norm.", "hyper_connection_mixer."];
 /// Modules of a Hugging Face directory that have other canonical names.
 const MODULES: &Renames = &[
     (".block_sparse_moe.", ".mlp."),
@@ -72,8 +74,7 @@ pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> Ve
     let mut name = match TEXT_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)) {
         Some(rest) if rest.starts_with("model.") || rest.starts_with("lm_head.") => rest.to_owned(),
         Some(rest) => format!("model.{rest}"),
-        // A model that was saved without its LM head.
-        None if ["layers.", "embed_tokens.", "norm."].iter().any(|start| name.starts_with(start)) => format!("model.{name}"),
+        None if HEADLESS.iter().any(|start| name.starts_with(start)) => format!("model.{name}"),
         None => name,
     };
     if config.experts.is_some() {
@@ -81,6 +82,15 @@ pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> Ve
     }
     let (name, slot) = one_in_directory(config, name, slot);
     unstacked(config, &name, &slot).unwrap_or_else(|| vec![(name, slot)])
+}
+
+/// For a tensor that is some rows of a weight: that weight's name, and the tensor's place among its pieces.
+pub(crate) fn piece_of(name: &str) -> Option<(String, usize)> {
+    let (module, own) = name.strip_suffix(".weight")?.rsplit_once('.')?;
+    if let Some(place) = ["q_conv1d", "k_conv1d", "v_conv1d"].iter().position(|conv| *conv == own) {
+        return Some((format!("{module}.conv1d.weight"), place));
+    }
+    Some((format!("{module}.weight"), own.strip_prefix("shard_")?.parse().ok()?))
 }
 
 /// The canonical name of a module that a config names.

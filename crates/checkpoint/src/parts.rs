@@ -243,7 +243,9 @@ impl Attention {
                 count(file, "q_lora_rank", latent.query_rank.unwrap_or(1), HIDDEN_MAX)?;
                 count(file, "kv_lora_rank", latent.rank, LATENT_MAX)?;
                 count(file, "qk_nope_head_dim", latent.plain_dim, HEAD_DIM_MAX)?;
-                count(file, "qk_rope_head_dim", latent.turned_dim, HEAD_DIM_MAX)?;
+                if turned {
+                    count(file, "qk_rope_head_dim", latent.turned_dim, HEAD_DIM_MAX)?;
+                }
                 count(file, "v_head_dim", latent.value_dim, HEAD_DIM_MAX)?;
                 even("qk_rope_head_dim", latent.turned_dim)
             }

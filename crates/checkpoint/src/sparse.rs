@@ -8,8 +8,8 @@ use crate::parts::count;
 use crate::{CheckpointError, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, ModelConfig, POSITIONS_MAX};
 
 /// A block holds whole entries of every layer, and is raised to at most so many tokens for that.
-const COMPRESSED_BLOCK_MAX: usize = 256;
-const STREAMS_MAX: usize = 16;
+pub(crate) const COMPRESSED_BLOCK_MAX: usize = 256;
+pub(crate) const STREAMS_MAX: usize = 16;
 const SINKHORN_ITERATIONS_MAX: usize = 1000;
 
 /// An indexer scores all cached entries with small keys of its own, and attention reads only the best.
@@ -26,6 +26,9 @@ pub struct Indexing {
     pub pairs: bool,
     /// Layers that have no indexer, and take the choice of the layer before; ascending, and never the first.
     pub shared_layers: Vec<usize>,
+    /// Set where a key stands for a group of so many tokens. Attention then reads all tokens of `top_k` groups, and those of the
+    /// unfinished one.
+    pub pool: Option<usize>,
 }
 
 /// Attention over a window of tokens and over compressed entries, with one vector as both key and value.
@@ -64,6 +67,16 @@ pub struct Streams {
     pub eps: f64,
 }
 
+/// Several residual streams that stay apart. Gates weigh each element of them in a sublayer's input, and its output in each of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GatedStreams {
+    /// How many.
+    pub count: usize,
+    /// Of the projection to the input's gates.
+    pub rank: usize,
+}
+
 impl Indexing {
     /// `rotated` elements of a head are rotated.
     pub(crate) fn validate(&self, file: &Path, rotated: usize) -> Result<(), CheckpointError> {
@@ -81,8 +94,10 @@ impl Indexing {
     }
 
     pub(crate) fn numbers(&self) -> Vec<f64> {
-        let Self { top_k, heads, head_dim, pairs, shared_layers } = self;
-        [*top_k, *heads, *head_dim, usize::from(*pairs)].iter().chain(shared_layers).map(|n| *n as f64).collect()
+        let Self { top_k, heads, head_dim, pairs, shared_layers, pool } = self;
+        let counts = [*top_k, *heads, *head_dim, usize::from(*pairs)];
+        // The sign tells a pool from a layer.
+        counts.iter().chain(shared_layers).map(|n| *n as f64).chain(pool.map(|tokens| -(tokens as f64))).collect()
     }
 }
 

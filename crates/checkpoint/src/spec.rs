@@ -7,14 +7,17 @@ mod build;
 mod caches;
 mod draft_head;
 mod excerpt;
+mod gated_streams;
 mod gpu_needs;
 mod kv_offload;
 mod kv_shard;
 mod layer_inputs;
 mod list;
+mod ngrams;
 mod page_map;
 mod page_size;
 mod parallel;
+mod pooled;
 mod sparse;
 mod split;
 mod vision;
@@ -23,12 +26,15 @@ mod weight;
 pub(crate) use build::draft_head::Eagle3;
 pub use caches::{Cache, Entries, State};
 pub use draft_head::{Combine, HeadInput, HeadLayout, HeadSpec};
+pub use gated_streams::{StreamGate, StreamGates};
 pub use gpu_needs::{GpuNeeds, GpuStep};
 pub use kv_shard::{KvShard, PageRun, RunEntries};
 pub use layer_inputs::{LayerEmbeddings, LayerInput};
+pub use ngrams::{NgramHash, NgramInput};
 pub use page_map::{BlockBytes, CachePages, PageMap};
 pub(crate) use page_size::BLOCK_TOKENS_MAX;
 pub use parallel::{Parallel, ParallelError, Placement, Rank};
+pub use pooled::{GatedPool, MeanIndexer, SparseHeads};
 #[doc(hidden)]
 pub use sparse::INDEX_SCORE_TOKENS;
 pub use sparse::{CompressedKeys, Compressor, HyperConnections, IndexKeys, Indexer, SparseAttention, SparseKeys, StreamMix};
@@ -56,8 +62,10 @@ pub struct ModelSpec {
     pub positions: Option<Weight>,
     /// What [`Layer::input`] reads.
     pub layer_embeddings: Option<LayerEmbeddings>,
-    /// Set where the model has several residual streams.
+    /// Set where the model has several residual streams that it mixes.
     pub hyper_connections: Option<HyperConnections>,
+    /// Set where it has several that it only gates.
+    pub stream_gates: Option<StreamGates>,
     /// [`SparseAttention::top_k`], if layers share what an indexer chooses. That then goes from stage to stage too.
     pub shared_top_k: Option<usize>,
     /// The RoPEs that [`Layer::rope`] refers to; empty where no layer has one.
@@ -160,6 +168,10 @@ pub struct Layer {
     pub scale: Option<Weight>,
     /// With hyper-connections: around the mixer, and around the MLP.
     pub stream_mixes: Option<[StreamMix; 2]>,
+    /// With gated streams: around the mixer, and around the MLP.
+    pub stream_gates: Option<Box<[StreamGate; 2]>>,
+    /// Added to those streams before all else. Its state is the last of `caches`.
+    pub ngrams: Option<Box<NgramInput>>,
 }
 
 /// The part of a layer that mixes tokens.
@@ -178,6 +190,8 @@ pub enum Mixer {
     Absent,
     /// A gated convolution.
     ShortConv(Box<GatedConv>),
+    /// MHA, GQA or MQA that reads only some groups of tokens.
+    SparseHeads(Box<SparseHeads>),
 }
 
 /// Attention in which each KV head has keys and values of its own.
@@ -252,7 +266,7 @@ impl GatedConv {
     }
 }
 
-/// A Gated DeltaNet layer (arXiv 2412.06464), or its simpler form [Mamba-2](crate::Mamba).
+/// A Gated DeltaNet layer (arXiv 2412.06464), its finer form [Kimi Delta Attention](DeltaNet::kimi), or its simpler form [Mamba-2](crate::Mamba).
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct GatedDeltaNet {
@@ -268,8 +282,13 @@ pub struct GatedDeltaNet {
     pub conv_bias: Option<Weight>,
     /// `[value_heads]`: logarithms of the decay rates.
     pub a_log: Weight,
-    /// `[value_heads]`.
+    /// One for each [decay](DeltaNet::head_decays) of each value head.
     pub dt_bias: Weight,
+    /// In Kimi Delta Attention `input` gives the channels, `beta`, and a latent for each of these two, which lead to the output's gate
+    /// and to the decays.
+    pub low_rank: Option<[Linear; 2]>,
+    /// See [`Extras::decay_lower_bound`].
+    pub decay_lower_bound: Option<f64>,
     /// `[value_heads]`: Mamba-2 adds each value times this to its head's output.
     pub skip: Option<Weight>,
     /// Of each head's output, before the gate. Mamba-2's comes after the gate, spans a key head's value heads, and has weights for all.

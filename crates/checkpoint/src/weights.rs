@@ -2,6 +2,7 @@
 //!
 //! Both readers fill the table; this module checks it against the configuration, hands out views, and digests the bytes.
 
+mod pieces;
 mod slice;
 
 use crate::mapping::MappedFile;
@@ -60,6 +61,8 @@ pub(crate) enum Order {
 pub(crate) struct Weights {
     pub(crate) files: Vec<MappedFile>,
     slots: BTreeMap<String, Slot>,
+    /// The weights that are stored as several tensors: the names of those, by their place.
+    pieces: BTreeMap<String, BTreeMap<usize, String>>,
     /// The part of each file that the digest covers.
     pub(crate) digested: Vec<Range<usize>>,
     /// An embedding model without its untied LM head. The spec has the embedding in its place.
@@ -69,6 +72,9 @@ pub(crate) struct Weights {
 impl Weights {
     /// Adds a tensor; a name that is there already is an error.
     pub(crate) fn insert(&mut self, file: &Path, name: String, slot: Slot) -> Result<(), CheckpointError> {
+        if let Some((whole, place)) = crate::names::piece_of(&name) {
+            self.pieces.entry(whole).or_default().insert(place, name.clone());
+        }
         match self.slots.entry(name) {
             Entry::Occupied(taken) => Err(CheckpointError::malformed(file, format!("tensor {}", taken.key()), "is there twice")),
             Entry::Vacant(free) => {
@@ -80,7 +86,15 @@ impl Weights {
 
     /// Whether every weight of a spec is there with its shape, in a type that is read. Extra tensors are left alone.
     pub(crate) fn check(&self, file: &Path, weights: Vec<&Weight>) -> Result<(), CheckpointError> {
-        for Weight { name, shape, .. } in weights {
+        for weight in weights {
+            self.check_pieces(file, weight)?;
+            self.check_tensors(file, &self.pieces_of(weight))?;
+        }
+        Ok(())
+    }
+
+    fn check_tensors(&self, file: &Path, tensors: &[Weight]) -> Result<(), CheckpointError> {
+        for Weight { name, shape, .. } in tensors {
             let (tensor, expected) = (name.clone(), shape.clone());
             let Some(slot) = self.slots.get(&tensor) else {
                 return Err(CheckpointError::MissingTensor { file: file.into(), tensor, expected });
@@ -155,8 +169,15 @@ impl Weights {
         Some(self.files[slot.file].lend(slot.range.clone()).chunks_exact(bytes).map(integer).collect())
     }
 
+    /// The numbers of a tensor of 64-bit integers.
+    pub(crate) fn longs(&self, name: &str) -> Option<Vec<i64>> {
+        let slot = self.slots.get(name).filter(|slot| slot.dtype.as_ref().is_err_and(|own| own == "I64"))?;
+        let bytes = self.files[slot.file].lend(slot.range.clone());
+        Some(bytes.as_chunks().0.iter().map(|one| i64::from_le_bytes(*one)).collect())
+    }
+
     pub(crate) fn dtype(&self, name: &str) -> Option<TensorType> {
-        self.slots.get(name)?.dtype.as_ref().ok().copied()
+        self.first_slot(name)?.dtype.as_ref().ok().copied()
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {

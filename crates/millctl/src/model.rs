@@ -6,6 +6,7 @@ mod kv_bytes;
 mod layouts;
 mod pull;
 mod smoke;
+mod sparse;
 
 use std::path::PathBuf;
 
@@ -154,6 +155,9 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
         "window_kept_tokens": sliding.as_ref().map(|sliding| sliding.kept_blocks_max() * usize::from(layout.block_tokens)),
         "experts": config.experts.as_ref().map(experts),
         "recurrent": kv_bytes::recurrent(&spec),
+        "sparse_attention": sparse::attention(&spec),
+        "residual_streams": spec.streams(),
+        "ngram_parameters": sparse::ngram_parameters(&spec),
         "long_rope_after_tokens": extras.long_rope.as_ref().map(|long| long.short_tokens),
         "dtype": dtype.as_str(),
         "block_tokens": layout.block_tokens,
@@ -178,6 +182,7 @@ fn page(model: &Value) -> Page {
             model["window_kept_tokens"].as_u64().map(|kept| format!(", and keep the KV of {kept} at most")).unwrap_or_default();
         page = page.line(format_args!("{layers} layers see the last {window} tokens only{kept}"));
     }
+    page = sparse::add_to(page, model);
     let experts = &model["experts"];
     if !experts.is_null() {
         let (chosen, all, first) = (&experts["chosen"], &experts["experts"], &experts["first_layer"]);
@@ -306,6 +311,21 @@ mod tests {
         assert!(page(&hybrid).render(false, false).contains("2 layers are recurrent"));
         let long = shown("tiny-phi3-longrope");
         assert_eq!((&long["long_rope_after_tokens"], &own(&long)["token_bytes"]), (&json!(44), &json!(2 * 3 * 2 * 16 * 4)));
+    }
+
+    #[test]
+    fn sparse_attention_streams_and_ngram_embeddings_are_described() {
+        let qwen = shown("tiny-qwen4-moe-multimodal");
+        assert_eq!(qwen["sparse_attention"], json!({"layers": 1, "chosen_tokens": 48, "group_tokens": 4}));
+        assert_eq!((&qwen["residual_streams"], &qwen["ngram_parameters"]), (&json!(3), &json!(240 * 6)));
+        // 2 KV heads with a key and a value of 16, an index key of 8 for the token, and one for its group of 4, in f32.
+        assert_eq!(qwen["pages"]["full_token_bytes"], (2 * 2 * 16 + 8 + 8 / 4) * 4);
+        let text = page(&shown("tiny-glm5-next")).render(false, false);
+        for line in
+            ["positions none", "2 layers have sparse attention over 48 chosen tokens, in groups of 4", "2 layers are recurrent"]
+        {
+            assert!(text.contains(line), "{text}");
+        }
     }
 
     #[test]

@@ -27,10 +27,11 @@ pub(crate) use self::launcher::{Launcher, Tokens};
 pub(crate) use self::row::{Row, Sample, begins_with};
 pub(crate) use self::shape::{CacheId, attention_shape, element, host_element};
 pub(crate) use self::tail::Tail;
-pub(crate) use self::tensor_ops::{TensorOps, stream_weights};
+pub(crate) use self::tensor_ops::{History, TensorOps, stream_weights};
 use self::weights::{Bytes, DeltaNet, Ends, GatedMlp, Heads, Latent, Layer, LayerInput, Mamba2, Mlp, Model, Moe, Norm, ShortConv};
 use crate::ModelError;
 use crate::fast_paths::Used;
+use crate::ngrams::NgramTable;
 use crate::sampler::Output;
 
 /// What one forward pass computes.
@@ -306,6 +307,9 @@ pub(crate) trait Loader<B: Backend>: Sync {
 
     /// The decay rates of a recurrent layer, from their logarithms.
     fn decay_rates(&self, a_log: &spec::Weight) -> Result<B::Floats, ModelError>;
+
+    /// See [`NgramTable::load`].
+    fn ngram_table(&self, input: &spec::NgramInput) -> Result<NgramTable, ModelError>;
 
     /// Calls `expert` once for each index below `count`, in any order and on any thread.
     fn experts(

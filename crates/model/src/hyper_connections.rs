@@ -27,11 +27,11 @@ pub(crate) struct StreamMix {
 /// The streams while a sublayer computes.
 pub(crate) struct Split {
     /// `[tokens, streams, hidden]`, already mixed.
-    streams: Tensor,
+    pub(crate) streams: Tensor,
     /// `[tokens, hidden]`: the sublayer's input, to which it adds its output.
-    input: Tensor,
+    pub(crate) input: Tensor,
     /// `[tokens, streams, 1]`: the weight of that output in each stream.
-    output_weights: Tensor,
+    pub(crate) output_weights: Tensor,
 }
 
 impl HyperConnections {
@@ -92,11 +92,7 @@ impl StreamMix {
         let [input_weights, output_weights, mixing] = backend.stream_weights(logits, self.shape)?;
         let input = input_weights.f_unsqueeze(1)?.f_bmm(&streams)?.f_squeeze_dim(1)?;
         let output_weights = output_weights.f_unsqueeze(2)?;
-        let split = Split { streams: mixing.f_transpose(1, 2)?.f_bmm(&streams)?, input, output_weights };
-        let mut changed = split.input.f_empty_like()?;
-        changed.f_copy_(&split.input)?;
-        backend.set_states(pass, changed)?;
-        Ok(split)
+        Split { streams: mixing.f_transpose(1, 2)?.f_bmm(&streams)?, input, output_weights }.begin(backend, pass)
     }
 
     /// The streams as `[tokens, streams, hidden]`, and the logits of their weights as `[tokens, rows, streams]`.
@@ -108,6 +104,14 @@ impl StreamMix {
 }
 
 impl Split {
+    /// Puts a copy of the input into `hidden`.
+    pub(crate) fn begin<B: TensorOps>(self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<Self, ModelError> {
+        let mut changed = self.input.f_empty_like()?;
+        changed.f_copy_(&self.input)?;
+        backend.set_states(pass, changed)?;
+        Ok(self)
+    }
+
     /// Puts the streams back into `hidden`, with what the sublayer has added to it.
     pub(crate) fn join<B: TensorOps>(mut self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
         let output = backend.states(pass)?.f_sub(&self.input)?.f_unsqueeze(1)?;

@@ -32,6 +32,12 @@ pub struct DeltaShape {
     pub tiled: bool,
     /// The layer is Mamba-2, whose groups are the key heads. Otherwise it is Gated DeltaNet.
     pub mamba: bool,
+    /// Gated DeltaNet multiplies its output by the sigmoid of the gate, and not by the SiLU.
+    pub sigmoid_gate: bool,
+    /// Kimi Delta Attention: each row of a head's state has its own decay.
+    pub kimi: bool,
+    /// The logarithm of a decay is this times a sigmoid, and not a negated softplus.
+    pub decay_lower_bound: Option<f32>,
     /// Of inputs and outputs. States are f32.
     pub element: Element,
 }
@@ -40,13 +46,13 @@ impl DeltaShape {
     /// A Gated DeltaNet layer that is not tiled.
     #[must_use]
     pub fn new(heads: [usize; 2], dims: [usize; 2], taps: usize, element: Element) -> Self {
-        Self { heads, dims, taps, tiled: false, mamba: false, element }
+        Self { heads, dims, taps, tiled: false, mamba: false, sigmoid_gate: false, kimi: false, decay_lower_bound: None, element }
     }
 
     /// The kernels as NVRTC takes them. `None` if they are not for this shape.
     #[must_use]
     pub fn text(&self) -> Option<String> {
-        let Self { heads: [key_heads, value_heads], dims: [key_dim, value_dim], taps, tiled, mamba, element } = *self;
+        let Self { heads: [key_heads, value_heads], dims: [key_dim, value_dim], taps, tiled, mamba, element, .. } = *self;
         let numbers = [
             ("KEY_HEADS", key_heads),
             ("VALUE_HEADS", value_heads),
@@ -55,11 +61,14 @@ impl DeltaShape {
             ("TAPS", taps),
             ("TILED", tiled.into()),
             ("MAMBA", mamba.into()),
+            ("SIGMOID_GATE", self.sigmoid_gate.into()),
+            ("KIMI", self.kimi.into()),
             ("DELTA_THREADS", self.threads()),
         ];
         let macros = numbers.map(|(name, number)| format!("#define {name} {number}\n")).concat();
+        let bound = self.decay_lower_bound.map(|bound| format!("#define DECAY_LOWER_BOUND ({bound:e}f)\n")).unwrap_or_default();
         let own = if mamba { include_str!("../../cuda/mamba.cu") } else { "" };
-        let text = common(element)? + &macros + include_str!("../../cuda/delta_net.cu") + own;
+        let text = common(element)? + &macros + &bound + include_str!("../../cuda/delta_net.cu") + own;
         (key_dim.max(value_dim) <= HEAD_DIM_MAX).then_some(text)
     }
 
@@ -69,6 +78,10 @@ impl DeltaShape {
 
     fn values(&self) -> usize {
         self.heads[1] * self.dims[1]
+    }
+
+    fn decays(&self) -> usize {
+        self.heads[1] * if self.kimi { self.dims[0] } else { 1 }
     }
 
     fn channels(&self) -> usize {
@@ -91,7 +104,7 @@ pub struct DeltaCall {
     pub conv_bias: Option<OnDevice<f32>>,
     /// `[value_heads]`: `-exp(A_log)`.
     pub rates: OnDevice<f32>,
-    /// `[value_heads]`.
+    /// `[value_heads]`, or for Kimi Delta Attention `[value_heads, key_dim]`.
     pub dt_bias: OnDevice<f32>,
     /// `[value_heads]`: Mamba-2's skip connection `D`.
     pub skip: OnDevice<f32>,
@@ -150,14 +163,14 @@ impl DeltaKernels {
     pub fn advance(&self, call: &DeltaCall) -> Result<(), GpuError> {
         let (shape, tokens) = (&self.shape, call.tokens);
         let (heads, values, channels) = (shape.heads[1], shape.values(), shape.channels());
-        let (scalars, norm_len) = if shape.mamba { (heads, values) } else { (2 * heads, shape.dims[1]) };
+        let (scalars, norm_len) = if shape.mamba { (heads, values) } else { (heads + shape.decays(), shape.dims[1]) };
         let input_bytes = shape.element.vector_bytes(tokens * (channels + values + scalars));
         let inputs = call.inputs.at_least("bytes of a recurrent layer's inputs", input_bytes)?;
         let out = call.out.at_least("bytes for a recurrent layer's output", shape.element.vector_bytes(tokens * values))?;
         let convolved = call.convolved.at_least("numbers for a convolution", tokens * channels)?;
         let (taps, norm) = (call.taps.at_least("taps", channels * shape.taps)?, call.norm.0.at_least("weights", norm_len)?);
         let bias = call.conv_bias.map_or(Ok(0), |bias| bias.at_least("biases of a convolution", channels))?;
-        let (rates, dt_bias) = (call.rates.at_least("decay rates", heads)?, call.dt_bias.at_least("decay biases", heads)?);
+        let (rates, dt_bias) = (call.rates.at_least("decay rates", heads)?, call.dt_bias.at_least("decay biases", shape.decays())?);
         let sequences = call.sequences.at_least("sequences", call.count + 1)?;
         let segments = call.segments.at_least("numbers of segments", call.count * SEGMENT_NUMBERS)?;
         let state_bytes = size_of::<f32>() * (values * shape.dims[0] + (shape.taps - 1) * channels + 1);

@@ -321,6 +321,9 @@ mod slow {
             );
             let code = machine_code(&DeltaShape::new([16, 32], [128, 128], 4, element).text().unwrap(), capability).unwrap();
             assert!(has_kernel(&code, "delta_conv") && has_kernel(&code, "delta_rule"), "{element:?}");
+            let mut kimi = DeltaShape::new([64, 64], [128, 128], 4, element);
+            (kimi.kimi, kimi.sigmoid_gate, kimi.decay_lower_bound) = (true, true, Some(-5.0));
+            assert!(has_kernel(&machine_code(&kimi.text().unwrap(), capability).unwrap(), "delta_rule"), "{element:?}");
             let mut mamba = DeltaShape::new([8, 128], [128, 80], 4, element);
             mamba.mamba = true;
             let code = machine_code(&mamba.text().unwrap(), capability).unwrap();

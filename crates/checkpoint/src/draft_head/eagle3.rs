@@ -123,6 +123,9 @@ fn check_fit(json: &JsonFile, (config, own): (&ModelConfig, &Eagle3), model: &Ch
     if let Some((field, own, other)) = sizes.into_iter().find(|(_, own, other)| own != other) {
         return json.wrong(field, &format!("is {own}, but the served model has {other}; the head was trained for another model"));
     }
+    if let Some(streams) = model.extras().gated_streams {
+        return Err(CheckpointError::unsupported(&json.path, "the served model's hc_count", streams.count));
+    }
     match (&model.extras().long_rope, &model.extras().streams) {
         (None, None) => Ok(()),
         (Some(_), _) => Err(CheckpointError::unsupported(&json.path, "the served model's RoPE", "longrope")),

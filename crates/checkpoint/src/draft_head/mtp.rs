@@ -12,7 +12,7 @@ use crate::weights::Weights;
 use crate::{Checkpoint, CheckpointError, Extras, HfOverrides, ModelConfig};
 
 /// Only a head has one of these.
-const PROJECTIONS: [&str; 3] = [".eh_proj.weight", ".e_proj.weight", "mtp.fc.weight"];
+const PROJECTIONS: [&str; 4] = [".eh_proj.weight", ".e_proj.weight", "mtp.fc.weight", "mtp.fc_hidden.weight"];
 /// What comes before `layers` or `mtp` in some checkpoints.
 const PREFIXES: [&str; 3] = ["model.", "language_model.", "model."];
 /// Most layers of one prediction step. Nemotron's has two.
@@ -33,6 +33,10 @@ impl DraftHead {
     /// The model's MTP head, from its own files or from `directory`. `None` if they have none.
     pub fn mtp(model: &Checkpoint, directory: Option<&Path>) -> Result<Option<Self>> {
         let is_projection = |name: &str| PROJECTIONS.iter().any(|end| name.ends_with(end));
+        let is_pooled = model.extras().indexing.as_ref().is_some_and(|indexing| indexing.pool.is_some());
+        if is_pooled && (directory.is_some() || model.tensor_names().any(is_projection)) {
+            return Err(CheckpointError::unsupported(model.path(), "MTP head", format!("that of {}", model.config.architecture)));
+        }
         let (path, stored) = match directory.filter(|directory| *directory != model.path()) {
             Some(directory) => (directory, Stored::open(directory, &HfOverrides::default())?),
             None if !model.tensor_names().any(is_projection) => return Ok(None),

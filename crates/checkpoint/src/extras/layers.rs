@@ -122,8 +122,8 @@ impl Mamba2 {
             key_dim,
             value_dim,
             conv_taps,
-            tiled: false,
             mamba: Some(Mamba { bias, conv_bias }),
+            ..DeltaNet::GATED
         }
     }
 

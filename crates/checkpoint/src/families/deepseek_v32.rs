@@ -44,5 +44,5 @@ pub(super) fn indexed_model(json: &JsonFile, pairs: bool, shared: fn(&JsonFile, 
 /// An indexer that no layer shares.
 pub(super) fn indexing(json: &JsonFile, pairs: bool) -> Result<Indexing> {
     let (heads, head_dim) = (json.needed("index_n_heads")?, json.needed("index_head_dim")?);
-    Ok(Indexing { top_k: json.needed("index_topk")?, heads, head_dim, pairs, shared_layers: Vec::new() })
+    Ok(Indexing { top_k: json.needed("index_topk")?, heads, head_dim, pairs, shared_layers: Vec::new(), pool: None })
 }

@@ -27,7 +27,7 @@ fn read(json: &JsonFile) -> Result<Parts> {
 }
 
 /// From a list of types, else from a pattern of F and S, else from a period.
-fn shared_layers(json: &JsonFile, layers: usize) -> Result<Vec<usize>> {
+pub(super) fn shared_layers(json: &JsonFile, layers: usize) -> Result<Vec<usize>> {
     let Some((field, value)) =
         ["indexer_types", "index_topk_pattern"].into_iter().find_map(|field| Some((field, json.get(field)?)))
     else {

@@ -39,11 +39,16 @@ fn defaults() -> Value {
 }
 
 pub(super) fn read(json: &JsonFile) -> Result<Parts> {
+    json.only("output_gate_type", &["silu", "swish"])?;
+    hybrid_model(json, 0.25)
+}
+
+/// `rotary_share` is the `partial_rotary_factor` of a file that has none.
+pub(super) fn hybrid_model(json: &JsonFile, rotary_share: f64) -> Result<Parts> {
     refuse_options(json, &["attention_bias", "attn_output_gate", "shared_expert_intermediate_size"])?;
     json.only_flag("attn_output_gate", true)?;
-    json.only("output_gate_type", &["silu", "swish"])?;
     let heads = Heads { norms: true, ..Heads::with_attention_bias(json)? };
-    let mut parts = heads.parts(json, RopeRules { partial: Some(0.25), ..RopeRules::LLAMA })?;
+    let mut parts = heads.parts(json, RopeRules { partial: Some(rotary_share), ..RopeRules::LLAMA })?;
     let period = json.count("full_attention_interval")?.unwrap_or(4);
     count(&json.path, "full_attention_interval", period, usize::MAX)?;
     let or = |field: &str, default: usize| json.count(field).map(|found| found.unwrap_or(default));
@@ -54,8 +59,7 @@ pub(super) fn read(json: &JsonFile) -> Result<Parts> {
         key_dim: or("linear_key_head_dim", 128)?,
         value_dim: or("linear_value_head_dim", 128)?,
         conv_taps: or("linear_conv_kernel_dim", 4)?,
-        tiled: false,
-        mamba: None,
+        ..DeltaNet::GATED
     };
     parts.extras.delta_net = Some(net).filter(|net| !net.layers.is_empty());
     parts.extras.attention_gate = true;
@@ -72,7 +76,7 @@ fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
         value_dim: keys.needed("ssm.inner_size")? / value_heads.max(1),
         conv_taps: keys.needed("ssm.conv_kernel")?,
         tiled: true,
-        mamba: None,
+        ..DeltaNet::GATED
     };
     let (delta_net, shared_expert_gate) = (Some(net).filter(|net| !net.layers.is_empty()), config.experts.is_some());
     Ok(Extras { attention_gate: true, shared_expert_gate, delta_net, ..Extras::default() })

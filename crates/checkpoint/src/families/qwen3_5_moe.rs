@@ -30,8 +30,12 @@ fn defaults() -> Value {
 }
 
 fn read(json: &JsonFile) -> Result<Parts> {
-    let mut parts = qwen3_5::read(json)?;
-    let mut experts = top_k(json, 256, "moe_intermediate_size")?;
+    with_experts(json, qwen3_5::read(json)?, 256)
+}
+
+/// Gives every layer experts, `default_count` of them unless the file says otherwise.
+pub(super) fn with_experts(json: &JsonFile, mut parts: Parts, default_count: usize) -> Result<Parts> {
+    let mut experts = top_k(json, default_count, "moe_intermediate_size")?;
     experts.shared_width = json.needed("shared_expert_intermediate_size")?;
     count(&json.path, "shared_expert_intermediate_size", experts.shared_width, INTERMEDIATE_MAX)?;
     parts.experts = Some(experts);

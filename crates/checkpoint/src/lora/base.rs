@@ -231,6 +231,7 @@ fn of_layer(layer: &Layer) -> Vec<Adaptable> {
 fn of_mixer(mixer: &Mixer) -> Vec<Adaptable> {
     match mixer {
         Mixer::Attention(attention) => vec![Adaptable::linear(&attention.qkv)],
+        Mixer::SparseHeads(sparse) => vec![Adaptable::linear(&sparse.attention.qkv)],
         Mixer::Mla(mla) => {
             let linears = [&mla.down].into_iter().chain(mla.query_up.iter().map(|(_, up)| up));
             linears.map(Adaptable::linear).chain([Adaptable::absorbed(&mla.kv_up)]).collect()
@@ -241,7 +242,9 @@ fn of_mixer(mixer: &Mixer) -> Vec<Adaptable> {
         }
         // GGUF files order its value heads otherwise than the model that an adapter was trained on.
         Mixer::DeltaNet(net) if net.shape.tiled => Vec::new(),
-        Mixer::DeltaNet(net) => vec![Adaptable::linear(&net.ordered_input())],
+        Mixer::DeltaNet(net) => {
+            [&net.ordered_input()].into_iter().chain(net.low_rank.iter().flatten()).map(Adaptable::linear).collect()
+        }
         Mixer::ShortConv(conv) => vec![Adaptable::linear(&conv.input)],
         Mixer::Absent => Vec::new(),
     }

@@ -199,7 +199,9 @@ impl Tensors<'_> {
     fn scales_of(&self, codes: &Stored, types: &[&str]) -> Result<Stored> {
         let name = &codes.name;
         let others = [format!("{}_scale", self.scales_stem(name)), format!("{}scale", name.strip_suffix("weight").unwrap_or(name))];
-        let found = others.into_iter().find(|other| self.has(other));
+        // The shards of a table may have one scale for all.
+        let of_whole = crate::names::piece_of(name).map(|(whole, _)| format!("{whole}_scale"));
+        let found = others.into_iter().chain(of_whole).find(|other| self.has(other));
         self.beside(codes, &found.unwrap_or_else(|| format!("{name}_scale_inv")), types)
     }
 

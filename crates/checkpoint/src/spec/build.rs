@@ -3,6 +3,7 @@
 //! Canonical names are those of Hugging Face's Llama, and its siblings' where Llama has no such part. `names` maps a file's own to them.
 
 pub(super) mod draft_head;
+mod gated_streams;
 mod layer_inputs;
 pub(super) mod recurrent;
 mod sparse;
@@ -27,8 +28,6 @@ const IDENTITY_EPS: f32 = (1u128 << 80) as f32;
 pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
     let root = Module { config, extras, prefix: String::new() };
     let (model, table) = (root.child("model"), [config.vocab_size, config.hidden_size]);
-    let mut norm = model.norm("norm");
-    norm.weight.values = extras.logit_scale.map_or(Values::Stored, |scale| Values::Scaled((scale as f32).to_bits()));
     let layers: Vec<Layer> = (0..config.layers).map(|index| model.child(&format!("layers.{index}")).layer(index)).collect();
     let learned = config.positions == Positions::Learned;
     ModelSpec {
@@ -43,10 +42,11 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
         positions: learned.then(|| model.replicated("embed_positions.weight", &[config.max_positions, config.hidden_size])),
         layer_embeddings: model.layer_embeddings(),
         hyper_connections: model.hyper_connections(),
+        stream_gates: model.model_stream_gates(),
         shared_top_k: model.shared_top_k(),
         ropes: ropes(config, extras),
         attention: attention_shape(&config.attention, extras),
-        norm,
+        norm: model.final_norm(),
         head: (!config.tie_word_embeddings).then(|| linear([root.replicated("lm_head.weight", &table)], false)),
         logit_softcap: extras.logit_softcap,
         placement: Placement {
@@ -100,6 +100,17 @@ struct Module<'a> {
 }
 
 impl Module<'_> {
+    /// Of the module `model`.
+    fn final_norm(&self) -> Norm {
+        if self.extras.gated_streams.is_some() {
+            return self.identity_norm("norm");
+        }
+        let mut norm = self.norm("norm");
+        norm.weight.values = self.extras.logit_scale.map_or(Values::Stored, |scale| Values::Scaled((scale as f32).to_bits()));
+        norm.eps *= self.merged_scale().powi(2);
+        norm
+    }
+
     fn layer(&self, index: usize) -> Layer {
         let Self { config, extras, .. } = self;
         let (LayerParts { mixer, rotary, mlp }, window) =
@@ -107,6 +118,7 @@ impl Module<'_> {
         let has_both = mixer != MixerPart::Absent && mlp != MlpPart::Absent;
         let (mixer, output) = match mixer {
             MixerPart::Attention => Some(self.child("self_attn").attention(index, rotary)),
+            MixerPart::DeltaNet if self.state_shape().kimi => Some(self.child("self_attn").kimi_delta_attention()),
             MixerPart::DeltaNet => Some(self.child("linear_attn").delta_net()),
             MixerPart::Mamba2(mamba) => Some(self.child("linear_attn").mamba2(mamba)),
             MixerPart::ShortConv => Some(self.child("conv").short_conv()),
@@ -120,9 +132,12 @@ impl Module<'_> {
         };
         let kv_from = extras.kv_source_of(config, index);
         let sandwich = |name: &str| extras.sandwich_norms.then(|| self.norm(name));
+        let ngrams = self.child("ple").ngram_input(index);
+        let mut caches = if kv_from.is_some() { Vec::new() } else { mixer.caches(window) };
+        caches.extend(ngrams.as_ref().map(|ngrams| ngrams.cache()));
         Layer {
             input_norm: input_norm("input_layernorm"),
-            caches: if kv_from.is_some() { Vec::new() } else { mixer.caches(window) },
+            caches,
             kv_from,
             mixer,
             rope: rotary.then_some(usize::from(extras.window_rope.is_some() && window.is_some())),
@@ -143,6 +158,8 @@ impl Module<'_> {
             input: self.layer_input(index),
             scale: extras.layer_scales.then(|| self.replicated("layer_scalar", &[1])),
             stream_mixes: self.stream_mixes(),
+            stream_gates: self.layer_stream_gates(),
+            ngrams,
         }
     }
 
@@ -159,7 +176,10 @@ impl Module<'_> {
                 if self.extras.kv_source_of(self.config, layer).is_some() {
                     drop_keys_and_values(&mut heads);
                 }
-                (Mixer::Attention(Box::new(heads)), own.head_dim)
+                match &self.extras.indexing {
+                    Some(indexing) => (Mixer::SparseHeads(Box::new(self.sparse_heads(heads, indexing))), own.head_dim),
+                    None => (Mixer::Attention(Box::new(heads)), own.head_dim),
+                }
             }
             AttentionKind::Latent(latent) => (Mixer::Mla(Box::new(self.mla(latent))), latent.value_dim),
         };
@@ -211,10 +231,11 @@ impl Module<'_> {
         let eps = self.extras.latent_norm_eps.unwrap_or(LATENT_NORM_EPS);
         let query_up =
             |rank| (self.rms_norm("q_a_layernorm", rank, eps), linear([self.rows("q_b_proj.weight", &queries, &[rank])], false));
+        let kv = self.replicated("kv_a_proj_with_mqa.weight", &[latent.rank + latent.turned_dim, hidden]);
         Mla {
             heads: self.config.attention.heads,
             shape: latent.clone(),
-            down: linear([query, self.replicated("kv_a_proj_with_mqa.weight", &[latent.rank + latent.turned_dim, hidden])], false),
+            down: linear([query, kv], self.config.attention.qkv_bias),
             query_up: latent.query_rank.map(query_up),
             kv_norm: self.rms_norm("kv_a_layernorm", latent.rank, eps),
             kv_up: self.rows("kv_b_proj.weight", &[self.query_heads(latent.plain_dim + latent.value_dim)], &[latent.rank]),

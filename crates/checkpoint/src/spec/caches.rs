@@ -106,6 +106,7 @@ impl Mixer {
             Self::Attention(attention) => vec![Cache::keys_values(attention.kv_heads, attention.head_dim, window)],
             Self::Mla(mla) => vec![Cache::latent(mla.shape.rank + mla.shape.turned_dim, window)],
             Self::Sparse(sparse) => sparse.caches(),
+            Self::SparseHeads(sparse) => sparse.caches(),
             Self::ShortConv(conv) => vec![Cache::state(vec![single_channels(conv.channels()); conv.taps() - 1])],
             Self::DeltaNet(net) => {
                 let mut parts = value_heads(&net.shape, net.shape.key_dim * net.shape.value_dim);

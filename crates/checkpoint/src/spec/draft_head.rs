@@ -133,6 +133,7 @@ impl ModelSpec {
 
     /// Its residual streams.
     pub fn streams(&self) -> usize {
-        self.hyper_connections.as_ref().map_or(1, |own| own.shape.count)
+        let mixed = self.hyper_connections.as_ref().map(|own| own.shape.count);
+        mixed.or(self.stream_gates.as_ref().map(|own| own.count)).unwrap_or(1)
     }
 }

@@ -28,6 +28,7 @@ impl ModelSpec {
                 layers.push(Layer { kv_from, ..layer.clone() });
             }
         }
+        layers.iter_mut().flat_map(|layer| &mut layer.ngrams).for_each(|ngrams| ngrams.shrink());
         layers.extend(layers.first().cloned());
         let mut excerpt = Self { layers, vocab_size: self.vocab_size.min(vocab_max), ..self.clone() };
         let is_recurrent = |index: &usize| excerpt.layers[*index].is_recurrent();

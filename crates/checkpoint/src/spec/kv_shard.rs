@@ -40,6 +40,8 @@ pub struct PageRun {
     pub entries: Option<RunEntries>,
     /// False if a lower rank has the same bytes.
     pub owned: bool,
+    /// The [`CachePages::offset`] of its cache, which tells the caches of a page apart.
+    pub cache_offset: usize,
 }
 
 /// The entries of which a run has one vector each.
@@ -74,7 +76,13 @@ impl KvShard {
                 (0..placed.pages.len()).map(|page| entry_runs(rank, (placed, entries), page, whole)).collect()
             }
         };
-        let runs = map.caches(layers.clone()).iter().flat_map(of_cache).collect();
+        let mut runs: Vec<Vec<PageRun>> = Vec::new();
+        for placed in map.caches(layers.clone()) {
+            match runs.last_mut().filter(|_| placed.offset > 0) {
+                Some(shared) => shared.extend(of_cache(placed).concat()),
+                None => runs.extend(of_cache(placed)),
+            }
+        }
         // Only then are a device's bytes the same as the host's.
         let slides = |cache: &Cache| {
             cache.entries().map_or(states_slide, |entries| entries.window.is_some_and(|window| window < spec.max_positions))
@@ -201,10 +209,11 @@ fn entry_runs(rank: Rank, (placed, entries): (&CachePages, &Entries), page: usiz
     let (bytes, replicas) = (placed.page_entries * vector, (rank.parallel.tensor / total).max(1));
     let runs = (0..entries.parts.count()).flat_map(|part| rank.kv_heads(total).map(move |head| part * total + head));
     let run = |(index, run): (usize, usize)| PageRun {
-        host: run * bytes..(run + 1) * bytes,
+        host: placed.offset + run * bytes..placed.offset + (run + 1) * bytes,
         local: (index * placed.pages.len() + page) * bytes,
         entries: Some(RunEntries { first: page * placed.page_entries, bytes: vector, tokens_per_entry: entries.tokens_per_entry }),
         owned: rank.tensor.is_multiple_of(replicas),
+        cache_offset: placed.offset,
     };
     runs.enumerate().map(run).collect()
 }
@@ -219,7 +228,7 @@ fn state_runs(rank: Rank, state: &State) -> Vec<PageRun> {
     let count = (state.bytes() - float..state.bytes(), rank.tensor == 0);
     let run = |local: &mut usize, (host, owned): (Range<usize>, bool)| {
         *local += host.len();
-        Some(PageRun { local: *local - host.len(), host, entries: None, owned })
+        Some(PageRun { local: *local - host.len(), host, entries: None, owned, cache_offset: 0 })
     };
     floats.chain([count]).scan(0, run).collect()
 }

@@ -1,12 +1,14 @@
 //! The weights of a spec as one list.
 
-use super::{GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Norm, Weight};
+use super::{Attention, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Norm, Weight};
 
 impl ModelSpec {
     /// Every tensor that the model needs, once, layer by layer. Of the ranks, only the leader needs those outside the layers.
     pub fn weights(&self) -> Vec<&Weight> {
-        let merges = self.hyper_connections.iter().filter(|_| self.placement.rank.is_last_stage());
-        let of_stage = self.layers.iter().flat_map(Layer::weights).chain(merges.flat_map(|own| own.head.tensors()));
+        let mixed = self.hyper_connections.iter().flat_map(|own| own.head.tensors());
+        let gated = self.stream_gates.iter().flat_map(|own| own.head.tensors());
+        let merges = mixed.chain(gated).filter(|weight| weight.is_stored() && self.placement.rank.is_last_stage());
+        let of_stage = self.layers.iter().flat_map(Layer::weights).chain(merges);
         if !self.placement.rank.is_leader() {
             return of_stage.collect();
         }
@@ -16,6 +18,7 @@ impl ModelSpec {
         }
         all.extend(of_stage);
         all.extend(self.norm.tensors().chain(self.head.iter().flat_map(Linear::tensors)));
+        all.retain(|weight| weight.is_stored());
         all
     }
 
@@ -38,26 +41,25 @@ impl Layer {
         }
         all.extend(&self.scale);
         all.extend(self.stream_mixes.iter().flatten().flat_map(super::StreamMix::tensors));
+        all.extend(self.stream_gates.iter().flat_map(|gates| gates.iter()).flat_map(super::StreamGate::tensors));
+        all.extend(self.ngrams.iter().flat_map(|ngrams| ngrams.tensors()));
         all.retain(|weight| weight.is_stored());
         all
+    }
+}
+
+impl Attention {
+    fn tensors(&self) -> impl Iterator<Item = &Weight> {
+        let norms = self.qk_norms.iter().chain(&self.wide_qk_norms).flatten().flat_map(Norm::tensors);
+        self.qkv.tensors().chain(norms).chain(&self.sinks)
     }
 }
 
 impl Mixer {
     fn list<'a>(&'a self, all: &mut Vec<&'a Weight>) {
         match self {
-            Self::Attention(attention) => {
-                all.extend(attention.qkv.tensors());
-                all.extend(
-                    attention
-                        .qk_norms
-                        .iter()
-                        .chain(&attention.wide_qk_norms)
-                        .flatten()
-                        .flat_map(Norm::tensors)
-                        .chain(&attention.sinks),
-                );
-            }
+            Self::Attention(attention) => all.extend(attention.tensors()),
+            Self::SparseHeads(sparse) => all.extend(sparse.attention.tensors().chain(sparse.indexer.tensors())),
             Self::Mla(mla) => {
                 // All of the query's tensors come before those of the KV latent.
                 let mut down = mla.down.tensors();
@@ -68,6 +70,7 @@ impl Mixer {
             Self::DeltaNet(net) => {
                 all.extend(net.input.tensors().chain([&net.conv, &net.a_log, &net.dt_bias]).chain(net.norm.tensors()));
                 all.extend(net.conv_bias.iter().chain(&net.skip));
+                all.extend(net.low_rank.iter().flatten().flat_map(Linear::tensors));
             }
             Self::ShortConv(conv) => all.extend(conv.input.tensors().chain([&conv.conv]).chain(&conv.conv_bias)),
             Self::Sparse(sparse) => sparse.list(all),

@@ -2,12 +2,17 @@
 //!
 //! Caches take consecutive pages in the order of their layers. A cache of entries takes the fewest pages that hold a block's entries
 //! in equal numbers, so that each is the page of an ordinary cache with smaller blocks. `page_size` chooses the layout.
+//!
+//! Beside recurrent states, which make pages large, all caches of a sparse layer share one page.
 
 use std::ops::Range;
 
 use millrace_types::layout::{KvCacheDtype, KvLayout, Windows};
 
 use super::{Cache, ModelSpec};
+
+/// A cache begins at a multiple of this in a page that it shares.
+const SHARED_ALIGN: usize = 64;
 
 /// The pages of all caches of a whole model. With LongRoPE a block has these twice.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +33,8 @@ pub struct CachePages {
     pub pages: Range<usize>,
     /// Entries of each page; 1 for a state.
     pub page_entries: usize,
+    /// Where it begins in its page: 0, unless it shares that with earlier caches of its layer.
+    pub offset: usize,
 }
 
 /// Bytes of one block, by how long a sequence keeps them.
@@ -46,30 +53,40 @@ impl ModelSpec {
     /// For a whole model's `layout`, from [`crate::Checkpoint::kv_layout`]. It is the same for all ranks.
     pub fn page_map(&self, layout: KvLayout) -> PageMap {
         let (mut caches, mut starts, mut end) = (Vec::new(), vec![0], 0);
+        let block_tokens = usize::from(layout.block_tokens);
         for layer in self.model_caches() {
+            let (is_shared, first, mut offset) = (self.shares_page(&layer), end, 0);
             for cache in layer {
                 let count = page_count(&cache, layout).expect("the layout is that of the model");
-                let block_entries =
-                    cache.entries().map_or(1, |entries| usize::from(layout.block_tokens) / entries.tokens_per_entry);
-                caches.push(CachePages { cache, pages: end..end + count, page_entries: block_entries / count });
-                end += count;
+                let block_entries = cache.entries().map_or(1, |entries| block_tokens / entries.tokens_per_entry);
+                let pages = if is_shared { first..first + 1 } else { end..end + count };
+                let taken = if is_shared { shared_bytes(&cache, block_tokens, layout.cache_dtype()) } else { 0 };
+                end = pages.end;
+                caches.push(CachePages { cache, pages, page_entries: block_entries / count, offset });
+                offset += taken;
             }
             starts.push(caches.len());
         }
         PageMap { layout, caches, starts }
     }
 
+    /// Whether a layer with these caches has them all in one page.
+    pub(super) fn shares_page(&self, caches: &[Cache]) -> bool {
+        let is_gathered = |cache: &Cache| cache.entries().is_some_and(|entries| entries.gathered);
+        !self.placement.recurrent_layers.is_empty() && caches.first().is_some_and(is_gathered)
+    }
+
     /// The window pages of such a layout; `None` if no window is shorter than the context.
     pub fn kv_windows(&self, layout: KvLayout) -> Option<Windows> {
         let map = self.page_map(layout);
-        let of_pages = map.caches.iter().flat_map(|placed| placed.pages.clone().map(|_| placed.cache.window()));
+        let of_pages = map.first_caches().map(Cache::window);
         Windows::new(&layout, &of_pages.collect::<Vec<_>>(), self.max_positions)
     }
 
     /// The pages that a node keeps only where a prefix may end: the sliding windows, or else the recurrent states.
     pub fn kv_windows_or_states(&self, layout: KvLayout) -> Option<Windows> {
         let map = self.page_map(layout);
-        let is_state = map.caches.iter().flat_map(|placed| placed.pages.clone().map(|_| placed.cache.entries().is_none()));
+        let is_state = map.first_caches().map(|cache| cache.entries().is_none());
         self.kv_windows(layout).or_else(|| Windows::of_states(&layout, &is_state.collect::<Vec<_>>()))
     }
 
@@ -131,6 +148,11 @@ impl PageMap {
     pub fn dtype(&self) -> KvCacheDtype {
         self.layout.cache_dtype()
     }
+
+    /// The first cache in each page.
+    fn first_caches(&self) -> impl Iterator<Item = &Cache> {
+        self.caches.iter().filter(|placed| placed.offset == 0).flat_map(|placed| placed.pages.clone().map(|_| &placed.cache))
+    }
 }
 
 impl CachePages {
@@ -138,6 +160,11 @@ impl CachePages {
     pub fn block_entries(&self) -> usize {
         self.pages.len() * self.page_entries
     }
+}
+
+/// What a cache takes of a page that it shares.
+pub(super) fn shared_bytes(cache: &Cache, block_tokens: usize, dtype: KvCacheDtype) -> usize {
+    cache.block_bytes(block_tokens, dtype).next_multiple_of(SHARED_ALIGN)
 }
 
 /// The pages that a cache takes of each block. `None` if a page holds not even one entry, or not the state.

@@ -6,7 +6,7 @@
 
 use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
 
-use super::page_map::page_count;
+use super::page_map::{page_count, shared_bytes};
 use super::{Cache, ModelSpec};
 
 /// Most tokens that a block is raised to. A multiple of every block size that can be asked for.
@@ -53,6 +53,9 @@ impl ModelSpec {
     /// A checkpoint's is [`crate::Checkpoint::kv_layout`].
     pub fn kv_layout(&self, dtype: KvCacheDtype, block_tokens: u16) -> KvLayout {
         let census = Census::of(self, dtype);
+        if self.layers.iter().any(|layer| self.shares_page(&layer.caches)) {
+            return census.shared(self, block_tokens.max(1).into());
+        }
         census.alike(block_tokens).unwrap_or_else(|| census.search(block_tokens.max(1).into()))
     }
 }
@@ -79,10 +82,39 @@ impl Census {
         self.caches.iter().all(|(cache, _)| shape(cache) == Some((parts, heads, dim, 1))).then_some(layout)
     }
 
+    /// One page for each state, and one for all caches of each sparse layer, in the first block in which those are as large as a state.
+    fn shared(&self, spec: &ModelSpec, asked: usize) -> KvLayout {
+        let sparse = || spec.layers.iter().map(|layer| &layer.caches).filter(|caches| spec.shares_page(caches));
+        let layer_bytes = |tokens: usize| {
+            let bytes = |caches: &Vec<Cache>| caches.iter().map(|cache| shared_bytes(cache, tokens, self.dtype)).sum::<usize>();
+            sparse().map(bytes).max().unwrap_or(0)
+        };
+        let step = self.step(asked);
+        let mut sizes = (step..=BLOCK_TOKENS_MAX).step_by(step);
+        let tokens = sizes.find(|tokens| layer_bytes(*tokens) >= self.state_bytes()).unwrap_or(BLOCK_TOKENS_MAX / step * step);
+        let bytes = layer_bytes(tokens).max(self.state_bytes());
+        let page = (1..=PAGE_ALIGN).find_map(|times| self.page_of(times * bytes, tokens)).expect("some multiple is aligned");
+        let states: usize = self.caches.iter().filter(|(cache, _)| cache.entries().is_none()).map(|(_, count)| count).sum();
+        KvLayout { layers: (states + sparse().count()) as u16, ..page }
+    }
+
+    /// Blocks have a multiple of so many tokens.
+    fn step(&self, asked: usize) -> usize {
+        let entries = self.caches.iter().filter_map(|(cache, _)| cache.entries());
+        let step = entries.fold(asked, |step, entries| least_multiple(step, entries.tokens_per_entry));
+        assert!(step <= BLOCK_TOKENS_MAX, "tokens of an entry are bounded when the configuration is read");
+        step
+    }
+
+    /// Of the largest state.
+    fn state_bytes(&self) -> usize {
+        let states = self.caches.iter().filter(|(cache, _)| cache.entries().is_none());
+        states.map(|(cache, _)| cache.block_bytes(1, self.dtype)).max().unwrap_or(0)
+    }
+
     fn search(&self, asked: usize) -> KvLayout {
         let entries = || self.caches.iter().filter_map(|(cache, _)| cache.entries());
-        let step = entries().fold(asked, |step, entries| least_multiple(step, entries.tokens_per_entry));
-        assert!(step <= BLOCK_TOKENS_MAX, "tokens of an entry are bounded when the configuration is read");
+        let step = self.step(asked);
         let first = (self.state_tokens().min(BLOCK_TOKENS_MAX) / step).max(1) * step;
         let sizes = (first..=BLOCK_TOKENS_MAX).step_by(step).take(BLOCK_SIZES);
         let candidates = || sizes.clone().flat_map(|tokens| self.candidates(tokens, asked.min(TILE_TOKENS)));
@@ -95,10 +127,8 @@ impl Census {
 
     /// The tokens whose widest entries are as large as the largest state. A shorter block would be mostly states.
     fn state_tokens(&self) -> usize {
-        let states = self.caches.iter().filter(|(cache, _)| cache.entries().is_none());
-        let state_bytes = states.map(|(cache, _)| cache.block_bytes(1, self.dtype)).max().unwrap_or(0);
         let entries = self.caches.iter().filter_map(|(cache, _)| cache.entries());
-        state_bytes / entries.map(|it| it.bytes(self.dtype).div_ceil(it.tokens_per_entry)).max().unwrap_or(STATE_TOKEN_BYTES)
+        self.state_bytes() / entries.map(|it| it.bytes(self.dtype).div_ceil(it.tokens_per_entry)).max().unwrap_or(STATE_TOKEN_BYTES)
     }
 
     /// The layouts with blocks of `tokens` tokens whose page some cache fills, the largest page first.

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{Cache, Mixer, Mlp, ModelSpec};
+use super::{Attention, Cache, Layer, Mixer, Mlp, ModelSpec};
 
 /// How a model is divided between the ranks of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -234,7 +234,7 @@ impl ModelSpec {
     }
 
     fn data_obstacle(&self, Parallel { tensor, pipeline, expert, data }: Parallel) -> Option<String> {
-        let count = |layer: &super::Layer| if let Mlp::Moe(moe) = &layer.mlp { Some(moe.shape.count) } else { None };
+        let count = |layer: &Layer| if let Mlp::Moe(moe) = &layer.mlp { Some(moe.shape.count) } else { None };
         let experts = self.layers.iter().filter_map(count).min().unwrap_or(0);
         match data {
             1 => None,
@@ -246,16 +246,30 @@ impl ModelSpec {
     }
 
     fn tensor_obstacle(&self, size: usize, expert_parallel: bool) -> Option<String> {
-        let of_layers = self.layers.iter().map(|layer| layer.mixer.obstacle(size).or(layer.mlp.obstacle(size, expert_parallel)));
+        let of_layers = self.layers.iter().map(|layer| layer.obstacle(size, expert_parallel));
         undivided(size, self.attention.heads, "attention heads").or_else(|| of_layers.flatten().next())
+    }
+}
+
+impl Layer {
+    fn obstacle(&self, size: usize, expert_parallel: bool) -> Option<String> {
+        let columns = self.ngrams.as_ref().map(|ngrams| ngrams.table.shape[1]).filter(|columns| *columns < size);
+        let of_ngrams = columns.map(|columns| format!("exceeds the {columns} columns of the model's n-gram table"));
+        self.mixer.obstacle(size).or(self.mlp.obstacle(size, expert_parallel)).or(of_ngrams)
+    }
+}
+
+impl Attention {
+    fn obstacle(&self, size: usize) -> Option<String> {
+        undivided(size, self.kv_heads, "KV heads and is no multiple of them").filter(|_| !size.is_multiple_of(self.kv_heads))
     }
 }
 
 impl Mixer {
     fn obstacle(&self, size: usize) -> Option<String> {
         match self {
-            Self::Attention(attention) if size.is_multiple_of(attention.kv_heads) => None,
-            Self::Attention(attention) => undivided(size, attention.kv_heads, "KV heads and is no multiple of them"),
+            Self::Attention(attention) => attention.obstacle(size),
+            Self::SparseHeads(sparse) => sparse.attention.obstacle(size),
             Self::Mla(_) | Self::Absent => None,
             Self::DeltaNet(net) if net.shape.mamba.is_some() => undivided(size, net.shape.key_heads, "Mamba groups"),
             Self::ShortConv(conv) => undivided(size, conv.channels(), "convolution channels"),

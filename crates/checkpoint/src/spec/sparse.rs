@@ -1,6 +1,6 @@
 //! The spec of attention that reads only some of its cache, and of hyper-connections.
 
-use super::{Cache, Layer, Linear, Mixer, ModelSpec, Norm, Weight};
+use super::{Cache, GatedPool, Layer, Linear, Mixer, ModelSpec, Norm, Weight};
 use crate::{Compress, Indexing, Latent, Streams};
 
 /// Tokens of a step that an indexer scores at a time on a GPU. Their scores are all that grows with the context in a sparse layer.
@@ -25,6 +25,8 @@ pub struct SparseAttention {
     pub kv_norm: Norm,
     /// A token reads so many entries: the best by this layer's indexer, or else by the last layer's that has one. `None`: all.
     pub top_k: Option<usize>,
+    /// Tokens that each of those stands for, with [`Indexing::pool`]; otherwise 1.
+    pub group: usize,
     /// Every rank has all of it.
     pub indexer: Option<Indexer>,
     /// What the entries are.
@@ -93,6 +95,8 @@ pub enum IndexKeys {
     PerToken(Linear, Norm),
     /// RoPE rotates the last ones.
     Compressed(Compressor),
+    /// One for each group of tokens, without RoPE.
+    Pooled(GatedPool),
 }
 
 /// The hyper-connections of a model.
@@ -127,6 +131,7 @@ impl SparseAttention {
         match self.indexer.as_ref().map(|indexer| &indexer.keys) {
             Some(IndexKeys::PerToken(input, _)) => all.push(Cache::vectors(input.rows(), 1, None)),
             Some(IndexKeys::Compressed(compressor)) => all.extend(compressor.caches()),
+            Some(IndexKeys::Pooled(pool)) => all.extend(pool.caches()),
             None => {}
         }
         all
@@ -156,6 +161,7 @@ impl SparseAttention {
         match &indexer.keys {
             IndexKeys::PerToken(input, norm) => all.extend(input.tensors().chain(norm.tensors())),
             IndexKeys::Compressed(compressor) => all.extend(compressor.tensors()),
+            IndexKeys::Pooled(pool) => all.extend(pool.tensors()),
         }
     }
 }
@@ -196,8 +202,9 @@ impl Layer {
 }
 
 impl ModelSpec {
-    /// Whether its attention is sparse. Then that of every layer is.
+    /// Whether the model's attention is sparse. A rank's spec says so even if all its own layers are recurrent: only families with sparse
+    /// attention have several streams.
     pub fn is_sparse(&self) -> bool {
-        self.layers.iter().any(|layer| layer.sparse().is_some())
+        self.hyper_connections.is_some() || self.stream_gates.is_some() || self.layers.iter().any(|layer| layer.sparse().is_some())
     }
 }

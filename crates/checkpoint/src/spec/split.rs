@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use super::build::{channels, gate_up_rows};
 use super::{
-    Axis, Cache, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Placement, Rank, Shard, Unit,
-    Weight,
+    Attention, Axis, Cache, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Placement, Rank, Shard,
+    Unit, Weight,
 };
 use crate::QUANT_BLOCK;
 
@@ -36,6 +36,7 @@ impl ModelSpec {
             positions: self.positions.clone(),
             layer_embeddings: self.layer_embeddings.clone(),
             hyper_connections: self.hyper_connections.clone(),
+            stream_gates: self.stream_gates.clone(),
             ropes: self.ropes.clone(),
             norm: self.norm.clone(),
             head: self.head.clone(),
@@ -56,6 +57,10 @@ impl Rank {
     fn split_layer(self, layer: &mut Layer) {
         layer.caches.iter_mut().for_each(|cache| self.split_cache(cache));
         self.split_mixer(&mut layer.mixer);
+        if let Some(ngrams) = &mut layer.ngrams {
+            self.split_weight(&mut ngrams.table);
+            self.split_weight(&mut ngrams.conv);
+        }
         layer.output.iter_mut().for_each(|output| self.split_linear(output));
         match &mut layer.mlp {
             Mlp::Gated(mlp) => self.split_gated(mlp),
@@ -75,13 +80,8 @@ impl Rank {
     fn split_mixer(self, mixer: &mut Mixer) {
         let size = self.parallel.tensor;
         match mixer {
-            Mixer::Attention(attention) => {
-                attention.heads /= size;
-                attention.kv_heads = self.kv_heads(attention.kv_heads).len().min(attention.kv_heads);
-                self.split_linear(&mut attention.qkv);
-                attention.wide_qk_norms.iter_mut().flatten().for_each(|norm| self.split_weight(&mut norm.weight));
-                attention.sinks.iter_mut().for_each(|sinks| self.split_weight(sinks));
-            }
+            Mixer::Attention(attention) => self.split_attention(attention),
+            Mixer::SparseHeads(sparse) => self.split_attention(&mut sparse.attention),
             Mixer::Mla(mla) => {
                 mla.heads /= size;
                 self.split_linear(&mut mla.down);
@@ -92,6 +92,7 @@ impl Rank {
                 net.shape.key_heads /= size;
                 net.shape.value_heads /= size;
                 self.split_linear(&mut net.input);
+                net.low_rank.iter_mut().flatten().for_each(|up| self.split_linear(up));
                 let weights = [&mut net.conv, &mut net.a_log, &mut net.dt_bias, &mut net.norm.weight];
                 weights.into_iter().chain(&mut net.conv_bias).chain(&mut net.skip).for_each(|weight| self.split_weight(weight));
             }
@@ -112,6 +113,14 @@ impl Rank {
             }
             Mixer::Absent => {}
         }
+    }
+
+    fn split_attention(self, attention: &mut Attention) {
+        attention.heads /= self.parallel.tensor;
+        attention.kv_heads = self.kv_heads(attention.kv_heads).len().min(attention.kv_heads);
+        self.split_linear(&mut attention.qkv);
+        attention.wide_qk_norms.iter_mut().flatten().for_each(|norm| self.split_weight(&mut norm.weight));
+        attention.sinks.iter_mut().for_each(|sinks| self.split_weight(sinks));
     }
 
     fn keep_experts(self, mlp: &mut Mlp) {

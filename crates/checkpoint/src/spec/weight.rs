@@ -97,8 +97,8 @@ pub enum Unit {
     QueryHead,
     /// A KV head, which every rank with one of its query heads needs.
     KvHead,
-    /// A key head of a Gated DeltaNet layer or a group of a Mamba-2 layer, with the value heads that read it. Or a channel of a gated
-    /// convolution.
+    /// A key head of a Gated DeltaNet layer or a group of a Mamba-2 layer, with the value heads that read it. Or a channel of a
+    /// convolution, or a column of an n-gram table.
     DeltaHead,
     /// One element of an MLP's intermediate state.
     Channel,

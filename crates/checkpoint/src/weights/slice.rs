@@ -43,6 +43,9 @@ impl Checkpoint {
     }
 
     fn stored_weight(&self, weight: &Weight, reblock: Reblock<'_>) -> Result<TensorView<'_>, CheckpointError> {
+        if let Some(joined) = self.joined(&weight.name, weight.cut.as_ref())? {
+            return Ok(joined);
+        }
         let (Some(cut), Some(slot)) = (&weight.cut, self.weights.slots.get(&weight.name)) else { return self.tensor(&weight.name) };
         match self.quantized_weight(weight)? {
             Some(matrix) => {
@@ -66,7 +69,7 @@ impl Checkpoint {
 
     /// As [`Self::quantized_bytes`], for that slice.
     pub fn quantized_weight_bytes(&self, weight: &Weight) -> Option<usize> {
-        let (layout, columns) = (self.weights.slots.get(&weight.name)?.quantized.as_ref()?, *weight.shape.last()?);
+        let (layout, columns) = (self.weights.first_slot(&weight.name)?.quantized.as_ref()?, *weight.shape.last()?);
         Some(weight.elements() / columns * layout.row_bytes(columns))
     }
 }

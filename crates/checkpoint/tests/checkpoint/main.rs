@@ -12,6 +12,7 @@ mod grammar;
 mod lora;
 mod misplaced;
 mod pages;
+mod pooled;
 mod quantized;
 mod ranks;
 mod smollm;

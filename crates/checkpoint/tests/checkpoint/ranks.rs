@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use millrace_checkpoint::spec::{Axis, KvShard, Parallel, Shard, Weight};
+use millrace_checkpoint::spec::{Axis, CachePages, KvShard, Parallel, Shard, Weight};
 use millrace_checkpoint::{Checkpoint, ModelSpec, TensorType};
 use millrace_types::layout::KvDtype;
 
@@ -88,13 +88,16 @@ fn ranks_hold_each_weight_once_unless_it_is_replicated() {
                 let has_kv_heads = ["k_proj", "k_norm", "v_proj", "self_attn.qkv_proj"].iter().any(|word| name.contains(word));
                 let mut caches = spec.layers.iter().filter_map(|layer| layer.caches.first()?.entries());
                 let few_kv_heads = caches.any(|entries| entries.heads < parallel.tensor);
-                if name.starts_with("model.hc_head.") {
+                if name.starts_with("model.hc_head.") || name.starts_with("model.hyper_connection_mixer.") {
                     assert_eq!(parts.len(), parallel.tensor, "the last stage has {name}");
                 } else if !name.starts_with("model.layers.") {
                     assert_eq!(parts.len(), 1, "only the leader has {name}");
                 } else if weight.shard != Shard::Replicated && !(has_kv_heads && few_kv_heads) {
                     assert_eq!(parts.iter().sum::<usize>(), weight.elements(), "{name} at {parallel:?}");
-                    assert!(parts.iter().all(|part| *part == parts[0]), "{name} at {parallel:?}: {parts:?}");
+                    assert!(
+                        parts.iter().all(|part| *part == parts[0]) || name.contains(".ngram_embedding."),
+                        "{name} at {parallel:?}: {parts:?}"
+                    );
                     assert!(!(parallel.expert && matches!(weight.shard, Shard::Expert(_))) || parts.len() == 1, "{name} is whole");
                 }
             }
@@ -116,12 +119,12 @@ fn each_byte_of_a_page_has_one_owner() {
             for page in 0..usize::from(layout.layers) {
                 let mut owned: Vec<_> = shards.iter().flat_map(|shard| shard.writes(page, 0..layout.block_tokens.into())).collect();
                 owned.sort_by_key(|bytes| bytes.start);
-                let end = owned.iter().try_fold(0, |end, bytes| (bytes.start == end).then_some(bytes.end));
                 let map = shards[0].map();
-                let placed =
-                    map.caches(0..spec.layers.len()).iter().find(|placed| placed.pages.contains(&(page % map.page_count())));
-                let used = placed.map(|it| it.cache.block_bytes(layout.block_tokens.into(), map.dtype()) / it.pages.len()).unwrap();
-                assert_eq!(end, Some(used), "{}, page {page} at {parallel:?}", model.path().display());
+                let placed = map.caches(0..spec.layers.len()).iter().filter(|it| it.pages.contains(&(page % map.page_count())));
+                let bytes = |it: &CachePages| it.cache.block_bytes(layout.block_tokens.into(), map.dtype()) / it.pages.len();
+                let used = placed.flat_map(|it| it.offset..it.offset + bytes(it));
+                assert!(owned.iter().all(|bytes| bytes.end <= layout.cell_bytes()));
+                assert!(owned.into_iter().flatten().eq(used), "{}, page {page} at {parallel:?}", model.path().display());
             }
         }
     }

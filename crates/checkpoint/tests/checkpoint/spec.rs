@@ -29,6 +29,11 @@ fn is_part_of_quantized(model: &Checkpoint, name: &str) -> bool {
     ["scale", "zero", "g_idx", "weight_shape"].iter().any(|word| last.contains(word)) && model.quantized_bytes(&weight).is_some()
 }
 
+/// Whether this tensor has numbers that also follow from the configuration.
+fn is_ngram_hash(name: &str) -> bool {
+    [".layer_multipliers", ".ngram_heads_vocab_sizes", ".ngram_heads_offsets"].iter().any(|end| name.ends_with(end))
+}
+
 fn spec_of(name: &str) -> ModelSpec {
     Checkpoint::open(&fixture(name)).unwrap().spec()
 }
@@ -78,6 +83,7 @@ fn tensors(linear: &Linear) -> Vec<&Weight> {
 fn check_mixer(layer: &Layer) {
     let inputs = match &layer.mixer {
         Mixer::Attention(attention) => tensors(&attention.qkv).into_iter().chain(&attention.sinks).collect(),
+        Mixer::SparseHeads(sparse) => tensors(&sparse.attention.qkv),
         Mixer::Mla(mla) => {
             // Every rank needs the whole of both latents.
             let latents = &mla.down.weights[usize::from(mla.query_up.is_none())..];
@@ -86,7 +92,10 @@ fn check_mixer(layer: &Layer) {
         }
         Mixer::DeltaNet(net) => {
             let own = [&net.conv, &net.a_log, &net.dt_bias].into_iter().chain(&net.conv_bias).chain(&net.skip);
-            own.chain(net.shape.mamba.map(|_| &net.norm.weight)).chain(tensors(&net.input)).collect()
+            // Every rank needs the whole of KDA's two latents.
+            let inputs = tensors(&net.input).into_iter().filter(|weight| !weight.name.ends_with("_a_proj.weight"));
+            let low_rank = net.low_rank.iter().flatten().flat_map(tensors);
+            own.chain(net.shape.mamba.map(|_| &net.norm.weight)).chain(inputs).chain(low_rank).collect()
         }
         Mixer::ShortConv(conv) => tensors(&conv.input).into_iter().chain([&conv.conv]).chain(&conv.conv_bias).collect(),
         Mixer::Absent => return assert!(layer.output.is_none() && layer.caches.is_empty()),
@@ -124,10 +133,11 @@ fn check_mlp(mlp: &Mlp) {
 fn the_weights_of_a_spec_are_the_tensors_of_its_files() {
     for model in models() {
         let (spec, path) = (model.spec(), model.path().display());
-        let names: BTreeSet<&str> = spec.weights().into_iter().map(|weight| weight.name.as_str()).collect();
-        assert_eq!(names.len(), spec.weights().len(), "{path}: a weight is listed twice");
+        let pieces: Vec<Weight> = spec.weights().into_iter().flat_map(|weight| model.pieces(weight)).collect();
+        let names: BTreeSet<&str> = pieces.iter().map(|weight| weight.name.as_str()).collect();
+        assert_eq!(names.len(), pieces.len(), "{path}: a weight is listed twice");
         let own = |name: &&str| !VISION.iter().any(|part| name.starts_with(part)) && !is_part_of_quantized(&model, name);
-        let stored: BTreeSet<&str> = model.tensor_names().filter(own).collect();
+        let stored: BTreeSet<&str> = model.tensor_names().filter(own).filter(|name| !is_ngram_hash(name)).collect();
         assert_eq!(names.symmetric_difference(&stored).collect::<Vec<_>>(), [&""; 0], "{path}");
         for weight in spec.weights() {
             assert_eq!(model.tensor(&weight.name).unwrap().shape, weight.shape, "{path}: {}", weight.name);

@@ -109,10 +109,10 @@ pub(crate) fn has_short_conv(spec: &ModelSpec) -> bool {
     spec.layers.iter().any(|layer| matches!(layer.mixer, spec::Mixer::ShortConv(_)))
 }
 
-/// Whether a device may keep the states of a block until that is full ([`Row::defers_state`]). Not where a layer's other caches are copied
+/// Whether a device may keep the states of a block until that is full ([`Row::defers_state`]). Not where a layer's entries are copied
 /// with its state, where windows move pages between blocks, or where LongRoPE has two versions of a block.
 pub(crate) fn may_defer_states(spec: &ModelSpec) -> bool {
-    let is_apart = |layer: &spec::Layer| layer.caches.len() == 1 || !layer.is_recurrent();
+    let is_apart = |layer: &spec::Layer| layer.caches.iter().all(|cache| cache.entries().is_none()) || !layer.is_recurrent();
     is_recurrent(spec)
         && spec.layers.iter().all(is_apart)
         && spec.windows().iter().all(Option::is_none)

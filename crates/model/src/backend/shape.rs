@@ -10,7 +10,7 @@ use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout};
 pub(crate) struct CacheId {
     /// Counted from the rank's first.
     pub(crate) layer: usize,
-    /// Index among the layer's caches.
+    /// Index among the layer's caches. A gathered cache counts once for each of the rank's heads.
     pub(crate) cache: usize,
 }
 

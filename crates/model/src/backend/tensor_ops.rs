@@ -10,6 +10,19 @@ use crate::cuda::SparseKernels;
 use crate::lora::absorbed::AbsorbedDeltas;
 use crate::sparse::Sequences;
 
+/// A part of a recurrent state that has one vector for each of the last tokens, the oldest first.
+pub(crate) struct History {
+    pub(crate) cache: CacheId,
+    /// Where it begins among the rank's numbers of the state.
+    pub(crate) first: usize,
+    /// Numbers of a vector.
+    pub(crate) width: usize,
+    /// Its tokens. All histories of a model have as many.
+    pub(crate) past: usize,
+    /// How many places before its own a token reads; none is above `past`.
+    pub(crate) delays: Vec<usize>,
+}
+
 /// Tensors are on the backend's device, in f32, with the pass's tokens as their first side.
 pub(crate) trait TensorOps: Backend {
     /// Where the tokens of a pass over `rows` are in their sequences and in the pool.
@@ -52,6 +65,17 @@ pub(crate) trait TensorOps: Backend {
 
     /// What the adapters of the pass's rows add to MLA's up projection of this key, in the type of [`super::Loader::tensor_options`].
     fn absorbed_deltas(&self, key: u64, heads: i64) -> Result<Option<AbsorbedDeltas>, ModelError>;
+
+    /// `[tokens]`, in i64.
+    fn token_ids(&self, pass: &Self::Pass<'_>) -> Result<Tensor, ModelError>;
+
+    /// The sum of `part` over the ranks of the stage.
+    fn sum_over_ranks(&self, part: Tensor) -> Result<Tensor, ModelError>;
+
+    /// For each of the history's delays, the vector of the token so many places before each, or zeros before a sequence's start.
+    /// `new` has the vectors of the pass's tokens, which the history takes in. Those of drafts wait for
+    /// [`Backend::confirm_drafts`].
+    fn earlier(&mut self, pass: &mut Self::Pass<'_>, history: &History, new: &Tensor) -> Result<Vec<Tensor>, ModelError>;
 
     /// Sets `mixed`, for [`Backend::project_add`].
     fn set_mixed(&mut self, pass: &mut Self::Pass<'_>, mixed: &Tensor) -> Result<(), ModelError>;

@@ -4,8 +4,10 @@
 use millrace_checkpoint::{Activation, DeltaNet as StateShape, Experts as MoeShape, GateUp, Latent as MlaShape, QueryScale};
 
 use super::Backend;
+use crate::gated_streams::{GatedStreams, StreamGate};
 use crate::hyper_connections::{HyperConnections, StreamMix};
-use crate::sparse::{SparseAttention, SparseModel};
+use crate::ngrams::NgramInput;
+use crate::sparse::{SparseAttention, SparseHeads, SparseModel};
 
 /// Added to the sum of a token's expert weights before they are divided by it.
 pub(crate) const ROUTER_SUM_EPS: f32 = 1e-20;
@@ -20,7 +22,8 @@ pub(crate) struct Model<B: Backend> {
     /// `None` on all ranks but the leader.
     pub(crate) ends: Option<Ends<B>>,
     pub(crate) hyper_connections: Option<HyperConnections>,
-    /// Set where a layer's mixer is sparse.
+    pub(crate) gated_streams: Option<GatedStreams<B>>,
+    /// Set where the model's attention is sparse.
     pub(crate) sparse: Option<SparseModel>,
 }
 
@@ -50,6 +53,8 @@ pub(crate) struct Layer<B: Backend> {
     pub(crate) mlp: FeedForward<B>,
     pub(crate) mlp_output_norm: Option<Norm<B>>,
     pub(crate) stream_mixes: Option<[StreamMix; 2]>,
+    pub(crate) stream_gates: Option<Box<[StreamGate<B>; 2]>>,
+    pub(crate) ngrams: Option<Box<NgramInput<B>>>,
     pub(crate) input: Option<Box<LayerInput<B>>>,
     /// `[1]`.
     pub(crate) scale: Option<B::Floats>,
@@ -87,6 +92,7 @@ pub(crate) enum Mixer<B: Backend> {
     Mamba2(Box<Mamba2<B>>),
     ShortConv(Box<ShortConv<B>>),
     Sparse(Box<SparseAttention<B>>),
+    SparseHeads(Box<SparseHeads<B>>),
     Absent,
 }
 
@@ -132,6 +138,9 @@ pub(crate) struct Latent<B: Backend> {
 pub(crate) struct DeltaNet<B: Backend> {
     /// In the order of [`ordered_input`](millrace_checkpoint::spec::GatedDeltaNet::ordered_input).
     pub(crate) input: B::Linear,
+    /// In Kimi Delta Attention, they take the two latents at the end of that projection to the output's gates and to the decays.
+    pub(crate) low_rank: Option<[B::Linear; 2]>,
+    pub(crate) decay_lower_bound: Option<f64>,
     pub(crate) recurrence: Recurrence<B>,
 }
 
@@ -244,14 +253,29 @@ impl<B: Backend> Model<B> {
             |layer: &Layer<B>| layer.mixer.bytes() + layer.output.as_ref().map_or(0, Bytes::bytes) + layer.mlp.decode_bytes();
         let inputs = self.layers.iter().flat_map(|layer| &layer.input).map(|input| input.gate.bytes() + input.output.bytes());
         let ends = |ends: &Ends<B>| ends.head().bytes() + ends.layer_embeddings.as_ref().map_or(0, |own| own.projection.bytes());
-        self.layers.iter().map(layer).chain(inputs).chain(self.ends.iter().map(ends)).sum()
+        let gates = self.layers.iter().flat_map(|layer| layer.stream_gates.as_deref()).flatten().map(Bytes::bytes);
+        let ngrams = self.layers.iter().flat_map(|layer| layer.ngrams.as_deref()).map(Bytes::bytes);
+        self.layers.iter().map(layer).chain(inputs).chain(gates).chain(ngrams).chain(self.ends.iter().map(ends)).sum()
     }
 }
 
 impl<B: Backend> Layer<B> {
+    /// What its states hold beside that of its mixer, in the order in which a pass advances them.
+    pub(crate) fn histories(&self) -> impl Iterator<Item = &super::History> {
+        self.ngrams.iter().flat_map(|ngrams| ngrams.histories())
+    }
+
     /// Whether its pages hold a state instead of keys and values.
     pub(crate) fn is_recurrent(&self) -> bool {
         matches!(self.mixer, Mixer::DeltaNet(_) | Mixer::Mamba2(_) | Mixer::ShortConv(_))
+    }
+}
+
+impl<B: Backend> DeltaNet<B> {
+    /// Numbers of a token that the delta rule takes: the convolution's channels, the output's gates, `beta`, then the decays.
+    pub(crate) fn input_lens(&self) -> [usize; 4] {
+        let shape = &self.recurrence.shape;
+        [shape.channels(), shape.value_heads * shape.value_dim, shape.value_heads, shape.value_heads * shape.head_decays()]
     }
 }
 
@@ -276,10 +300,11 @@ impl<B: Backend> Bytes for Mixer<B> {
         match self {
             Self::Attention(heads) => heads.qkv.bytes(),
             Self::Mla(mla) => mla.down.bytes() + mla.query.as_ref().map_or(0, |(_, up)| up.bytes()) + mla.up.bytes(),
-            Self::DeltaNet(net) => net.input.bytes(),
+            Self::DeltaNet(net) => net.low_rank.iter().flatten().chain([&net.input]).map(Bytes::bytes).sum(),
             Self::Mamba2(mamba) => mamba.input.bytes(),
             Self::ShortConv(conv) => conv.input.bytes(),
             Self::Sparse(attention) => attention.bytes(),
+            Self::SparseHeads(heads) => heads.projections().into_iter().map(Bytes::bytes).sum(),
             Self::Absent => 0,
         }
     }

@@ -1,5 +1,6 @@
 //! The CPU's operations, over scratch buffers that outlive the step.
 
+mod history;
 mod states;
 mod tensor_ops;
 
@@ -33,7 +34,7 @@ pub(crate) struct Cpu {
     ropes: Vec<Rotary>,
     block_tokens: usize,
     is_recurrent: bool,
-    /// `[tokens, width]` for each recurrent layer.
+    /// `[tokens, width]` for each recurrent layer, after those for its histories.
     drafts: DraftInputs<Vec<Vec<f32>>>,
     attention: Kinds,
     /// Of the cached entries.
@@ -141,7 +142,10 @@ impl Cpu {
     }
 
     fn vectors(&self, CacheId { layer, cache }: CacheId) -> Vectors<'_> {
-        Vectors::new(&self.slab, &self.shard.caches_of(layer)[cache], self.element)
+        let caches = self.shard.caches_of(layer).iter().filter_map(|placed| Some((placed, placed.cache.entries()?)));
+        let mut by_head = caches.flat_map(|(placed, entries)| self.shard.heads(entries).map(move |head| (placed, head)));
+        let (placed, head) = by_head.nth(cache).expect("the layer has that cache");
+        Vectors::new(&self.slab, placed, head, self.element)
     }
 
     /// Fills [`Scratch::hidden`], which has its size, with the embeddings of the tokens.
@@ -419,7 +423,7 @@ impl Layer<Cpu> {
             Mixer::DeltaNet(net) => vec![&mut net.input],
             Mixer::Mamba2(mamba) => vec![&mut mamba.input],
             Mixer::ShortConv(conv) => vec![&mut conv.input],
-            Mixer::Sparse(_) | Mixer::Absent => Vec::new(),
+            Mixer::Sparse(_) | Mixer::SparseHeads(_) | Mixer::Absent => Vec::new(),
         };
         all.extend(&mut self.output);
         match &mut self.mlp {

@@ -13,12 +13,14 @@ const SHARE_NUMBERS: usize = 1 << 15;
 /// Keys that are widened and scored at a time: whole tiles of every instruction set, within a first-level cache.
 const SCORED_KEYS: usize = 48;
 
-/// One cache in the slab. See [`crate::backend::Backend::gather_entries`] for its places.
+/// One head of a cache in the slab. See [`crate::backend::Backend::gather_entries`] for its places.
 pub(super) struct Vectors<'a> {
     slab: &'a KvSlab,
     placed: &'a CachePages,
     element: Element,
     dim: usize,
+    /// Where the head's entries begin in a page.
+    offset: usize,
 }
 
 /// Neighbouring entries of one page.
@@ -31,11 +33,12 @@ struct Run {
 }
 
 impl<'a> Vectors<'a> {
-    pub(super) fn new(slab: &'a KvSlab, placed: &'a CachePages, element: Element) -> Self {
-        let Some(&Entries { parts: KvParts::Latent, heads: 1, dim, .. }) = placed.cache.entries() else {
+    pub(super) fn new(slab: &'a KvSlab, placed: &'a CachePages, head: usize, element: Element) -> Self {
+        let Some(&Entries { parts: KvParts::Latent, dim, .. }) = placed.cache.entries() else {
             panic!("{:?} has no single vectors", placed.cache);
         };
-        Self { slab, placed, element, dim }
+        let offset = placed.offset + head * placed.page_entries * element.vector_bytes(dim);
+        Self { slab, placed, element, dim, offset }
     }
 
     pub(super) fn write(&self, places: &Tensor, entries: &Tensor, team: &Team) -> Result<(), ModelError> {
@@ -48,7 +51,7 @@ impl<'a> Vectors<'a> {
             let mut vectors = numbers[index * share * self.dim..].chunks_exact(self.dim);
             for run in self.runs(&places[index * share..places.len().min((index + 1) * share)]) {
                 let mut page = self.slab.write(run.slot, run.page);
-                let own = page[run.first * vector..][..run.count * vector].chunks_exact_mut(vector);
+                let own = page[self.offset + run.first * vector..][..run.count * vector].chunks_exact_mut(vector);
                 own.zip(&mut vectors).for_each(|(place, numbers)| self.element.write(numbers, place));
             }
         });
@@ -97,7 +100,8 @@ impl<'a> Vectors<'a> {
         let (stored, wanted) = (self.element.vector_bytes(self.dim), self.dim * kind.elt_size_in_bytes());
         for run in self.runs(places) {
             let to = out.split_off_mut(..run.count * wanted).expect("the runs have these places");
-            self.convert(&self.slab.read(run.slot, run.page)[run.first * stored..][..run.count * stored], kind, to);
+            let page = self.slab.read(run.slot, run.page);
+            self.convert(&page[self.offset + run.first * stored..][..run.count * stored], kind, to);
         }
     }
 

@@ -14,6 +14,7 @@ use crate::compute::{Compute, Switch, Weights};
 use crate::cpu::latent::Absorbed;
 use crate::cpu::matmul::Choice;
 use crate::cpu::{Cpu, quantized};
+use crate::ngrams::NgramTable;
 use crate::{Dtype, ModelError, backend, tensors};
 
 /// `[out, in]`.
@@ -110,6 +111,10 @@ impl backend::Loader<Cpu> for Loader<'_> {
     /// `exp(A_log)`.
     fn decay_rates(&self, a_log: &Weight) -> Result<Vec<f32>, ModelError> {
         Ok(self.floats(a_log)?.into_iter().map(f32::exp).collect())
+    }
+
+    fn ngram_table(&self, input: &spec::NgramInput) -> Result<NgramTable, ModelError> {
+        NgramTable::load(Some(self.checkpoint), input, self.dtype, Device::Cpu)
     }
 
     /// Experts are most of a model's weights, in small matrices, so each thread packs whole ones.

@@ -87,6 +87,7 @@ pub(crate) struct Cuda {
     /// See [`Ground::context_max`].
     context_max: usize,
     is_recurrent: bool,
+    has_ngrams: bool,
     /// Whether its recurrent layers compute all sequences of a step at once.
     batches_states: bool,
     /// The model's context, if its attention is sparse.
@@ -183,6 +184,7 @@ impl Cuda {
             layout,
             context_max,
             is_recurrent,
+            has_ngrams: spec.has_ngrams(),
             batches_states,
             sparse_positions: spec.is_sparse().then_some(spec.max_positions),
             is_alone,

@@ -107,10 +107,12 @@ struct Lists {
 }
 
 impl Chunking {
-    /// `None` if the model has no such layers.
+    /// `None` if the model has no such layers. Kimi Delta Attention is none, because a chunk has one decay for each head and token.
     pub(super) fn of(spec: &ModelSpec, block_tokens: usize) -> Option<Self> {
-        let taps =
-            |layer: &spec::Layer| if let spec::Mixer::DeltaNet(net) = &layer.mixer { Some(net.shape.conv_taps) } else { None };
+        let taps = |layer: &spec::Layer| match &layer.mixer {
+            spec::Mixer::DeltaNet(net) if !net.shape.kimi => Some(net.shape.conv_taps),
+            _ => None,
+        };
         let len = block_tokens.div_ceil(block_tokens.div_ceil(CHUNK_TOKENS_MAX)).next_multiple_of(8);
         Some(Self { len, block_tokens, past: spec.layers.iter().find_map(taps)? - 1 })
     }

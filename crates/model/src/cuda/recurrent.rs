@@ -87,11 +87,15 @@ impl SequenceNumbers {
 
 /// The kernels for a model's recurrent layers on device `ordinal`. `None` if it has none, or their heads are too wide.
 pub(super) fn open_kernels(spec: &ModelSpec, kind: Kind, ordinal: usize) -> Result<Option<DeltaKernels>, ModelError> {
-    let own = |layer: &spec::Layer| if let spec::Mixer::DeltaNet(net) = &layer.mixer { Some(net.shape.clone()) } else { None };
-    let Some(net) = spec.layers.iter().find_map(own) else { return Ok(None) };
+    let mut layers =
+        spec.layers.iter().filter_map(|layer| if let spec::Mixer::DeltaNet(net) = &layer.mixer { Some(net) } else { None });
+    let Some(layer) = layers.next() else { return Ok(None) };
+    let net = &layer.shape;
     let element = if kind == Kind::Float { Element::F32 } else { Element::Bf16 };
     let mut shape = DeltaShape::new([net.key_heads, net.value_heads], [net.key_dim, net.value_dim], net.conv_taps, element);
     (shape.tiled, shape.mamba) = (net.tiled, net.mamba.is_some());
+    (shape.sigmoid_gate, shape.kimi) = (net.sigmoid_gate, net.kimi);
+    shape.decay_lower_bound = layer.decay_lower_bound.map(|bound| bound as f32);
     Ok(DeltaKernels::open(ordinal, shape)?)
 }
 
@@ -114,6 +118,7 @@ pub(super) struct Tokens {
     pub(super) keys: Tensor,
     pub(super) values: Tensor,
     pub(super) beta: Tensor,
+    /// One for a head, or one for each row of its state.
     pub(super) log_decay: Tensor,
     /// What the state recalls of a key is subtracted from its value. Mamba-2 does not do that.
     pub(super) corrects: bool,
@@ -189,6 +194,9 @@ impl Tokens {
 
     fn advance_chunk(&self, state: &Tensor) -> Result<Tensor, ModelError> {
         let Self { queries, keys, values, beta, log_decay, corrects } = self;
+        if log_decay.size()[2] > 1 {
+            return self.advance_chunk_by_rows(state);
+        }
         let summed = log_decay.f_cumsum(1, Kind::Float)?;
         // How much is left at token `i` of the state before the chunk, and of what token `j` wrote.
         let kept = summed.f_exp()?;
@@ -206,6 +214,23 @@ impl Tokens {
         let out = queries.f_bmm(state)?.f_mul(&kept)?.f_add(&own)?;
         let added = columns.f_mul(&between.f_narrow(1, -1, 1)?)?.f_bmm(&written)?;
         let _ = state.shallow_clone().f_mul_(&kept.f_narrow(1, -1, 1)?)?.f_add_(&added)?;
+        Ok(out)
+    }
+
+    /// The same where each row of the state has its own decay (arXiv 2510.26692, section 3.1).
+    fn advance_chunk_by_rows(&self, state: &Tensor) -> Result<Tensor, ModelError> {
+        let Self { queries, keys, values, beta, log_decay, .. } = self;
+        let summed = log_decay.f_cumsum(1, Kind::Float)?;
+        let kept = summed.f_exp()?;
+        // `[heads, i, j, key_dim]`: the key of token `j`, as far as it is left at token `i`. Only `j <= i` is read.
+        let left =
+            summed.f_unsqueeze(2)?.f_sub(&summed.f_unsqueeze(1)?)?.f_clamp_max_(0.0)?.f_exp_()?.f_mul_(&keys.f_unsqueeze(1)?)?;
+        let with_keys = |vectors: &Tensor| left.f_matmul(&vectors.f_unsqueeze(3)?)?.f_squeeze_dim(3)?.f_tril(0);
+        let errors = values.f_sub(&keys.f_mul(&kept)?.f_bmm(state)?)?.f_mul(beta)?;
+        let written = with_keys(keys)?.f_mul(beta)?.f_linalg_solve_triangular(&errors, false, true, true)?;
+        let out = queries.f_mul(&kept)?.f_bmm(state)?.f_add(&with_keys(queries)?.f_bmm(&written)?)?;
+        let added = left.f_select(1, -1)?.f_transpose(1, 2)?.f_bmm(&written)?;
+        let _ = state.shallow_clone().f_mul_(&kept.f_select(1, -1)?.f_unsqueeze(2)?)?.f_add_(&added)?;
         Ok(out)
     }
 }

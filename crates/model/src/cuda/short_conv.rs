@@ -1,4 +1,4 @@
-//! LFM2's gated convolution in tensors. Source: transformers' `modeling_lfm2.py`.
+//! LFM2's gated convolution in tensors, and other reads of a sequence's last inputs. Source: transformers' `modeling_lfm2.py`.
 //!
 //! All sequences of a step are computed at once, by gathers whose indices the device works out from the step's segments. So the number
 //! of launches is fixed, and a graph can replay them.
@@ -9,6 +9,7 @@ use millrace_kernels::cuda::SEGMENT_NUMBERS;
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
+use crate::backend::History;
 use crate::backend::recurrent::Segment;
 use crate::backend::weights::ShortConv;
 use crate::cuda::Cuda;
@@ -84,6 +85,38 @@ impl ConvPlan {
             slots,
         })
     }
+
+    /// The inputs, of which `new` has those of the plan's tokens. Advances the history that begins at number `first` of `states`,
+    /// `[slots, numbers]`, and the count of tokens at their end.
+    fn advance(&self, new: &Tensor, states: &Tensor, first: i64) -> Result<Tensor, ModelError> {
+        let (segments, width) = (self.slots.size()[0], new.size()[1]);
+        let history_len = (self.reads.size()[0] - 1) * width;
+        let mut histories = states.f_narrow(1, first, history_len)?;
+        let before = histories.f_index_select(0, &self.from)?.f_masked_fill(&self.is_new, 0.0)?;
+        let inputs = Tensor::f_cat(&[&before.f_view([self.kept.size()[0], width])?, new], 0)?;
+        let after = inputs.f_index_select(0, &self.kept)?.f_view([segments, history_len])?;
+        let _ = histories.f_index_copy_(0, &self.slots, &after)?;
+        let _ = states.f_narrow(1, -1, 1)?.f_index_copy_(0, &self.slots, &self.counts)?;
+        Ok(inputs)
+    }
+}
+
+/// See [`crate::backend::TensorOps::earlier`]. `states` is the history's state in every slot.
+pub(super) fn earlier(plans: &[ConvPlan], states: &Tensor, history: &History, new: &Tensor) -> Result<Vec<Tensor>, ModelError> {
+    let mut delayed: Vec<Vec<Tensor>> = history.delays.iter().map(|_| Vec::new()).collect();
+    for plan in plans {
+        let own = new.f_narrow(0, plan.tokens.start as i64, plan.tokens.len() as i64)?;
+        let inputs = plan.advance(&own, states, history.first as i64)?;
+        for (delay, parts) in history.delays.iter().zip(&mut delayed) {
+            parts.push(inputs.f_index_select(0, &plan.reads.f_select(0, (history.past - delay) as i64)?)?);
+        }
+    }
+    delayed.into_iter().map(joined).collect()
+}
+
+/// The results of a step's plans as one.
+fn joined(mut parts: Vec<Tensor>) -> Result<Tensor, ModelError> {
+    if parts.len() == 1 { Ok(parts.remove(0)) } else { Ok(Tensor::f_cat(&parts, 0)?) }
 }
 
 /// For each of `indices`, the last of the ascending `starts` that is not above it.
@@ -102,15 +135,12 @@ impl ShortConv<Cuda> {
             let convolved = self.convolve(&parts[0].f_mul(&parts[2])?, plan, &states)?;
             outputs.push(convolved.f_mul(&parts[1])?.f_to_kind(projected.kind())?);
         }
-        if outputs.len() == 1 { Ok(outputs.remove(0)) } else { Ok(Tensor::f_cat(&outputs, 0)?) }
+        joined(outputs)
     }
 
     fn convolve(&self, new: &Tensor, plan: &ConvPlan, states: &Tensor) -> Result<Tensor, ModelError> {
-        let (conv, segments, history_len) = (&self.conv, plan.slots.size()[0], states.size()[1] - 1);
-        let histories = states.f_narrow(1, 0, history_len)?.f_index_select(0, &plan.from)?.f_masked_fill(&plan.is_new, 0.0)?;
-        let inputs = Tensor::f_cat(&[&histories.f_view([plan.kept.size()[0], conv.channels as i64])?, new], 0)?;
-        let after = Tensor::f_cat(&[&inputs.f_index_select(0, &plan.kept)?.f_view([segments, history_len])?, &plan.counts], 1)?;
-        let _ = states.shallow_clone().f_index_copy_(0, &plan.slots, &after)?;
+        let conv = &self.conv;
+        let inputs = plan.advance(new, states, 0)?;
         let past = conv.taps as i64 - 1;
         let mut sums = new.f_mul(&conv.weights.f_select(1, past)?)?;
         for tap in 0..past {

@@ -31,6 +31,7 @@ use crate::cuda::Cuda;
 use crate::cuda::experts::Experts;
 use crate::cuda::layer::{Absorbed, HeadNorms};
 use crate::fast_paths::{FastPath, FastPaths};
+use crate::ngrams::NgramTable;
 use crate::{Dtype, ModelError, backend, tensors};
 
 /// Deviation of random weights: near those of trained ones, so that numbers stay in range through many layers.
@@ -153,6 +154,10 @@ impl backend::Loader<Cuda> for Loader<'_> {
     /// `-exp(A_log)`.
     fn decay_rates(&self, a_log: &Weight) -> Result<Tensor, ModelError> {
         Ok(self.floats(a_log)?.f_exp()?.f_neg()?)
+    }
+
+    fn ngram_table(&self, input: &spec::NgramInput) -> Result<NgramTable, ModelError> {
+        NgramTable::load(self.checkpoint, input, self.dtype, self.device)
     }
 
     fn experts(

@@ -3,43 +3,43 @@
 use crate::ModelError;
 use crate::backend::weights::{FeedForward, Layer, Mixer, Model};
 use crate::backend::{Backend, Row, TensorOps};
-use crate::hyper_connections::{HyperConnections, Split};
-use crate::sparse::SparsePass;
+use crate::hyper_connections::Split;
+use crate::sparse::{HeadQueries, SparsePass};
 
 /// The activations of a pass that are not the backend's.
-pub(super) struct Activations<'m> {
-    hyper_connections: Option<&'m HyperConnections>,
+pub(super) struct Activations<'m, B: Backend> {
+    model: &'m Model<B>,
     /// The residual streams, while a mixer or an MLP computes.
     split: Option<Split>,
     sparse: Option<SparsePass<'m>>,
+    /// From the first half of a layer with sparse heads to the second.
+    head_queries: Option<HeadQueries>,
 }
 
-impl<'m> Activations<'m> {
+/// The halves of a layer.
+#[derive(Clone, Copy)]
+enum Sublayer {
+    Mixer,
+    Mlp,
+}
+
+impl<'m, B: TensorOps> Activations<'m, B> {
     /// Comes before the first layer, when `hidden` is the embeddings or what the stage before gave.
-    pub(super) fn begin<B: TensorOps>(
-        model: &'m Model<B>,
-        backend: &mut B,
-        pass: &mut B::Pass<'_>,
-        rows: &[Row],
-    ) -> Result<Self, ModelError> {
+    pub(super) fn begin(model: &'m Model<B>, backend: &mut B, pass: &mut B::Pass<'_>, rows: &[Row]) -> Result<Self, ModelError> {
         let sparse = model.sparse.as_ref().map(|sparse| sparse.begin(backend, pass, rows)).transpose()?;
-        let hyper_connections = model.hyper_connections.as_ref();
-        hyper_connections.map_or(Ok(()), |streams| streams.begin(backend, pass))?;
-        Ok(Self { hyper_connections, split: None, sparse })
+        model.hyper_connections.iter().try_for_each(|streams| streams.begin(backend, pass))?;
+        model.gated_streams.iter().try_for_each(|streams| streams.begin(backend, pass))?;
+        Ok(Self { model, split: None, sparse, head_queries: None })
     }
 
     /// The first half of a layer, up to its new KV or recurrent state.
-    pub(super) fn write_cache<B: TensorOps>(
-        &mut self,
-        backend: &mut B,
-        pass: &mut B::Pass<'_>,
-        layer: &Layer<B>,
-    ) -> Result<(), ModelError> {
-        self.split = layer.stream_mixes.as_ref().map(|[mixer, _]| mixer.split(backend, pass)).transpose()?;
+    pub(super) fn write_cache(&mut self, backend: &mut B, pass: &mut B::Pass<'_>, layer: &Layer<B>) -> Result<(), ModelError> {
         // Recurrent layers and the compressors of sparse attention read their caches in this half already.
         if !matches!(layer.mixer, Mixer::Attention(_) | Mixer::Mla(_)) {
             backend.await_caches(layer)?;
         }
+        layer.ngrams.iter().try_for_each(|ngrams| ngrams.add(backend, pass))?;
+        self.split(backend, pass, layer, Sublayer::Mixer)?;
         match &layer.mixer {
             Mixer::Attention(heads) => backend.qkv(pass, layer, heads),
             Mixer::Mla(mla) => backend.mla_qkv(pass, layer, mla),
@@ -47,17 +47,16 @@ impl<'m> Activations<'m> {
             Mixer::Mamba2(mamba) => backend.mamba2(pass, layer, mamba),
             Mixer::ShortConv(conv) => backend.short_conv(pass, layer, conv),
             Mixer::Sparse(attention) => self.sparse().write_cache(backend, pass, layer, attention),
+            Mixer::SparseHeads(heads) => {
+                self.head_queries = Some(self.sparse().write_heads(backend, pass, layer, heads)?);
+                Ok(())
+            }
             Mixer::Absent => Ok(()),
         }
     }
 
     /// The second half: attention and the MLP, each added to the hidden states.
-    pub(super) fn update_hidden<B: TensorOps>(
-        &mut self,
-        backend: &mut B,
-        pass: &mut B::Pass<'_>,
-        layer: &Layer<B>,
-    ) -> Result<(), ModelError> {
+    pub(super) fn update_hidden(&mut self, backend: &mut B, pass: &mut B::Pass<'_>, layer: &Layer<B>) -> Result<(), ModelError> {
         match &layer.mixer {
             Mixer::Attention(heads) => backend.attend(pass, layer, heads.sinks.as_ref())?,
             Mixer::Mla(mla) => {
@@ -65,18 +64,24 @@ impl<'m> Activations<'m> {
                 backend.mla_values(pass, mla)?;
             }
             Mixer::Sparse(attention) => self.sparse().attend(backend, pass, layer, attention)?,
+            Mixer::SparseHeads(heads) => {
+                let queries = self.head_queries.take().expect("the layer has written its cache");
+                let mixed = self.sparse().attend_heads(backend, layer, heads, &queries)?;
+                backend.set_mixed(pass, &mixed)?;
+            }
             Mixer::DeltaNet(_) | Mixer::Mamba2(_) | Mixer::ShortConv(_) | Mixer::Absent => {}
         }
         layer.output.iter().try_for_each(|output| backend.project_add(pass, output, layer.output_norm.as_ref()))?;
         self.join(backend, pass)?;
-        self.split = layer.stream_mixes.as_ref().map(|[_, mlp]| mlp.split(backend, pass)).transpose()?;
+        self.split(backend, pass, layer, Sublayer::Mlp)?;
         add_mlp(backend, pass, layer)?;
         self.join(backend, pass)
     }
 
     /// Comes after the last layer, and leaves in `hidden` what the LM head or the next stage takes.
-    pub(super) fn end<B: TensorOps>(self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
-        self.hyper_connections.map_or(Ok(()), |streams| streams.end(backend, pass))?;
+    pub(super) fn end(self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
+        self.model.hyper_connections.iter().try_for_each(|streams| streams.end(backend, pass))?;
+        self.model.gated_streams.iter().try_for_each(|streams| streams.end(backend, pass))?;
         self.sparse.map_or(Ok(()), |sparse| sparse.end(backend, pass))
     }
 
@@ -85,7 +90,17 @@ impl<'m> Activations<'m> {
         self.split.is_none() && self.sparse.is_none()
     }
 
-    fn join<B: TensorOps>(&mut self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
+    /// With several streams, replaces them in `hidden` with the input of a sublayer.
+    fn split(&mut self, backend: &mut B, pass: &mut B::Pass<'_>, layer: &Layer<B>, at: Sublayer) -> Result<(), ModelError> {
+        self.split = match (&layer.stream_mixes, &layer.stream_gates) {
+            (Some(mixes), _) => Some(mixes[at as usize].split(backend, pass)?),
+            (None, Some(gates)) => Some(gates[at as usize].split(backend, pass)?),
+            (None, None) => None,
+        };
+        Ok(())
+    }
+
+    fn join(&mut self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
         self.split.take().map_or(Ok(()), |split| split.join(backend, pass))
     }
 

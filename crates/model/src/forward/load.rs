@@ -7,9 +7,11 @@ use crate::backend::weights::{
     BranchNorms, Conv, DeltaNet, Ends, FeedForward, GatedMlp, Heads, Latent, Layer, LayerEmbeddings, LayerInput, Mamba2, Mixer,
     Mlp, Model, Moe, Recurrence, ShortConv,
 };
-use crate::backend::{Backend, Loader};
+use crate::backend::{Backend, CacheId, Loader};
+use crate::gated_streams::{GatedStreams, StreamGate};
 use crate::hyper_connections::{HyperConnections, StreamMix};
-use crate::sparse::{SparseAttention, SparseModel};
+use crate::ngrams::NgramInput;
+use crate::sparse::{SparseAttention, SparseHeads, SparseModel};
 
 pub(crate) fn model<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Result<Model<B>, ModelError> {
     // The largest first: a tensor is in memory twice while it is converted.
@@ -18,6 +20,7 @@ pub(crate) fn model<B: Backend>(loader: &impl Loader<B>, spec: &ModelSpec) -> Re
         layers: layers(loader, spec)?,
         ends,
         hyper_connections: HyperConnections::load(loader, spec)?,
+        gated_streams: GatedStreams::load(loader, spec)?,
         sparse: SparseModel::load(loader, spec)?,
     })
 }
@@ -55,6 +58,10 @@ fn layers<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec) -> Result<Vec<
 fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -> Result<Layer<B>, ModelError> {
     let spec = &model.layers[index];
     let norm_if = |spec: &Option<spec::Norm>| spec.as_ref().map(|spec| loader.norm(spec)).transpose();
+    let gate = |spec: &spec::StreamGate| StreamGate::load(loader, spec, model.streams());
+    let ngrams = |own: &spec::NgramInput| {
+        NgramInput::load(loader, own, model.streams(), CacheId { layer: index, cache: spec.caches.len() - 1 }).map(Box::new)
+    };
     Ok(Layer {
         index,
         input_norm: loader.norm(&spec.input_norm)?,
@@ -64,6 +71,7 @@ fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -
             spec::Mixer::DeltaNet(spec) => recurrent(loader, spec)?,
             spec::Mixer::ShortConv(spec) => Mixer::ShortConv(Box::new(short_conv(loader, spec)?)),
             spec::Mixer::Sparse(spec) => Mixer::Sparse(Box::new(SparseAttention::load(loader, spec, model.attention.scale)?)),
+            spec::Mixer::SparseHeads(spec) => Mixer::SparseHeads(Box::new(SparseHeads::load(loader, spec, model.attention.scale)?)),
             spec::Mixer::Absent => Mixer::Absent,
             other => unreachable!("the decoder has no such mixer: {other:?}"),
         },
@@ -85,6 +93,11 @@ fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -
             Some(([mixer, mlp], own)) => Some([StreamMix::load(loader, mixer, own)?, StreamMix::load(loader, mlp, own)?]),
             None => None,
         },
+        stream_gates: match spec.stream_gates.as_deref() {
+            Some([mixer, mlp]) => Some(Box::new([gate(mixer)?, gate(mlp)?])),
+            None => None,
+        },
+        ngrams: spec.ngrams.as_deref().map(ngrams).transpose()?,
         input: spec.input.as_ref().map(|input| layer_input(loader, input).map(Box::new)).transpose()?,
         scale: spec.scale.as_ref().map(|scale| loader.norm_scale(scale)).transpose()?,
     })
@@ -133,9 +146,13 @@ fn recurrent<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedDeltaNet) ->
         norm: loader.norm(&spec.norm)?,
     };
     let input = loader.linear(&spec.ordered_input())?;
+    let low_rank = match &spec.low_rank {
+        Some([gates, decays]) => Some([loader.linear(gates)?, loader.linear(decays)?]),
+        None => None,
+    };
     Ok(match floats_if(loader, &spec.skip)? {
         Some(skip) => Mixer::Mamba2(Box::new(Mamba2 { input, recurrence, skip })),
-        None => Mixer::DeltaNet(Box::new(DeltaNet { input, recurrence })),
+        None => Mixer::DeltaNet(Box::new(DeltaNet { input, low_rank, decay_lower_bound: spec.decay_lower_bound, recurrence })),
     })
 }
 

@@ -33,6 +33,8 @@ pub(crate) struct SparseAttention<B: Backend> {
     /// Elements of an entry, all of which are its key.
     key_dim: i64,
     top_k: Option<i64>,
+    /// Entries that each chosen index stands for.
+    group: i64,
     indexer: Option<Indexer<B>>,
     keys: Keys<B>,
     heads: i64,
@@ -77,6 +79,7 @@ impl<B: Backend> SparseAttention<B> {
             value_dim: spec.kv_norm.weight.elements() as i64,
             key_dim: (spec.shape.rank + spec.shape.turned_dim) as i64,
             top_k: spec.top_k.map(|top_k| top_k as i64),
+            group: spec.group as i64,
             indexer: spec.indexer.as_ref().map(|indexer| Indexer::load(loader, indexer, caches)).transpose()?,
             keys,
             heads: spec.heads as i64,
@@ -101,10 +104,10 @@ impl<B: Backend> SparseAttention<B> {
 
     fn seen(&self) -> Seen<'_> {
         let (recent, sinks) = match &self.keys {
-            Keys::Latent { .. } => (None, None),
+            Keys::Latent { .. } => ((self.group > 1).then_some((TOKENS, Recent::Tail(self.group))), None),
             Keys::Compressed { window, sinks, .. } => (Some((TOKENS, Recent::Window(*window))), Some(sinks)),
         };
-        Seen { recent, far: self.keys.far(), group: 1, top_k: self.top_k, values: 0..self.value_dim, sinks }
+        Seen { recent, far: self.keys.far(), group: self.group, top_k: self.top_k, values: 0..self.value_dim, sinks }
     }
 }
 

@@ -33,6 +33,7 @@ impl<'a, B: TensorOps> Outline<'a, B> {
     pub(crate) fn of(layer: &'a Layer<B>) -> Option<Self> {
         match &layer.mixer {
             Mixer::Sparse(attention) => Some(attention.outline()),
+            Mixer::SparseHeads(heads) => Some(heads.outline()),
             _ => None,
         }
     }

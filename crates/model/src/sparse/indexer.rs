@@ -5,6 +5,7 @@ use tch::{Kind, Tensor};
 
 use super::Scope;
 use super::compressor::Compressor;
+use super::gated_pool::GatedPool;
 use super::ops::{Finish, HeadNorm, Pooling};
 use super::sequences::Cache;
 use crate::ModelError;
@@ -28,6 +29,7 @@ pub(super) struct Indexer<B: Backend> {
 enum Keys<B: Backend> {
     PerToken(B::Linear, Norm<B>),
     Compressed(Compressor<B>),
+    Pooled(GatedPool<B>),
 }
 
 impl<B: Backend> Indexer<B> {
@@ -41,6 +43,11 @@ impl<B: Backend> Indexer<B> {
                 let compressor = Compressor::load(loader, compressor, first_cache)?;
                 let cache = compressor.entries;
                 (Keys::Compressed(compressor), cache)
+            }
+            spec::IndexKeys::Pooled(pool) => {
+                let pool = GatedPool::load(loader, pool, first_cache)?;
+                let cache = pool.entries;
+                (Keys::Pooled(pool), cache)
             }
             other => unreachable!("the decoder has no such keys: {other:?}"),
         };
@@ -62,13 +69,18 @@ impl<B: Backend> Indexer<B> {
     }
 
     pub(super) fn pooling(&self) -> Option<Pooling<'_, B>> {
-        if let Keys::Compressed(compressor) = &self.keys { Some(compressor.pooling()) } else { None }
+        match &self.keys {
+            Keys::PerToken(..) => None,
+            Keys::Compressed(compressor) => Some(compressor.pooling()),
+            Keys::Pooled(pool) => Some(pool.pooling()),
+        }
     }
 
     pub(super) fn bytes(&self) -> usize {
         let keys = match &self.keys {
             Keys::PerToken(input, _) => input.bytes(),
             Keys::Compressed(compressor) => compressor.bytes(),
+            Keys::Pooled(pool) => pool.bytes(),
         };
         self.query.bytes() + self.head_weights.bytes() + keys
     }
@@ -78,6 +90,7 @@ impl<B: TensorOps> Indexer<B> {
     pub(super) fn write_cache(&self, scope: &mut Scope<'_, B>, normed: &Tensor) -> Result<(), ModelError> {
         match &self.keys {
             Keys::Compressed(compressor) => compressor.write_cache(scope, normed),
+            Keys::Pooled(pool) => pool.write_cache(scope, normed),
             Keys::PerToken(input, norm) => {
                 let keys = scope.backend.matmul_rounded(input, normed)?;
                 let finish = Finish::new(Some(HeadNorm::Weighted(norm, self.head_dim)), Some(self.rotation));

@@ -6,6 +6,8 @@
 mod attention;
 mod check;
 mod compressor;
+mod gated_pool;
+mod heads;
 mod indexer;
 mod ops;
 mod sequences;
@@ -17,6 +19,7 @@ use tch::{Kind, Tensor};
 use self::attention::Queries;
 pub(crate) use self::attention::SparseAttention;
 pub(crate) use self::check::{Outline, Trial};
+pub(crate) use self::heads::{HeadQueries, SparseHeads};
 pub(crate) use self::ops::{Finish, HeadNorm, Pooling, Recent, Seen};
 pub(crate) use self::sequences::{Cache, Sequences};
 use crate::ModelError;

@@ -6,6 +6,7 @@ mod checksum;
 mod invariant;
 mod lora;
 mod masks;
+mod ngrams;
 mod published;
 mod quantized;
 mod sampling;

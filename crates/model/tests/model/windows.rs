@@ -75,7 +75,7 @@ fn logits_beside_a_load(engine: &mut ModelEngine, is_late: bool) -> Vec<f32> {
 fn a_layer_with_a_window_or_a_state_reads_its_pages_only_after_those_before_are_reported() {
     let windowed = ["tiny-gemma3", "tiny-gemma4-edge", "tiny-gpt-oss", "tiny-llama4", "tiny-mistral", "tiny-deepseek-v4"];
     let recurrent = ["tiny-qwen3-5", "tiny-qwen3-next", "tiny-granite4-hybrid", "tiny-lfm2", "tiny-nemotron-h"];
-    for name in windowed.into_iter().chain(recurrent) {
+    for name in windowed.into_iter().chain(recurrent).chain(["tiny-glm5-next", "tiny-qwen4-moe-multimodal"]) {
         let model = repository().join("tests/data").join(name);
         let mut engine = load(&model, settings(Dtype::F32, Compute::fixed(2)));
         assert!(engine.reads_by_layer(), "{name}");

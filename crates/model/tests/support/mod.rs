@@ -262,7 +262,7 @@ pub fn drops_entries(model: &Path, golden: &Golden) -> bool {
     let extras = Checkpoint::open(model).unwrap().extras().clone();
     let compressing = extras.compression.iter().flat_map(|compression| compression.layers.iter().flatten());
     let entries = golden.prompt.len() / compressing.filter(|layer| layer.indexed).map(|layer| layer.ratio).min().unwrap_or(1);
-    extras.indexing.is_some_and(|indexing| entries > indexing.top_k)
+    extras.indexing.is_some_and(|indexing| entries / indexing.pool.unwrap_or(1) > indexing.top_k)
 }
 
 /// The prompts that bf16 and int8 can be compared on. In the others rounding may choose other entries, and `sparse::slow` tests those.

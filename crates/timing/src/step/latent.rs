@@ -3,7 +3,7 @@
 //! MLA expands a prompt's whole context to keys and values, and decodes on the latents themselves. Sparse attention always works on the
 //! latents, and takes the time of its `top_k` entries even in a shorter context.
 
-use millrace_checkpoint::spec::{Layer, Linear, Mixer, Mla, SparseAttention, SparseKeys};
+use millrace_checkpoint::spec::{Layer, Linear, Mixer, Mla, SparseAttention, SparseHeads, SparseKeys};
 use millrace_types::layout::KvCacheDtype;
 
 use super::{Shape, Work, compute_us, memory_us, roofline_us};
@@ -49,6 +49,7 @@ impl Latents {
                 self.kv_bytes += layer.caches.iter().map(|cache| cache.block_bytes(1, dtype) as f64).sum::<f64>();
             }
             Mixer::Sparse(sparse) => self.add_sparse(sparse, ranks),
+            Mixer::SparseHeads(sparse) => self.add_sparse_heads(sparse, ranks),
             _ => return false,
         }
         self.layers += 1.0;
@@ -79,7 +80,7 @@ impl Latents {
         let entry_flops = 2.0 * heads.max(SPARSE_HEADS_MIN) * (2 * shape.rank + shape.turned_dim) as f64;
         let window = sparse.compressed().map_or(0, |keys| keys.window);
         let compressor = sparse.compressed().and_then(|keys| keys.compressor.as_ref());
-        let entry_tokens = compressor.map_or(1, |compressor| compressor.shape.ratio) as f64;
+        let entry_tokens = compressor.map_or(sparse.group, |compressor| compressor.shape.ratio) as f64;
         self.sparse_layers += 1.0;
         self.copied_parameters += parameters(&sparse.down);
         self.divided_parameters += parameters(&sparse.query_up) / ranks;
@@ -87,7 +88,7 @@ impl Latents {
             self.divided_parameters += kv_up.elements() as f64 / ranks;
         }
         self.query_numbers += heads * (shape.plain_dim + shape.turned_dim) as f64;
-        self.chosen_flops += entry_flops * (window + sparse.top_k.unwrap_or(0)) as f64;
+        self.chosen_flops += entry_flops * (window + sparse.top_k.unwrap_or(0) * sparse.group) as f64;
         if compressor.is_some() && sparse.top_k.is_none() {
             self.compressed_flops += entry_flops / entry_tokens;
         }
@@ -96,6 +97,19 @@ impl Latents {
             self.index_flops += 2.0 * (indexer.shape.heads * indexer.shape.head_dim) as f64 / entry_tokens;
             self.index_bytes += indexer.shape.head_dim as f64 / entry_tokens;
         }
+    }
+
+    fn add_sparse_heads(&mut self, sparse: &SparseHeads, ranks: f64) {
+        let (attention, indexer) = (&sparse.attention, &sparse.indexer);
+        let heads = attention.heads as f64 / ranks;
+        let group = indexer.group as f64;
+        self.sparse_layers += 1.0;
+        self.copied_parameters += parameters(&indexer.input);
+        self.divided_parameters += parameters(&attention.qkv) / ranks;
+        self.query_numbers += heads * attention.head_dim as f64;
+        self.chosen_flops += 4.0 * heads.max(SPARSE_HEADS_MIN) * (attention.head_dim * sparse.top_k) as f64 * group;
+        self.index_flops += 2.0 * (indexer.shape.heads * indexer.shape.head_dim) as f64 / group;
+        self.index_bytes += indexer.shape.head_dim as f64 / group;
     }
 
     fn mla_us(&self, device: &Device, work: &Work) -> f64 {

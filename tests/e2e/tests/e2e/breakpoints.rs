@@ -324,6 +324,12 @@ async fn shared_storage_has_the_state_after_a_restart() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn sparse_attention_beside_recurrent_layers_hits_in_memory_and_on_disk() {
+    hits_in_memory(Setup { model: "tiny-qwen4-moe-multimodal", ..Setup::new(0) }, "split").await;
+    hits_after_a_restart(Setup { model: "tiny-glm5-next", ..Setup::new(0) }, "disk", &["--kv-disk-size", "1GiB"]).await;
+}
+
 /// Each kind of node is of both releases, and the prefill node and the decode node of a request may be either.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the binaries of a release: make test-upgrade PREVIOUS=directory"]

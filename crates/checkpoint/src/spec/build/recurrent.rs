@@ -1,4 +1,4 @@
-//! The weights of recurrent layers, Gated DeltaNet, Mamba-2 and gated convolutions, and how ranks divide their heads.
+//! The weights of recurrent layers, Gated DeltaNet, KDA, Mamba-2 and gated convolutions, and how ranks divide their heads.
 
 use super::{Module, linear, total_len};
 use crate::DeltaNet;
@@ -24,10 +24,35 @@ impl Module<'_> {
             conv_bias: None,
             a_log: self.rows("A_log", &scalars, &[]),
             dt_bias: self.rows("dt_bias", &scalars, &[]),
+            low_rank: None,
+            decay_lower_bound: None,
             skip: None,
             norm: self.rms_norm("norm", net.value_dim, self.config.norm.eps),
         };
         (Mixer::DeltaNet(Box::new(mixer)), linear([self.output("out_proj.weight", &values)], false))
+    }
+
+    /// The mixer and its output projection. Both latents are as wide as a head.
+    pub(super) fn kimi_delta_attention(&self) -> (Mixer, Linear) {
+        let net = self.state_shape();
+        let (values, scalars, rank) = (value_heads(net, net.value_dim), value_heads(net, 1), net.value_dim);
+        let of_heads = [("q", &values), ("k", &values), ("v", &values), ("b", &scalars)];
+        let of_heads = of_heads.map(|(name, parts)| self.input(&format!("{name}_proj.weight"), parts));
+        let latents = ["g", "f"].map(|name| self.replicated(&format!("{name}_a_proj.weight"), &[rank, self.config.hidden_size]));
+        let mixer = GatedDeltaNet {
+            shape: net.clone(),
+            input: linear([&of_heads[..], &latents].concat(), false),
+            input_by_head: false,
+            conv: self.rows("conv1d.weight", &conv_channels(net), &[1, net.conv_taps]),
+            conv_bias: None,
+            a_log: self.rows("A_log", &scalars, &[]),
+            dt_bias: self.rows("dt_bias", &values, &[]),
+            low_rank: Some(["g", "f"].map(|name| linear([self.rows(&format!("{name}_b_proj.weight"), &values, &[rank])], false))),
+            decay_lower_bound: self.extras.decay_lower_bound,
+            skip: None,
+            norm: self.rms_norm("o_norm", net.value_dim, self.config.norm.eps),
+        };
+        (Mixer::DeltaNet(Box::new(mixer)), linear([self.output("o_proj.weight", &values)], false))
     }
 
     /// The mixer and its output projection. Released programs expect it as a [`Mixer::DeltaNet`] that has a `skip`.
@@ -42,6 +67,8 @@ impl Module<'_> {
             conv_bias: mamba.conv_bias.then(|| self.rows("conv1d.bias", &channels, &[])),
             a_log: self.rows("A_log", &scalars, &[]),
             dt_bias: self.rows("dt_bias", &scalars, &[]),
+            low_rank: None,
+            decay_lower_bound: None,
             skip: Some(self.rows("D", &scalars, &[])),
             norm: Norm { weight: self.rows("norm.weight", &values, &[]), bias: None, eps: self.config.norm.eps },
         };
@@ -60,7 +87,7 @@ impl Module<'_> {
         (Mixer::ShortConv(Box::new(mixer)), linear([self.output("out_proj.weight", &[channels])], shape.bias))
     }
 
-    fn state_shape(&self) -> &DeltaNet {
+    pub(super) fn state_shape(&self) -> &DeltaNet {
         self.extras.delta_net.as_ref().expect("the model has recurrent layers")
     }
 }

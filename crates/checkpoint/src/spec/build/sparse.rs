@@ -2,8 +2,8 @@
 
 use super::{Module, linear};
 use crate::spec::{
-    CompressedKeys, Compressor, HyperConnections, IndexKeys, Indexer, Linear, Mixer, Mla, Moe, Norm, Part, SparseAttention,
-    SparseKeys, StreamMix, Unit, Values, Weight,
+    Attention, CompressedKeys, Compressor, GatedPool, HyperConnections, IndexKeys, Indexer, Linear, MeanIndexer, Mixer, Mla, Moe,
+    Norm, Part, SparseAttention, SparseHeads, SparseKeys, StreamMix, Unit, Values, Weight,
 };
 use crate::{AttentionKind, Compress, Compression, Experts, Indexing, LATENT_NORM_EPS, Latent};
 
@@ -17,7 +17,7 @@ impl Module<'_> {
             Some(compression) => self.compressed_attention(latent, (compression, compression.layers[layer]), indexing),
             None => (
                 self.indexed_mla(self.mla(latent), indexing, layer),
-                linear([self.output("o_proj.weight", &[self.query_heads(latent.value_dim)])], false),
+                linear([self.output("o_proj.weight", &[self.query_heads(latent.value_dim)])], self.config.attention.output_bias),
             ),
         };
         Some((Mixer::Sparse(Box::new(attention)), output))
@@ -28,14 +28,19 @@ impl Module<'_> {
         let (query_norm, query_up) = query_up.expect("an indexer reads the queries' latent");
         let (own, dim) = (self.child("indexer"), indexing.head_dim);
         let norm = Norm { bias: Some(own.replicated("k_norm.bias", &[dim])), ..own.rms_norm("k_norm", dim, LATENT_NORM_EPS) };
+        let key = own.whole("wk", dim, self.config.hidden_size);
         let indexer = Indexer {
             shape: indexing.clone(),
             query: own.whole("wq_b", indexing.heads * dim, query_up.columns()),
             head_weights: own.whole("weights_proj", indexing.heads, self.config.hidden_size),
-            keys: IndexKeys::PerToken(own.whole("wk", dim, self.config.hidden_size), norm),
+            keys: match indexing.pool {
+                Some(group) => IndexKeys::Pooled(own.gated_pool(key, norm, group)),
+                None => IndexKeys::PerToken(key, norm),
+            },
         };
         SparseAttention {
             top_k: self.top_k(),
+            group: indexing.pool.unwrap_or(1),
             indexer: (!indexing.shared_layers.contains(&layer)).then_some(indexer),
             keys: SparseKeys::Latent(kv_up),
             heads,
@@ -45,6 +50,25 @@ impl Module<'_> {
             query_up,
             kv_norm,
         }
+    }
+
+    /// Of an indexer whose tokens have this `key`.
+    fn gated_pool(&self, mut key: Linear, norm: Norm, group: usize) -> GatedPool {
+        let dim = key.rows();
+        key.weights.push(self.replicated("index_kpool_compress_gate", &[dim, self.config.hidden_size]));
+        GatedPool { input: key, norm, position_bias: self.replicated("index_kpool_compress_ape", &[group, dim]) }
+    }
+
+    pub(super) fn sparse_heads(&self, attention: Attention, indexing: &Indexing) -> SparseHeads {
+        let (own, dim, eps) = (self.child("indexer"), indexing.head_dim, self.config.norm.eps);
+        let indexer = MeanIndexer {
+            shape: indexing.clone(),
+            group: indexing.pool.unwrap_or(1),
+            input: own.whole("index_qk_proj", (indexing.heads + 1) * dim, self.config.hidden_size),
+            query_norm: own.rms_norm("q_layernorm", dim, eps),
+            key_norm: own.rms_norm("k_layernorm", dim, eps),
+        };
+        SparseHeads { attention, top_k: indexing.top_k.min(self.config.max_positions), indexer }
     }
 
     fn compressed_attention(
@@ -81,6 +105,7 @@ impl Module<'_> {
             query_up: linear([self.rows("q_b_proj.weight", &[self.query_heads(dim)], &[query_rank])], false),
             kv_norm: self.rms_norm("kv_norm", dim, eps),
             top_k: self.top_k().filter(|_| indexer.is_some()),
+            group: 1,
             indexer,
             keys: SparseKeys::Compressed(Box::new(keys)),
         };
@@ -115,7 +140,20 @@ impl Module<'_> {
     /// Of the module `model`.
     pub(super) fn hyper_connections(&self) -> Option<HyperConnections> {
         let (shape, norm_eps) = (self.extras.streams?, self.config.norm.eps);
-        Some(HyperConnections { shape, norm_eps, head: self.stream_mix("hc_head.hc_", shape.count, &[shape.count]) })
+        let mut head = self.stream_mix("hc_head.hc_", shape.count, &[shape.count]);
+        if self.extras.mean_of_streams {
+            for weight in [&mut head.projection, &mut head.scale, &mut head.bias] {
+                weight.values = Values::Constant(0f32.to_bits());
+            }
+        }
+        Some(HyperConnections { shape, norm_eps, head })
+    }
+
+    /// How many times too large the input of the final norm is. For the mean of the streams, a head of zeros weighs each with
+    /// `sigmoid(0) + eps`, which the norm does not notice if its epsilon is multiplied by the square of this.
+    pub(super) fn merged_scale(&self) -> f64 {
+        let streams = self.extras.streams.filter(|_| self.extras.mean_of_streams);
+        streams.map_or(1.0, |streams| (0.5 + streams.eps) * streams.count as f64)
     }
 
     /// Of a layer: around its mixer, and around its MLP.
@@ -134,7 +172,7 @@ impl Module<'_> {
     }
 
     /// A matmul that every rank has whole.
-    fn whole(&self, name: &str, rows: usize, columns: usize) -> Linear {
+    pub(super) fn whole(&self, name: &str, rows: usize, columns: usize) -> Linear {
         linear([self.replicated(&format!("{name}.weight"), &[rows, columns])], false)
     }
 }

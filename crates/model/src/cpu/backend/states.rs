@@ -11,6 +11,15 @@ use crate::cpu::linear::Linear;
 use crate::cpu::matmul::sized;
 use crate::cpu::recurrent::{RecurrentStep, States};
 
+impl Pass<'_> {
+    /// Keeps the inputs of its draft tokens, if it has any. `inputs` has `width` numbers for each token.
+    pub(super) fn keep_drafts(&mut self, inputs: &[f32], width: usize) {
+        let drafts = self.segments.iter().filter(|segment| segment.is_draft);
+        let drafts: Vec<&[f32]> = drafts.map(|own| &inputs[own.tokens.start * width..own.tokens.end * width]).collect();
+        self.draft_inputs.extend((!drafts.is_empty()).then(|| drafts.concat()));
+    }
+}
+
 impl Cpu {
     /// Begins a recurrent layer with its norm and its `input` projection. Its output is [`Scratch::qkv`].
     pub(super) fn recurrent_step<'a>(
@@ -20,35 +29,41 @@ impl Cpu {
         input: &Linear,
     ) -> Result<RecurrentStep<'a>, ModelError> {
         let Scratch { hidden, between: [projected, ..], .. } = &mut self.scratch;
-        let width = input.matrix.rows();
-        let projected = sized(projected, hidden.len() / input.matrix.columns() * width);
-        self.multiplier.multiply(hidden, Some(layer.input_norm.get()), input, Into::Set(projected))?;
-        let drafts = pass.segments.iter().filter(|segment| segment.is_draft);
-        let drafts: Vec<&[f32]> = drafts.map(|own| &projected[own.tokens.start * width..own.tokens.end * width]).collect();
-        pass.draft_inputs.extend((!drafts.is_empty()).then(|| drafts.concat()));
+        let mut width = input.matrix.rows();
+        let tokens = hidden.len() / input.matrix.columns();
+        self.multiplier.multiply(hidden, Some(layer.input_norm.get()), input, Into::Set(sized(projected, tokens * width)))?;
+        if let Mixer::DeltaNet(net) = &layer.mixer {
+            net.expand(projected, tokens, &mut self.multiplier)?;
+            width = net.input_lens().iter().sum();
+        }
+        pass.keep_drafts(projected, width);
         Ok(self.step_over(&pass.segments, layer))
     }
 
     /// See [`crate::backend::Backend::confirm_drafts`].
     pub(super) fn advance_by_drafts(&mut self, rows: &[Row], layers: &[Layer<Self>]) -> Result<(), ModelError> {
         let (segments, (kept, tokens)) = (joined_segments(rows, self.block_tokens), self.drafts.take(rows)?);
-        for (layer, kept) in layers.iter().filter(|layer| layer.is_recurrent()).zip(&kept) {
-            let mut load = |input: &Linear| {
-                let width = input.matrix.rows();
-                let projected = sized(&mut self.scratch.between[0], tokens.len() * width).chunks_exact_mut(width);
-                projected.zip(&tokens).for_each(|(to, token)| to.copy_from_slice(&kept[token * width..][..width]));
-            };
+        let accepted = |all: &Vec<f32>, width: usize| -> Vec<f32> {
+            tokens.iter().flat_map(|token| &all[token * width..][..width]).copied().collect()
+        };
+        let mut kept = kept.iter();
+        for layer in layers.iter().filter(|layer| layer.is_recurrent()) {
+            for (history, inputs) in layer.histories().zip(&mut kept) {
+                self.advance_history(&segments, history, &accepted(inputs, history.width));
+            }
+            let Some(inputs) = kept.next() else { break };
+            let mut load = |width: usize| self.scratch.between[0] = accepted(inputs, width);
             match &layer.mixer {
                 Mixer::DeltaNet(net) => {
-                    load(&net.input);
+                    load(net.input_lens().iter().sum());
                     net.mix(self.step_over(&segments, layer))?;
                 }
                 Mixer::Mamba2(mamba) => {
-                    load(&mamba.input);
+                    load(mamba.input.matrix.rows());
                     mamba.mix(self.step_over(&segments, layer))?;
                 }
                 Mixer::ShortConv(conv) => {
-                    load(&conv.input);
+                    load(conv.input.matrix.rows());
                     conv.mix(self.step_over(&segments, layer))?;
                 }
                 _ => unreachable!("the layer is recurrent"),

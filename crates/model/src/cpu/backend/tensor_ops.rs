@@ -5,7 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::{Cpu, Pass};
 use crate::backend::weights::Norm;
-use crate::backend::{CacheId, Row, TensorOps};
+use crate::backend::{CacheId, History, Row, TensorOps};
 use crate::cpu::linear::Linear;
 use crate::lora::absorbed::AbsorbedDeltas;
 use crate::sparse::Sequences;
@@ -53,6 +53,25 @@ impl TensorOps for Cpu {
 
     fn index_scores(&self, cache: CacheId, places: &Tensor, query: &[Tensor; 2]) -> Result<Tensor, ModelError> {
         self.vectors(cache).index_scores(places, query, &self.multiplier.products)
+    }
+
+    fn token_ids(&self, pass: &Pass<'_>) -> Result<Tensor, ModelError> {
+        let ids: Vec<i64> = pass.rows.iter().flat_map(|row| row.tokens).map(|id| i64::from(*id)).collect();
+        Ok(Tensor::f_from_slice(&ids)?)
+    }
+
+    fn sum_over_ranks(&self, part: Tensor) -> Result<Tensor, ModelError> {
+        let Some(group) = &self.group else { return Ok(part) };
+        let mut sum = tensors::to_f32(&part)?;
+        group.all_reduce_f32(&mut sum)?;
+        tensors::from_f32(&sum, &part.size(), Kind::Float, Device::Cpu)
+    }
+
+    fn earlier(&mut self, pass: &mut Pass<'_>, history: &History, new: &Tensor) -> Result<Vec<Tensor>, ModelError> {
+        let new = tensors::to_f32(new)?;
+        pass.keep_drafts(&new, history.width);
+        let delayed = self.advance_history(&pass.segments, history, &new);
+        delayed.iter().map(|vectors| matrix(vectors, new.len() / history.width)).collect()
     }
 
     fn set_mixed(&mut self, pass: &mut Pass<'_>, mixed: &Tensor) -> Result<(), ModelError> {

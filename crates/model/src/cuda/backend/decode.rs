@@ -96,6 +96,7 @@ impl Cuda {
         }
         // Tables that were only captured have no numbers.
         pass.plan.batches.iter_mut().for_each(|(_, batch)| batch.paged = None);
+        pass.states = Default::default();
         pass.angles = self.ropes.iter().map(|rope| rope.padded_angles(&padded.rope)).collect::<Result<_, _>>()?;
         if let Some(input) = padded.input.as_ref().map(copied).transpose()? {
             self.begin_stage(pass, input)?;

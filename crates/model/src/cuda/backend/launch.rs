@@ -55,7 +55,7 @@ impl Cuda {
     pub(super) fn is_launchable(&self, rows: &[Row]) -> bool {
         let is_plain = |row: &Row| is_replayable(row) && matches!(row.sample, Some(Sample::Token { .. }));
         let fits = self.graphs.is_some() && self.padded_size(rows).is_some();
-        // Only sparse models choose experts by token id, which every rank would have to know.
+        // Only sparse models choose experts or n-gram embeddings by token id, which every rank would have to know.
         let has_tokens = self.is_alone || self.sparse_positions.is_none();
         has_tokens && self.ops.is_some() && !rows.is_empty() && rows.iter().all(is_plain) && fits
     }

@@ -1,21 +1,23 @@
 //! Plans the recurrent layers of a pass and gives them their inputs: its projections, or those that it has kept of draft tokens.
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use millrace_checkpoint::ModelSpec;
 use tch::Tensor;
 
 use super::{Cuda, DRAFT_ROWS_MAX, Pass};
 use crate::ModelError;
-use crate::backend::Row;
 use crate::backend::recurrent::{DraftInputs, Segment, draft_tokens};
 use crate::backend::weights::{Layer, Mixer, ShortConv};
+use crate::backend::{History, Row};
 use crate::cuda::chunks::ChunkPlan;
 use crate::cuda::graphs::copied;
 use crate::cuda::plan::whole;
 use crate::cuda::pool::Pool;
 use crate::cuda::recurrent::{RecurrentStep, SequenceNumbers, Sequences};
-use crate::cuda::short_conv::ConvPlan;
+use crate::cuda::short_conv::{self, ConvPlan};
 use crate::cuda::weights::Linear;
 
 /// What the recurrent layers of one pass share. A padded pass plans nothing here.
@@ -24,28 +26,41 @@ pub(super) struct StatePlan {
     /// With the slots of their states.
     segments: Vec<Segment>,
     chunks: Option<ChunkPlan>,
-    /// The first gated convolution fills it.
+    /// With `chunks`, in a model with n-gram embeddings: all sequences, and not only those that the kernels compute.
+    all_sequences: Option<Sequences>,
+    /// The first gated convolution or history fills it.
     conv_plans: Vec<ConvPlan>,
     /// The indices of the draft tokens, if there are any.
     draft_tokens: Option<Tensor>,
     /// Their projections in each layer so far. A padded pass has those of all its rows.
     inputs: Vec<Tensor>,
+    /// Their vectors of each history so far.
+    history_inputs: Vec<Tensor>,
+}
+
+/// The inputs of one pass's draft tokens.
+struct Kept {
+    /// `[recurrent layers, tokens, width]`.
+    projections: Tensor,
+    /// `[tokens, width]` for each history.
+    histories: Vec<Tensor>,
 }
 
 /// What a backend keeps of draft tokens.
 pub(super) struct Drafts {
-    /// `[recurrent layers, tokens, width]` for each pass.
-    kept: DraftInputs<Tensor>,
+    kept: DraftInputs<Kept>,
     /// The rank's recurrent layers.
     layers: Vec<usize>,
     /// Each padded pass that could have drafts copies its projections here, so that one graph serves steps with and without.
     padded: OnceCell<Tensor>,
+    /// The same for each history, by its layer and its place in the state.
+    padded_histories: BTreeMap<(usize, usize), Tensor>,
 }
 
 impl Drafts {
     pub(super) fn new(spec: &ModelSpec, block_tokens: usize) -> Self {
         let layers = (0..spec.layers.len()).filter(|layer| spec.layers[*layer].is_recurrent()).collect();
-        Self { kept: DraftInputs::new(spec, block_tokens), layers, padded: OnceCell::new() }
+        Self { kept: DraftInputs::new(spec, block_tokens), layers, padded: OnceCell::new(), padded_histories: BTreeMap::new() }
     }
 
     /// Notes the projection of a padded pass. One launch in the last layer copies all.
@@ -86,6 +101,20 @@ impl StatePlan {
         }
         conv.mix(projected, &self.conv_plans, pool, layer)
     }
+
+    /// See [`crate::backend::TensorOps::earlier`]. `sequences` are those of the pass.
+    pub(super) fn earlier(
+        &mut self,
+        history: &History,
+        new: &Tensor,
+        sequences: Option<&Sequences>,
+        pool: &Pool,
+    ) -> Result<Vec<Tensor>, ModelError> {
+        if self.conv_plans.is_empty() {
+            self.conv_plans = ConvPlan::of_step(self.all_sequences.as_ref().or(sequences), &self.segments, new, history.past + 1)?;
+        }
+        short_conv::earlier(&self.conv_plans, pool.all_states(history.cache), history, new)
+    }
 }
 
 impl Cuda {
@@ -100,6 +129,7 @@ impl Cuda {
             && let Some((chunks, rest)) = chunking.plan(&plan.segments, self.device)?
         {
             plan.chunks = Some(chunks);
+            plan.all_sequences = numbers.filter(|_| self.has_ngrams).map(|all| all.upload(self.device)).transpose()?;
             numbers = if rest.is_empty() { Some(SequenceNumbers::empty()) } else { SequenceNumbers::of(&rest) };
         }
         plan.draft_tokens = Some(draft_tokens(rows)).filter(|all| !all.is_empty()).map(|all| self.indices(&all)).transpose()?;
@@ -113,7 +143,10 @@ impl Cuda {
         layer: &Layer<Self>,
         input: &Linear,
     ) -> Result<RecurrentStep<'a>, ModelError> {
-        let projected = self.lora.apply(input, &self.normed(pass, &layer.input_norm)?)?;
+        let mut projected = self.lora.apply(input, &self.normed(pass, &layer.input_norm)?)?;
+        if let Mixer::DeltaNet(net) = &layer.mixer {
+            projected = net.expand(projected, &self.lora)?;
+        }
         if let Some(tokens) = &pass.states.draft_tokens {
             pass.states.inputs.push(projected.f_index_select(0, tokens)?);
         } else if pass.padded.as_ref().is_some_and(|padded| padded.size.rows <= DRAFT_ROWS_MAX) {
@@ -122,16 +155,38 @@ impl Cuda {
         Ok(self.step_over((&pass.states, pass.sequences.as_ref()), layer, projected))
     }
 
+    /// Notes the `new` vectors of a history, as [`Self::recurrent_step`] does a projection.
+    pub(super) fn keep_history_inputs(&mut self, pass: &mut Pass<'_>, history: &History, new: &Tensor) -> Result<(), ModelError> {
+        if let Some(tokens) = &pass.states.draft_tokens {
+            pass.states.history_inputs.push(new.f_index_select(0, tokens)?);
+        } else if pass.padded.as_ref().is_some_and(|padded| padded.size.rows <= DRAFT_ROWS_MAX) {
+            let all = match self.drafts.padded_histories.entry((history.cache.layer, history.first)) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(free) => {
+                    free.insert(Tensor::f_zeros([DRAFT_ROWS_MAX as i64, history.width as i64], (new.kind(), new.device()))?)
+                }
+            };
+            all.f_narrow(0, 0, new.size()[0])?.f_copy_(new)?;
+        }
+        Ok(())
+    }
+
     /// Keeps the projections of the draft tokens of a pass whose operations are launched.
     pub(super) fn keep_drafts(&mut self, pass: &mut Pass<'_>) -> Result<(), ModelError> {
         if !self.is_recurrent || !pass.rows.iter().any(|row| row.is_draft) {
             return Ok(());
         }
         let inputs = match &pass.padded {
-            Some(padded) => copied(&self.drafts.of_padded(padded.size.rows as i64)?)?,
+            Some(padded) => Kept {
+                projections: copied(&self.drafts.of_padded(padded.size.rows as i64)?)?,
+                histories: self.drafts.padded_histories.values().map(copied).collect::<Result<_, _>>()?,
+            },
             // A pass that was cancelled lacks some.
             None if pass.states.inputs.len() < self.drafts.layers.len() => return Ok(()),
-            None => Tensor::f_stack(&pass.states.inputs, 0)?,
+            None => Kept {
+                projections: Tensor::f_stack(&pass.states.inputs, 0)?,
+                histories: std::mem::take(&mut pass.states.history_inputs),
+            },
         };
         self.drafts.kept.keep(pass.rows.iter().filter(|row| row.is_draft || pass.padded.is_some()), inputs);
         Ok(())
@@ -144,7 +199,11 @@ impl Cuda {
         self.pool.arrive_states(rows)?;
         self.pool.defer_states(rows, !self.is_alone);
         let (mut plan, sequences) = self.plan_states(rows)?;
-        let inputs = kept.f_index_select(1, &self.indices(&tokens)?)?.f_unbind(0)?;
+        let tokens = self.indices(&tokens)?;
+        for (history, inputs) in layers.iter().flat_map(Layer::histories).zip(&kept.histories) {
+            plan.earlier(history, &inputs.f_index_select(0, &tokens)?, sequences.as_ref(), &self.pool)?;
+        }
+        let inputs = kept.projections.f_index_select(1, &tokens)?.f_unbind(0)?;
         for (layer, projected) in layers.iter().filter(|layer| layer.is_recurrent()).zip(inputs) {
             let _ = match &layer.mixer {
                 Mixer::DeltaNet(net) => net.mix(&self.step_over((&plan, sequences.as_ref()), layer, projected))?,

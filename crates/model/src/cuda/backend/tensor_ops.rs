@@ -7,7 +7,7 @@ use tch::{Kind, Tensor};
 use super::{Cuda, Pass};
 use crate::ModelError;
 use crate::backend::weights::Norm;
-use crate::backend::{Backend, Row, TensorOps, stream_weights};
+use crate::backend::{Backend, History, Row, TensorOps, stream_weights};
 use crate::cuda::SparseKernels;
 use crate::cuda::residual::Residual;
 use crate::cuda::weights::Linear;
@@ -86,6 +86,19 @@ impl TensorOps for Cuda {
 
     fn absorbed_deltas(&self, key: u64, heads: i64) -> Result<Option<AbsorbedDeltas>, ModelError> {
         self.lora.absorbed(key, heads)
+    }
+
+    fn token_ids(&self, pass: &Pass<'_>) -> Result<Tensor, ModelError> {
+        Ok(pass.plan.ids.shallow_clone())
+    }
+
+    fn sum_over_ranks(&self, part: Tensor) -> Result<Tensor, ModelError> {
+        self.summed(part)
+    }
+
+    fn earlier(&mut self, pass: &mut Pass<'_>, history: &History, new: &Tensor) -> Result<Vec<Tensor>, ModelError> {
+        self.keep_history_inputs(pass, history, new)?;
+        pass.states.earlier(history, new, pass.sequences.as_ref(), &self.pool)
     }
 
     fn set_mixed(&mut self, pass: &mut Pass<'_>, mixed: &Tensor) -> Result<(), ModelError> {

@@ -51,10 +51,11 @@ pub(super) fn linears(layer: &Layer<Cuda>) -> Vec<(&'static str, &Linear)> {
     let mixer = match &layer.mixer {
         Mixer::Attention(heads) => vec![&heads.qkv],
         Mixer::Mla(mla) => [&mla.down].into_iter().chain(mla.query.iter().map(|(_, up)| up)).collect(),
-        Mixer::DeltaNet(net) => vec![&net.input],
+        Mixer::DeltaNet(net) => [&net.input].into_iter().chain(net.low_rank.iter().flatten()).collect(),
         Mixer::Mamba2(mamba) => vec![&mamba.input],
         Mixer::ShortConv(conv) => vec![&conv.input],
         Mixer::Sparse(attention) => attention.projections().into(),
+        Mixer::SparseHeads(heads) => heads.projections().into(),
         Mixer::Absent => Vec::new(),
     };
     let mlp = match &layer.mlp {
@@ -71,6 +72,8 @@ pub(super) fn linears(layer: &Layer<Cuda>) -> Vec<(&'static str, &Linear)> {
         ("output projection", layer.output.iter().collect()),
         ("MLP", mlp),
         ("per-layer input", inputs),
+        ("stream gate", layer.stream_gates.as_deref().into_iter().flatten().flat_map(|gate| gate.projections()).collect()),
+        ("n-gram projection", layer.ngrams.iter().map(|ngrams| ngrams.projection()).collect()),
     ];
     parts.into_iter().flat_map(|(part, all)| all.into_iter().map(move |linear| (part, linear))).collect()
 }

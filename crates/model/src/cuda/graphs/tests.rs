@@ -193,6 +193,11 @@ mod slow {
     }
 
     #[test]
+    fn padded_steps_agree_with_the_cpu_with_sparse_attention_beside_recurrent_layers() {
+        padded_steps_agree(&["tiny-qwen4-moe-multimodal", "tiny-glm5-next"]);
+    }
+
+    #[test]
     fn padded_steps_of_other_families_agree_with_the_cpu() {
         padded_steps_agree(&[
             "tiny-gemma2",

@@ -21,6 +21,7 @@ pub(super) struct LayerCaches {
     pub(super) shape: Option<CellShape>,
     /// The layer whose first cache its kernels use: itself, unless it shares another's KV.
     pub(super) source: usize,
+    /// As [`CacheId::cache`] counts them.
     pub(super) caches: Vec<DeviceCache>,
     /// Its pages of the host's block.
     pub(super) pages: Range<usize>,
@@ -32,8 +33,10 @@ pub(in crate::cuda) struct DeviceCache {
     pub(in crate::cuda) is_windowed: bool,
     /// Where it begins in a slot.
     pub(super) offset: usize,
-    /// Of the host's block.
+    /// Of the host's block. Of a gathered cache's heads, only the first has them, and its runs are those of all.
     pub(super) pages: Range<usize>,
+    /// Where it begins in such a page.
+    pub(super) page_offset: usize,
     /// `[slots, parts, heads, entries, dim]`, or a state's `[slots, numbers]` in f32.
     pub(in crate::cuda) view: Tensor,
 }
@@ -54,7 +57,10 @@ pub(super) fn layers(
             let (is_windowed, offset) = shard.cache_place(count);
             let bytes =
                 slots[usize::from(is_windowed)].f_narrow(1, offset as i64, cache.block_bytes(block_tokens.into(), dtype) as i64)?;
-            caches.push(DeviceCache { is_windowed, offset, pages: placed.pages.clone(), view: view(cache, &bytes, kind)? });
+            for (head, view) in views(cache, &bytes, kind)?.into_iter().enumerate() {
+                let pages = if head == 0 { placed.pages.clone() } else { 0..0 };
+                caches.push(DeviceCache { is_windowed, offset, pages, page_offset: placed.offset, view });
+            }
             count += 1;
         }
         let shape = attention_shape(spec, index, block_tokens, element(computed.into()))
@@ -65,15 +71,18 @@ pub(super) fn layers(
     Ok(all)
 }
 
-fn view(cache: &Cache, bytes: &Tensor, kind: Kind) -> Result<Tensor, ModelError> {
-    let Some(entries) = cache.entries() else { return Ok(bytes.f_view_dtype(Kind::Float)?) };
-    Ok(bytes.f_view_dtype(kind)?.f_unflatten(1, [entries.parts.count() as i64, entries.heads as i64, -1, entries.dim as i64])?)
+/// One [`DeviceCache::view`], or one for each head of a gathered cache.
+fn views(cache: &Cache, bytes: &Tensor, kind: Kind) -> Result<Vec<Tensor>, ModelError> {
+    let Some(entries) = cache.entries() else { return Ok(vec![bytes.f_view_dtype(Kind::Float)?]) };
+    let sides = [entries.parts.count() as i64, entries.heads as i64, -1, entries.dim as i64];
+    let all = bytes.f_view_dtype(kind)?.f_unflatten(1, sides)?;
+    Ok(if entries.gathered { all.f_split(1, 2)? } else { vec![all] })
 }
 
 /// The pages of the host's block that are in slots of one kind, ascending.
 pub(super) fn host_pages(layers: &[LayerCaches], is_windowed: bool) -> Vec<usize> {
     let caches = layers.iter().flat_map(|layer| &layer.caches).filter(|cache| cache.is_windowed == is_windowed);
-    caches.flat_map(|cache| cache.pages.clone()).collect()
+    caches.filter(|cache| cache.page_offset == 0).flat_map(|cache| cache.pages.clone()).collect()
 }
 
 /// The layers as the kernels take them.
@@ -96,7 +105,7 @@ pub(super) fn for_kernels(layers: &[LayerCaches], shard: &KvShard) -> Vec<ShardL
 impl DeviceCache {
     /// A cache that belongs to no pool.
     pub(in crate::cuda) fn of_view(view: Tensor) -> Self {
-        Self { is_windowed: false, offset: 0, pages: 0..0, view }
+        Self { is_windowed: false, offset: 0, page_offset: 0, pages: 0..0, view }
     }
 }
 
@@ -104,7 +113,8 @@ impl LayerCaches {
     /// Each of its runs, after the host's page and its cache.
     pub(super) fn runs<'a>(&'a self, shard: &'a KvShard) -> impl Iterator<Item = (usize, &'a DeviceCache, &'a PageRun)> {
         let pages = self.caches.iter().flat_map(|cache| cache.pages.clone().map(move |page| (page, cache)));
-        pages.flat_map(|(page, cache)| shard.runs(page).iter().map(move |run| (page, cache, run)))
+        let runs = pages.flat_map(|(page, cache)| shard.runs(page).iter().map(move |run| (page, cache, run)));
+        runs.filter(|(_, cache, run)| run.cache_offset == cache.page_offset)
     }
 }
 
@@ -131,6 +141,11 @@ impl Pool {
     pub(in crate::cuda) fn caches(&self) -> Vec<Vec<DeviceCache>> {
         let shared = |cache: &DeviceCache| DeviceCache { pages: cache.pages.clone(), view: cache.view.shallow_clone(), ..*cache };
         self.layers.iter().map(|layer| layer.caches.iter().map(shared).collect()).collect()
+    }
+
+    /// A recurrent state in every slot: `[slots, numbers]`.
+    pub(in crate::cuda) fn all_states(&self, id: CacheId) -> &Tensor {
+        &self.layers[id.layer].caches[id.cache].view
     }
 
     /// The cache that a layer's kernels use.

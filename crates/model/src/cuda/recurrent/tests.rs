@@ -21,6 +21,10 @@ const KINDS: [&str; 3] = ["tiny-qwen3-5", "tiny-nemotron-h", "tiny-lfm2"];
 /// Its value heads take turns on the key heads.
 const TILED: &str = "converted/tiny-qwen3-5-moe-multimodal.gguf";
 
+/// A layer has a second state, and the delta rule a sigmoid gate.
+const NGRAMS: &str = "tiny-qwen4-moe-multimodal";
+const KIMI: &str = "tiny-glm5-next";
+
 /// An engine and one of the CPU backend, which are given the same steps.
 struct Pair {
     engines: [ModelEngine; 2],
@@ -115,6 +119,18 @@ mod slow {
     }
 
     #[test]
+    fn states_beside_sparse_attention_outlast_a_full_device_and_rejected_drafts() {
+        let _lock = mocks::ops();
+        // Half of the second model's pages are KV, so its longest sequence needs a larger device.
+        for (model, device_blocks) in [(NGRAMS, 6), (KIMI, 8)] {
+            let pair = |backend| Pair::new(&mocks::tiny(model), 16, backend);
+            let on_kernels = cuda(device_blocks, FastPaths::ALL_ON_MOCK_DRIVER);
+            [BackendChoice::CPU, cuda(6, FastPaths::ALL), on_kernels].into_iter().for_each(|on| pair(on).compare_drafts());
+            pair(on_kernels).compare_random_steps(20);
+        }
+    }
+
+    #[test]
     fn paged_attention_finds_no_nan_in_memory_that_states_had() {
         let (_lock, checkpoint) = (mocks::ops(), Checkpoint::open(&mocks::tiny(KINDS[0])).unwrap());
         let paths = FastPaths::ALL_ON_MOCK_DRIVER.plain().with(FastPath::PagedFlash);
@@ -135,7 +151,7 @@ mod slow {
     #[test]
     fn chunks_agree_with_the_serial_rule() {
         let _lock = mocks::ops();
-        for (model, block_tokens) in [("tiny-qwen3-5", 256), ("tiny-nemotron-h-biases", 16), (TILED, 16)] {
+        for (model, block_tokens) in [("tiny-qwen3-5", 256), ("tiny-nemotron-h-biases", 16), (TILED, 16), (NGRAMS, 16)] {
             let mut pair = Pair::new(&mocks::tiny(model), block_tokens, cuda(24, FastPaths::ALL_ON_MOCK_DRIVER));
             // Only chunks; then prompts of unlike lengths that go on inside a block, between rows for the kernels.
             pair.step(&[(0, 67)]);

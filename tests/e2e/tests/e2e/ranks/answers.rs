@@ -70,6 +70,16 @@ async fn gemma4_moves_its_kv_between_stages_experts_and_backends() {
     .await;
 }
 
+/// A stage may have only recurrent layers, and ranks divide the n-gram table and its state.
+#[tokio::test(flavor = "multi_thread")]
+async fn sparse_attention_beside_recurrent_layers_moves_its_kv_between_stages_experts_and_backends() {
+    check_all(&[
+        ("tiny-qwen4-moe-multimodal", [&[PP2], &[TP2, EP, DEVICE_POOL]]),
+        ("tiny-glm5-next", [&[TP2, EP], &[PP2, DEVICE_POOL]]),
+    ])
+    .await;
+}
+
 /// Stages pass on a shared indexer's choice, and all residual streams.
 #[tokio::test(flavor = "multi_thread")]
 async fn sparse_attention_moves_its_kv_between_stages_experts_and_backends() {

@@ -71,7 +71,7 @@ impl Run<'_> {
             Mixer::Mamba2(own) => {
                 ("the selective scan", Operation::Staged, self.recur(pass, (layer, &own.input), |step| own.mix(step)))
             }
-            Mixer::Sparse(_) | Mixer::Absent => return Ok(()),
+            Mixer::Sparse(_) | Mixer::SparseHeads(_) | Mixer::Absent => return Ok(()),
         };
         let mixed = result.and_then(|()| without_padding(pass, &pass.mixed.f_flatten(1, -1)?));
         self.take(&format!("{what} in {step}"), operation, mixed)?;

@@ -17,13 +17,14 @@ use crate::{Compute, Dtype, ModelEngine, Settings, bench};
 const SLOTS: usize = 8;
 const NEW_TOKENS: usize = 19;
 /// Dense, windowed, with shared KV, sparse, recurrent, and with layers that have no cache.
-const MODELS: [&str; 8] = [
+const MODELS: [&str; 9] = [
     "tiny-llama-gqa-tied",
     "tiny-gpt-oss",
     "tiny-gemma4-edge",
     "tiny-deepseek-v32",
     "tiny-deepseek-v4",
     "tiny-qwen3-5",
+    "tiny-qwen4-moe-multimodal",
     "tiny-lfm2",
     "tiny-nemotron-h",
 ];
