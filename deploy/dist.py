@@ -21,8 +21,17 @@ CHECKOUT = Path(__file__).resolve().parent.parent
 NODES = ("prefill-node", "decode-node")
 PROGRAMS = ("coordinator", "millctl", "millproxy", "millload", *NODES)
 RELATIVE_RPATH = b"$ORIGIN/../lib"
-# All golden models would take a third of PyPI's limit. Only the second can be split between eight ranks.
-WHEEL_GOLDEN = ("llama-gqa-tied", "llama-heads-128", "qwen3", "qwen3-moe", "qwen3-5", "gemma3", "gpt-oss", "deepseek-v3")
+# All golden models would take a third of PyPI's limit. Only llama-heads-128 can be split between eight ranks.
+WHEEL_GOLDEN = (
+    "llama-gqa-tied",
+    "llama-heads-128",
+    "qwen3",
+    "qwen3-moe",
+    "qwen3-5",
+    "gemma3",
+    "gpt-oss",
+    "deepseek-v3",
+)
 # The files in docs/ that build the manual.
 NOT_MANUAL = ("*build.py", "generate_cli.py", "book.toml", "site.css", "__pycache__")
 
