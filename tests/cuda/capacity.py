@@ -1,7 +1,7 @@
 """The KV tokens of DeepSeek-V3 in FP8 on 16 null H100s: DP 16 against TP 8 x PP 2. It needs MILLRACE_BIN.
 
-A node sizes its pool from its weights and from the largest step that it measures. That step is the same for any number
-of layers, so nodes start here with two. The weights of all 61 are those of `millctl model show`.
+The tokens are those of `millctl model show`. A node has as many unless it measures a larger step than was estimated.
+That step is the same for any number of layers, so nodes start here with two, and with the limits that 61 would get.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import sparse_quantized
-from null_device import MEMORY_BYTES, cluster
+from null_device import cluster
 from test_null_device import PROMPT, of_kind
 from test_vllm_counts import DEEPSEEK
 
@@ -34,15 +34,10 @@ DEEPSEEK_V3: dict[str, Any] = DEEPSEEK | {
 }
 SLICED = ("intermediate_size", "moe_intermediate_size", "num_attention_heads", "num_key_value_heads")
 TENSOR_RANK = {name: DEEPSEEK_V3[name] // 8 for name in SLICED}
-# The latent and the rotary key of one token in one layer, in bf16.
-ENTRY_BYTES = 2 * (512 + 64)
-# What a rank sets aside for CUDA and for collectives.
-RESERVED_BYTES = 2 << 30
-UTILIZATION = 0.9
 
 
-def step_bytes(changes: dict[str, int], flags: str) -> int:
-    """Starts a node and serves a request. Returns what it has set aside for its largest step."""
+def step_bytes(changes: dict[str, int], flags: str) -> list[int]:
+    """Starts a node and serves a request. Returns the estimated and the measured bytes of its largest step."""
     config = DEEPSEEK_V3 | {"num_hidden_layers": 2, "first_k_dense_replace": 1} | changes
     flags += " --prefill=0 --decode=1 --device=cuda:0 --kv-host-size=32MiB --speculative-tokens=0"
     with tempfile.TemporaryDirectory() as folder:
@@ -50,8 +45,8 @@ def step_bytes(changes: dict[str, int], flags: str) -> int:
         with cluster("H100", Path(folder), flags) as running:
             assert running.complete(PROMPT, 4)["completion_tokens"] == 4
             assert not any(of_kind(own, "refused") + of_kind(own, "out-of-memory") for own in running.calls().values())
-            measured = re.findall(r"context=(\d+) \S*step_bytes=(\d+) \S*token_bytes=(\d+)", running.log("decode"))
-    return max(int(step) + int(context) * int(token) for context, step, token in measured)
+            found = re.findall(r"estimated_bytes=(\d+) measured_bytes=(\d+)", running.log("decode"))
+    return [max(map(int, sizes)) for sizes in zip(*found)]
 
 
 def estimates() -> Any:
@@ -64,18 +59,19 @@ def estimates() -> Any:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--ranks", type=int, default=16, help="data-parallel ranks to start, each with 16 experts")
-    parser.add_argument("--flags", default="", help="for the nodes of both layouts")
+    parser.add_argument("--flags", default="", help="step limits to measure in place of those")
     args, device = parser.parse_args(), estimates()
     [data] = [row for row in device["data_parallel_layouts"] if (row["gpus"], row["tensor_parallel_size"]) == (16, 1)]
     [tensor] = [row for row in device["layouts"] if (row["gpus"], row["tensor_parallel_size"]) == (16, 8)]
-    group = f"{args.flags} --data-parallel-size={args.ranks} --enable-expert-parallel"
-    for name, row, step, pools, layers in [
-        ("DP 16", data, step_bytes({"n_routed_experts": 16 * args.ranks}, group), 16, 61),
-        ("TP 8 x PP 2", tensor, step_bytes(TENSOR_RANK, args.flags), 1, 31),
+    group = f"--data-parallel-size={args.ranks} --enable-expert-parallel"
+    for name, row, changes, flags in [
+        ("DP 16", data, {"n_routed_experts": 16 * args.ranks}, group),
+        ("TP 8 x PP 2", tensor, TENSOR_RANK, ""),
     ]:
-        free = MEMORY_BYTES["H100"] * UTILIZATION - RESERVED_BYTES - row["weight_bytes"] - step
-        sizes = f"weights {row['weight_bytes'] / 2**30:.1f} GiB, step {step / 2**30:.1f} GiB, KV {free / 2**30:.1f} GiB"
-        print(f"{name}: {sizes} on each GPU; {pools * int(free / layers / ENTRY_BYTES):,} KV tokens")
+        limits = args.flags or row["lowered_limits"] or ""
+        estimated, measured = (size / 2**30 for size in step_bytes(changes, f"{flags} {limits}"))
+        print(f"{name}: {row['kv_tokens']:,} KV tokens beside {row['weight_bytes'] / 2**30:.1f} GiB of weights a GPU")
+        print(f"  a step with {limits or 'default limits'}: {estimated:.2f} GiB estimated, {measured:.2f} measured")
 
 
 if __name__ == "__main__":

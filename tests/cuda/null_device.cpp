@@ -1,7 +1,8 @@
 // A CUDA device that computes nothing. Preloaded, it replaces the CUDA runtime, the driver, cuBLAS and NCCL, so that LibTorch's real CUDA
 // host code runs: its argument checks, its choice of kernels and its allocator. Numbers on the device mean nothing.
 //
-// NULL_DEVICE is H100 or L4. Each process appends its launches, copies, waits and allocations to NULL_DEVICE_TRACE/PID.
+// NULL_DEVICE is H100 or L4, and NULL_DEVICE_MEMORY_MIB gives it other memory.
+// Each process appends its launches, copies, waits and allocations to NULL_DEVICE_TRACE/PID.
 //
 // While a thread captures a graph, it is refused all that CUDA refuses: waits, blocking copies, and allocations outside the relaxed mode.
 // It is also refused what CUDA would accept but not replay correctly: work on any other stream, and copies from or to the host.
@@ -76,8 +77,12 @@ void clear_download(void *to, size_t bytes) {
 }
 
 const Card &card() {
-    static const bool l4 = getenv("NULL_DEVICE") && strcmp(getenv("NULL_DEVICE"), "L4") == 0;
-    return l4 ? L4 : H100;
+    static const Card own = [] {
+        Card chosen = getenv("NULL_DEVICE") && strcmp(getenv("NULL_DEVICE"), "L4") == 0 ? L4 : H100;
+        if (const char *mib = getenv("NULL_DEVICE_MEMORY_MIB")) chosen.memory = strtoull(mib, nullptr, 10) << 20;
+        return chosen;
+    }();
+    return own;
 }
 
 // Never destroyed: libraries register kernels before, and free memory after, this one's static objects live.

@@ -18,7 +18,8 @@ import mock_hub
 import null_device
 from mock_driver import cluster, deep_model, environment
 
-SMALL = null_device.LLAMA_8B | {"num_hidden_layers": 1, "vocab_size": 1024, "eos_token_id": 1023}
+# --kv-offload needs three layers.
+SMALL = null_device.LLAMA_8B | {"num_hidden_layers": 3, "vocab_size": 1024, "eos_token_id": 1023}
 LLAMA_70B = null_device.LLAMA_8B | {
     "hidden_size": 8192,
     "intermediate_size": 28672,

@@ -99,6 +99,6 @@ class NullDevice(unittest.TestCase):
                 return float(number) * {"M": 1 / 1024, "G": 1.0, "T": 1024.0}[unit]
 
         alone = largest_pool("")
-        self.assertAlmostEqual(largest_pool("--nodes-per-host=2") / alone, 0.5, delta=0.03)
-        # The second rank's process takes 1.2 GiB, and its registration 1% of the pool.
+        # Each rank's process takes 1.2 GiB, and its registration 1% of the pool.
+        self.assertAlmostEqual((largest_pool("--nodes-per-host=2") + 1.2) / (alone + 1.2), 0.5, delta=0.03)
         self.assertLess(largest_pool("--tensor-parallel-size=2"), (alone - 1.15) / 1.005)

@@ -189,6 +189,7 @@ Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.b
         let (checkpoints, overrides, tokens_max) =
             (self.checkpoints.clone(), self.config.flags.api.overrides(), self.dispatcher.tokens_max());
         let pool_tokens = self.dispatcher.gateway().pool_tokens_max(Instant::now(), &served).unwrap_or(usize::MAX);
+        let pixels_max = self.dispatcher.gateway().image_pixels_max(&served);
         let read = move || {
             let rules = Rules { checkpoint: &checkpoints[served.name()], model: served.name(), answer_max: 0, tokens_max };
             let context = Context {
@@ -199,7 +200,10 @@ Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.b
                 ..rules.into()
             };
             let first = api.unwrap_or_else(|| Api::of_body(&body));
-            let attachments = take_images(rules.checkpoint, first, &mut body, images_max).map_err(usage)?;
+            let mut attachments = take_images(rules.checkpoint, first, &mut body, images_max).map_err(usage)?;
+            for attachment in &mut attachments {
+                attachment.place.pixels_max = pixels_max;
+            }
             let described: Result<Vec<_>, _> = attachments.into_iter().map(|image| describe_image(&tenant, image)).collect();
             images::describe(&mut body, &described.map_err(usage)?);
             let (mut generation, reading) = read_body(&context, &body, first, api.is_none())?;

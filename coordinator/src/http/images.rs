@@ -104,7 +104,11 @@ impl Gateway {
         if vision.is_err() {
             images::clear_tool_results(api, &mut body);
         }
-        let attachments = if vision == Ok(None) { Vec::new() } else { images::take(api, &mut body, self.images.images_max)? };
+        let mut attachments = if vision == Ok(None) { Vec::new() } else { images::take(api, &mut body, self.images.images_max)? };
+        let pixels_max = self.app.dispatcher.gateway().image_pixels_max(served);
+        for attachment in &mut attachments {
+            attachment.place.pixels_max = pixels_max;
+        }
         let Some(first) = attachments.first() else {
             return if bytes.len() > BODY_BYTES_MAX { Err(body::too_large(BODY_BYTES_MAX)) } else { Ok(None) };
         };

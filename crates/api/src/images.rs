@@ -60,6 +60,10 @@ pub struct Place {
     /// The client wants the model to spend few tokens on the image.
     #[serde(default)]
     pub(crate) is_low_detail: bool,
+    /// The pixels of the largest image that a node encodes, if that is less than the model's own.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pixels_max: Option<u64>,
 }
 
 /// What the prompt needs to know of an image.
@@ -124,6 +128,7 @@ pub fn take(api: Api, body: &mut Object, images_max: usize) -> Result<Vec<Attach
         anthropic: api == Api::Messages,
         keeps_size: false,
         is_low_detail: false,
+        pixels_max: None,
     };
     if let Some((path, _)) = parts.get(images_max) {
         let problem = format!("is over the limit of {images_max} images in a request, which has {}", parts.len());

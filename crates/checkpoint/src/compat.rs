@@ -1,6 +1,10 @@
 //! Released items that product code has replaced by more general ones.
 #![allow(deprecated)]
 
+use millrace_types::layout::{Dtype, KvDtype, KvLayout};
+
+use crate::gpu::{Kernels, StepCost};
+use crate::spec::{GpuNeeds, GpuStep};
 use crate::{Architecture, ChatOptions, DecodeStream, Experts, Extras, ModelConfig, ModelSpec, Special, TextCodec, TextError};
 
 impl Architecture {
@@ -37,5 +41,16 @@ impl TextCodec {
     /// As [`Self::decode_stream_with`], leaving out special tokens.
     pub fn decode_stream(&self, before: &[u32]) -> DecodeStream {
         self.decode_stream_with(before, Special::Skip)
+    }
+}
+
+impl GpuNeeds {
+    /// An estimate for dequantised weights, without vLLM's kernels.
+    /// `layout` is that of the device's pool, whose type the activations have too; with FP8 they are bf16.
+    /// Without flash attention, prefill needs a mask.
+    pub fn of(spec: &ModelSpec, layout: KvLayout, step: GpuStep, has_flash: bool) -> Self {
+        let dtype = if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 };
+        let kernels = Kernels { has_paged_flash: false, ..Kernels::all(if has_flash { 8 } else { 7 }) };
+        Self::new(spec, Self::weight_bytes(spec, dtype), StepCost::new(spec, layout, kernels).bytes(step))
     }
 }

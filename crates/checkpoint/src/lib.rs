@@ -33,6 +33,8 @@ mod gguf_model;
 mod gguf_parts;
 mod gguf_pieces;
 mod gguf_text;
+#[doc(hidden)]
+pub mod gpu;
 mod grammar;
 pub mod hub;
 mod identity;

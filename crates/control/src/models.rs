@@ -325,6 +325,21 @@ impl Gateway {
         keeps_states
     }
 
+    /// The pixels of the largest image that a node of `served` encodes. `None` for the model's own limit. Takes the state's lock.
+    #[doc(hidden)]
+    pub fn image_pixels_max(&self, served: &Arc<Served>) -> Option<u64> {
+        let bound = self.bind(served, None).ok()?;
+        let cluster = self.cluster.read();
+        let members: Vec<&Node> = bound.pool(&cluster).filter(|node| node.state.alive()).collect();
+        let mut largest = None;
+        self.nodes.each_details(&members, |_, details| {
+            if details.capabilities.is_none_or(|own| own.images) {
+                largest = largest.max(Some(if details.image_pixels_max == 0 { u64::MAX } else { details.image_pixels_max }));
+            }
+        });
+        largest.filter(|pixels| *pixels < u64::MAX)
+    }
+
     /// Whether any model has a usable node. Takes the state's lock.
     pub fn can_serve(&self, now: Instant) -> bool {
         self.models.iter().any(|served| !self.usable_nodes(now, served).is_empty())

@@ -60,7 +60,7 @@ pub struct ShowArgs {
     #[arg(from_node = "block-tokens", help = "Tokens per KV block, as on the nodes")]
     block_tokens: u16,
     /// Tokens of a context; the model's longest if absent
-    #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, alias = "max-model-len", value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
     context: Option<u32>,
     #[arg(from_node = "kv-dtype", alias = "dtype", default_value = "bf16")]
     #[arg(help = "Data type of the KV cache: bf16, int8, fp8 or f32")]
@@ -92,7 +92,7 @@ fn show(args: ShowArgs) -> Result<()> {
     let mut checkpoint = Checkpoint::open_with(&found, weights, &args.hf_overrides.clone().unwrap_or_default())?;
     let kv_dtype = checkpoint.cache_as(args.kv_dtype);
     let mut answer = describe(&checkpoint, &args);
-    answer["device"] = args.layouts.describe(&checkpoint, checkpoint.kv_layout(kv_dtype, args.block_tokens))?;
+    answer["device"] = args.layouts.describe(&checkpoint, checkpoint.kv_layout(kv_dtype, args.block_tokens), args.context)?;
     let context_tokens = args.context.map_or(checkpoint.config.max_positions as u64, u64::from);
     args.shape.print(&answer, &layouts::add_to(page(&answer), &answer["device"], context_tokens))
 }

@@ -6,8 +6,9 @@ mod compat;
 use std::time::Duration;
 
 use clap::Args;
+use millrace_checkpoint::gpu::LimitRange;
 use millrace_checkpoint::hub::Requirements;
-use millrace_options::{EngineFlags, StepSize};
+use millrace_options::{EngineFlags, FastPath, StepSize, Weights};
 use millrace_types::engine::FailureHandler;
 use millrace_types::layout::KvCacheDtype;
 
@@ -15,7 +16,7 @@ use crate::compute::{Compute, Switch};
 use crate::device::DeviceChoice;
 use crate::fast_paths::FastPaths;
 use crate::lora::LoraArgs;
-use crate::open::{EngineKind, ModelOptions, Opened, Placement, Request};
+use crate::open::{EngineKind, ModelOptions, Opened, Placement, Request, Wanted};
 use crate::pool_size::{DeviceSize, PoolError, PoolSize, StepLimits};
 use crate::ranks::{Hosts, Topology, child_rank, follower};
 
@@ -28,11 +29,13 @@ pub struct ComputeArgs {
     hosts: Hosts,
     #[arg(skip)]
     pages_device_pool: bool,
+    #[arg(skip)]
+    wanted: Wanted,
 }
 
 impl From<EngineFlags> for ComputeArgs {
     fn from(flags: EngineFlags) -> Self {
-        Self { flags, hosts: Hosts::default(), pages_device_pool: false }
+        Self { flags, hosts: Hosts::default(), pages_device_pool: false, wanted: Wanted::default() }
     }
 }
 
@@ -63,6 +66,14 @@ impl ComputeArgs {
             DeviceChoice::Cuda(ordinal) if child_rank().is_none() => crate::device::default_step(ordinal),
             _ => None,
         }
+    }
+
+    /// Lets [`Self::open_sized`] lower a GPU's steps within `range`, for a context of `context_tokens` if that is stated. The caller must
+    /// keep to the engine's `memory_limits`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn within(self, range: LimitRange, context_tokens: Option<usize>) -> Self {
+        Self { wanted: Wanted { range: Some(range), context_tokens, ..self.wanted }, ..self }
     }
 
     /// Spreads the ranks over `hosts`.
@@ -106,6 +117,8 @@ impl ComputeArgs {
             libtorch_decoder || fast_paths.mock_driver,
             FastPaths::from(fast_paths).offloading_kv(self.flags.gpu_memory.kv_offload),
         );
+        // Without packed matmuls, the CUDA backend dequantises weights as it loads them.
+        let paths = if weights == Weights::Bf16 { paths.without(FastPath::PackedMatmul) } else { paths };
         let (checks_paths, pages_device_pool) = (!fast_paths.skip_fast_path_check, self.pages_device_pool);
         Request {
             model,
@@ -114,6 +127,7 @@ impl ComputeArgs {
             kv_dtype: kv_dtype.unwrap_or(model.dtype.into()),
             placement: Placement { device, libtorch_decoder, paths, checks_paths, pages_device_pool, sizing },
             engine: self.engine(),
+            wanted: Wanted { image_pixels: self.flags.max_image_pixels, ..self.wanted },
             async_scheduling: Some(self.flags.async_scheduling).filter(|is_on| *is_on || self.flags.no_async_scheduling),
             lora: LoraArgs(self.flags.lora.clone()),
             topology,

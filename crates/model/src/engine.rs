@@ -16,8 +16,8 @@ use millrace_checkpoint::{Checkpoint, CheckpointError, Extras, ModelConfig, Mode
 use millrace_kernels::{KvSlab, heap};
 use millrace_types::device::{DeviceReport, Prefetch};
 use millrace_types::engine::{
-    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, HeadKv, ImageEncoder, LateMasks, Masker, OnLayer, RankGroup,
-    RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
+    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, HeadKv, ImageEncoder, LateMasks, Masker, MemoryLimits,
+    OnLayer, RankGroup, RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
 };
 use millrace_types::layout::{KvCacheDtype, KvLayout, Windows};
 use millrace_types::message::{Adapter, GpuDetails, Ranks};
@@ -58,6 +58,7 @@ pub struct ModelEngine {
     speculation: Speculation,
     pub(crate) gpu: Option<GpuDetails>,
     pub(crate) warnings: Vec<(String, String)>,
+    pub(crate) memory_limits: MemoryLimits,
     pub(crate) schedules_async: bool,
     pub(crate) weight_format: Option<String>,
     draft_model: Option<Box<DraftModel>>,
@@ -221,6 +222,7 @@ impl ModelEngine {
             image_encoder: None,
             gpu: None,
             warnings: Vec::new(),
+            memory_limits: MemoryLimits::default(),
             schedules_async: false,
             prefetches: Vec::new(),
             in_flight: VecDeque::new(),
@@ -551,6 +553,10 @@ impl Engine for ModelEngine {
 
     fn warnings(&self) -> Vec<(String, String)> {
         self.warnings.clone()
+    }
+
+    fn memory_limits(&self) -> MemoryLimits {
+        self.memory_limits.clone()
     }
 
     fn weight_format(&self) -> Option<String> {

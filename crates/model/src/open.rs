@@ -1,6 +1,8 @@
 //! Opens a model file as an engine with its KV memory: what a node's process does first.
 
+mod advice;
 mod head;
+mod plan;
 pub(crate) mod sizing;
 
 use std::path::Path;
@@ -9,6 +11,7 @@ use std::time::Duration;
 
 use millrace_c10d::memory::release_cached;
 use millrace_checkpoint::hub::{Files, Hub, Requirements};
+use millrace_checkpoint::spec::Parallel;
 use millrace_checkpoint::{Checkpoint, CheckpointError, ModelSpec, WeightFiles};
 use millrace_kernels::KvSlab;
 use millrace_options::{SpeculativeConfig, SpeculativeMethod, Weights};
@@ -18,6 +21,8 @@ use millrace_types::message::ModelIdentity;
 use tch::Device;
 
 pub(crate) use self::head::Chosen;
+use self::plan::Plan;
+pub(crate) use self::plan::Wanted;
 use self::sizing::Beside;
 use crate::checksum::{ChecksumConfig, ChecksumEngine};
 use crate::device::probe::{Probe, ProbeStep, Probed, RankCheck, is_lost};
@@ -70,6 +75,7 @@ pub(crate) struct Request<'a> {
     pub(crate) kv_dtype: KvCacheDtype,
     pub(crate) placement: Placement,
     pub(crate) engine: EngineKind,
+    pub(crate) wanted: Wanted,
     /// `None`: where the CUDA backend computes.
     pub(crate) async_scheduling: Option<bool>,
     pub(crate) lora: crate::lora::LoraArgs,
@@ -127,7 +133,7 @@ impl Request<'_> {
     ///
     /// # Errors
     /// The file is unsound or unsupported, memory is over its limits, the device cannot be used, or a rank fails.
-    pub(crate) fn open(&self) -> Result<Opened, PoolError> {
+    pub(crate) fn open(mut self) -> Result<Opened, PoolError> {
         if self.kv_dtype == KvCacheDtype::Fp8 && matches!(self.engine, EngineKind::Model { .. }) && !self.has_device_pool() {
             return Err(PoolError::Fp8OnCpu);
         }
@@ -138,14 +144,18 @@ impl Request<'_> {
         let device = self.device(self.topology.as_ref().map_or(first, |topology| topology.device(first, 0)))?;
         let checkpoint = self.checkpoint(self.model.path)?;
         self.check_ranks(&checkpoint)?;
-        sizing::check_kv_offload(self, &checkpoint)?;
+        sizing::check_kv_offload(&self, &checkpoint)?;
+        plan::check_image_pixels(&self, &checkpoint)?;
+        let head = self.allowed_head(&checkpoint)?;
+        let plan = Plan::new(&self, &checkpoint, device, head.as_ref())?;
+        if let Some((plan, (.., steps))) = plan.as_ref().zip(self.placement.sizing.as_mut()) {
+            *steps = plan.step;
+        }
         let schedules_async = self.async_scheduling.unwrap_or(self.has_device_pool());
         let (engine, slab): (Box<dyn Engine>, _) = match &self.engine {
             EngineKind::Model { speculative, .. } => {
-                let has_draft_model = speculative.method == SpeculativeMethod::DraftModel && speculative.tokens_max > 0;
-                let draft_model = speculative.model.as_deref().filter(|_| has_draft_model);
-                let declared = self.lora.declared(&checkpoint, &sizing::rank_specs(self, &checkpoint)?[0])?;
-                let (mut engine, draft_model) = self.load(&checkpoint, device, draft_model)?;
+                let declared = self.lora.declared(&checkpoint, &sizing::rank_specs(&self, &checkpoint)?[0])?;
+                let (mut engine, draft_model) = self.load(&checkpoint, device, head, plan.as_ref())?;
                 engine.speculate(speculative, draft_model);
                 if let Some((.., steps)) = self.placement.sizing.filter(|_| speculative.policy.is_fixed && self.has_device_pool()) {
                     engine.allow_draft_rows(steps.rows);
@@ -176,8 +186,7 @@ impl Request<'_> {
             Dtype::Bf16 => "bf16",
             Dtype::F32 => "f32",
         };
-        // The CUDA backend keeps weights as the file has them.
-        let converts = !self.has_device_pool() && crate::cpu::converts_weights(checkpoint, self.compute.weights, self.model.dtype);
+        let converts = crate::cpu::converts_weights(checkpoint, self.compute.weights, self.model.dtype);
         let weights = match self.compute.weights {
             Weights::Bf16 if converts => "bf16",
             Weights::Q8_0 if converts => "q8_0",
@@ -239,6 +248,22 @@ impl Request<'_> {
         (device != DeviceChoice::Cpu || libtorch_decoder) && matches!(self.engine, EngineKind::Model { .. })
     }
 
+    fn parallel(&self) -> Parallel {
+        self.topology.as_ref().map_or(Parallel::SINGLE, |topology| topology.parallel)
+    }
+
+    /// The tokens of the largest step; 0 if the caller has named none.
+    fn step_tokens(&self) -> usize {
+        self.placement.sizing.map_or(0, |(.., steps)| steps.tokens)
+    }
+
+    fn draft_checkpoint(&self) -> Result<Option<Checkpoint>, ModelError> {
+        let EngineKind::Model { speculative, .. } = &self.engine else { return Ok(None) };
+        let has_draft_model = speculative.method == SpeculativeMethod::DraftModel && speculative.tokens_max > 0;
+        let path = speculative.model.as_deref().filter(|_| has_draft_model);
+        path.map(|path| self.any_checkpoint(path, &Requirements::default())).transpose()
+    }
+
     pub(crate) fn layout(&self, checkpoint: &Checkpoint) -> KvLayout {
         checkpoint.kv_layout(self.compute.cached_as(self.model.dtype), self.model.block_tokens)
     }
@@ -259,11 +284,16 @@ impl Request<'_> {
         &self,
         checkpoint: &Checkpoint,
         device: Device,
-        draft_model: Option<&Path>,
+        head: Option<Chosen>,
+        plan: Option<&Plan>,
     ) -> Result<(ModelEngine, Option<DraftModel>), PoolError> {
         let gathered = self.topology.as_ref().map(|topology| Gathered::new(self, topology, checkpoint, device));
         let (gathered, spec) = (gathered.transpose().map_err(PoolError::Ranks)?, checkpoint.spec());
-        let step = self.placement.sizing.map(|(size, _, steps)| ProbeStep { flags: steps.flags(), is_measured: is_measured(size) });
+        let step = self.placement.sizing.map(|(size, _, steps)| ProbeStep {
+            tokens: steps.tokens as u32,
+            rows: steps.rows as u32,
+            is_measured: is_measured(size),
+        });
         let probed = match &gathered {
             Some(ranks) => ranks.probe(step).map_err(PoolError::Ranks)?,
             None => self.probe(checkpoint, &spec, device, step)?.into_iter().collect(),
@@ -271,25 +301,31 @@ impl Request<'_> {
         let paths = Probed::common_paths(&probed, self.placement.paths).checked(self.placement.checks_paths && !probed.is_empty());
         startup::enter(Phase::Load);
         // Before the KV pool, which is sized from the memory that it leaves.
-        let load = |path: &Path| {
-            DraftModel::load(&self.any_checkpoint(path, &Requirements::default())?, checkpoint, self.settings(device, 0), paths)
-        };
-        let draft_model = draft_model.map(load).transpose()?;
+        let load = |draft: Checkpoint| DraftModel::load(&draft, checkpoint, self.settings(device, 0), paths);
+        let draft_model = self.draft_checkpoint()?.map(load).transpose()?;
         let gpus: Vec<_> = probed.iter().filter_map(|rank| rank.gpu).collect();
+        let image_pixels = plan.map_or(self.wanted.image_pixels, |plan| plan.fit.limits.image_pixels);
         let vision = match self.engine {
-            EngineKind::Model { images: true, .. } => VisionEncoder::load(checkpoint, self.settings(device, 0)),
+            EngineKind::Model { images: true, .. } => VisionEncoder::load(checkpoint, self.settings(device, 0), image_pixels),
             _ => VisionEncoder::absent("it runs with --language-model-only"),
         };
-        let other_bytes = draft_model.as_ref().map_or(0, |model| model.bytes) + vision.bytes;
-        let size = |head: Option<&Chosen>| sizing::pools(self, checkpoint, (&gpus, paths), Beside::of(other_bytes, head));
-        let mut head = self.head(checkpoint)?.map(|head| self.affordable(head, size)).transpose()?.flatten();
+        let draft_model_bytes = draft_model.as_ref().map_or(0, |model| model.bytes);
+        let other_bytes = draft_model_bytes + vision.bytes;
+        let mut head = head.filter(|_| plan.is_none_or(|plan| !plan.fit.limits.drops_head));
+        let measured =
+            plan.map(|plan| plan.measured(self, checkpoint, (&gpus, paths), (head.as_ref(), draft_model_bytes))).transpose()?;
+        let size = |head: Option<&Chosen>| {
+            let devices = measured.as_ref().map_or_else(Vec::new, |measured| measured.budgets(head.is_some()));
+            sizing::pools(self, checkpoint, &devices, Beside::of(other_bytes, head))
+        };
+        head = head.map(|head| self.affordable(head, size)).transpose()?.flatten();
         // The ranks of a data-parallel group run a head's passes together.
         if !gathered.as_ref().map_or(Ok(true), |ranks| ranks.holds_for_group(head.is_some())).map_err(PoolError::Ranks)? {
             head = None;
         }
         let may_retry = gathered.is_none() && head.is_some() && self.has_automatic_head();
         let start = |gathered, head: Option<&Chosen>| {
-            let pools = size(head)?;
+            let pools = size(head).map_err(|error| advice::with_flags(error, self, checkpoint, plan))?;
             self.start(checkpoint, gathered, (device, pools, paths), head).map(|engine| (engine, pools))
         };
         let (mut engine, pools) = match start(gathered, head.as_ref()) {
@@ -304,6 +340,11 @@ impl Request<'_> {
         let beside = Beside::of(other_bytes, head.as_ref()).without(vision.activation_bytes);
         engine.take_images(vision.within(sizing::beside_pool(self, checkpoint, beside, pools.host)?));
         engine.gpu = Probed::details(&probed, &engine.used());
+        engine.memory_limits = plan.map(Plan::memory_limits).unwrap_or_default();
+        engine.memory_limits.image_pixels_max = image_pixels.unwrap_or(0);
+        engine.memory_limits.context_flags = advice::context_flags(self, checkpoint, plan, (pools, head.as_ref()))?;
+        engine.warnings.extend(plan.and_then(advice::lowered_limits));
+        engine.warnings.extend(advice::small_host_pool(self, checkpoint, pools, head.as_ref()));
         engine.warnings.extend(Probed::warning(&probed));
         engine.warnings.extend(crate::cuda::missing_kernels(self.placement.paths, device, checkpoint.spec().is_sparse()));
         engine.warnings.iter().for_each(|(what, cure)| tracing::warn!("{what}; {cure}"));
@@ -346,7 +387,7 @@ impl Request<'_> {
 
     fn mock(&self, checkpoint: &Checkpoint, token_delay: Duration) -> Result<(ChecksumEngine, Arc<KvSlab>), PoolError> {
         let (Pools { host: slots, extra_pages, .. }, spec) =
-            (sizing::pools(self, checkpoint, (&[], self.placement.paths), Beside::default())?, checkpoint.spec());
+            (sizing::pools(self, checkpoint, &[], Beside::default())?, checkpoint.spec());
         let (layout, vocab) = (self.layout(checkpoint), spec.vocab_size as u32);
         let config = ChecksumConfig { layout, vocab, max_positions: spec.max_positions, token_delay };
         let shape = crate::pool_size::slab_shape(&spec, layout, slots, extra_pages);

@@ -32,7 +32,7 @@ type Failure = (FailKind, String);
 /// A loaded tower, or why the model has none.
 pub(crate) struct VisionEncoder {
     loaded: Result<Loaded, String>,
-    /// The memory that it takes on its device, with one job's activations.
+    /// The memory that it takes on a CPU, with one job's activations. For a GPU, see [`millrace_checkpoint::gpu::TowerNeeds`].
     pub(crate) bytes: u64,
     /// The activations' part of that.
     pub(crate) activation_bytes: u64,
@@ -45,11 +45,15 @@ struct Loaded {
     /// Tensors are not `Sync`, so each job takes its own handles.
     tower: Mutex<Tower>,
     settings: Settings,
+    /// `None` for the model's own limit.
+    pixels_max: Option<u64>,
+    /// A GPU has memory for one image at a time.
+    gpu_turn: Mutex<()>,
 }
 
 impl VisionEncoder {
     /// A tower that does not load leaves the model serving text.
-    pub(crate) fn load(checkpoint: &Checkpoint, settings: Settings) -> Self {
+    pub(crate) fn load(checkpoint: &Checkpoint, settings: Settings, pixels_max: Option<u64>) -> Self {
         let vision = match checkpoint.vision() {
             Ok(Some(vision)) => vision,
             Ok(None) => return Self::absent("it has no vision encoder"),
@@ -61,7 +65,13 @@ impl VisionEncoder {
                 let bytes = tower.weight_bytes(vision) + activation_bytes;
                 tracing::info!(bytes, layers = vision.tower.layers, "vision encoder loaded");
                 Self {
-                    loaded: Ok(Loaded { vision: vision.clone(), tower: Mutex::new(tower), settings }),
+                    loaded: Ok(Loaded {
+                        vision: vision.clone(),
+                        tower: Mutex::new(tower),
+                        settings,
+                        pixels_max,
+                        gpu_turn: Mutex::new(()),
+                    }),
                     bytes,
                     activation_bytes,
                     spare: None,
@@ -123,6 +133,9 @@ impl Loaded {
         let header = read_header(&job.file, memory)?;
         let (geometry, tile_count) = (&job.image.geometry, job.image.spans.len() as u64);
         let (tokens, side) = (geometry.tile_tokens(), (self.vision.tower.patch * self.vision.tower.merge) as u64);
+        if let Some(pixels_max) = self.pixels_max.filter(|pixels_max| u64::from(tokens) > (pixels_max / (side * side)).max(1)) {
+            return Err(too_many_pixels(u64::from(tokens) * side * side, pixels_max));
+        }
         let [tile_bytes, output_bytes] = [4 * side * side, all.token_bytes() as u64].map(|bytes| bytes * u64::from(tokens));
         // A tile's output exists for each level, stacked, and converted.
         let tower_bytes =
@@ -139,6 +152,7 @@ impl Loaded {
         use_threads(self.settings.compute.threads);
         all.bytes.reserve_exact((tile_count * output_bytes) as usize);
         let mut encode = || {
+            let _turn = self.settings.device.is_cuda().then(|| self.gpu_turn.lock());
             for tile in &tiles {
                 let Some(tokens) = tower.encode(&self.vision, tile, &|| job.wanted.strong_count() > 0)? else { return Ok(false) };
                 let (tokens, filled) = (tokens.f_to_kind(kind)?.f_to_device(Device::Cpu)?.f_contiguous()?, all.bytes.len());
@@ -161,6 +175,11 @@ fn read_header(file: &[u8], memory: &Budget) -> Result<ImageHeader, Failure> {
 /// A job waits for other jobs, so a shortage means that this node is too small.
 fn no_memory(size: &str, shortage: Shortage) -> Failure {
     (FailKind::TooLarge, format!("{IMAGE_MEMORY_PREFIX}{size}: {shortage}"))
+}
+
+fn too_many_pixels(pixels: u64, pixels_max: u64) -> Failure {
+    let cure = "lower max_pixels in mm_processor_kwargs, or raise the nodes' --max-image-pixels";
+    (FailKind::TooLarge, format!("{IMAGE_MEMORY_PREFIX} of {pixels} pixels, because it takes at most {pixels_max}; {cure}"))
 }
 
 fn unusable(error: ImageError) -> Failure {

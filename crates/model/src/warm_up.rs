@@ -81,6 +81,16 @@ fn drafting(mut rows: Vec<StepRow>) -> Vec<StepRow> {
     rows
 }
 
+/// The blocks of the longest sequence, if offloading, windows or recurrent states make that more than the device's whole blocks.
+fn longest_blocks(engine: &mut ModelEngine) -> Option<usize> {
+    let report = engine.device_report()?;
+    if let Some(offload) = report.offload {
+        return Some(offload.longest_blocks());
+    }
+    let kept = engine.windows()?.kept_blocks_max();
+    report.memories.iter().map(|memory| memory.longest_blocks(kept)).min()
+}
+
 impl WarmUp {
     /// Writes to slots that nothing has cached yet. Returns the error of a step at the longest context, if the engine can go on after it.
     pub(crate) fn run(self, engine: &mut ModelEngine) -> Result<Option<EngineError>, PoolError> {
@@ -91,9 +101,9 @@ impl WarmUp {
     fn steps(self, engine: &mut ModelEngine) -> Result<Option<EngineError>, EngineError> {
         let Self { limits, blocks, positions, .. } = self;
         let (mut worst, began) = (WorstSteps { limits, layout: engine.layout(), blocks }, std::time::Instant::now());
-        let longest = engine.device_report().and_then(|report| report.offload).map_or(blocks, |offload| offload.longest_blocks());
+        let longest = longest_blocks(engine).unwrap_or(blocks);
         let block_tokens = usize::from(worst.layout.block_tokens);
-        let tokens = |blocks: usize| positions.min(blocks * block_tokens);
+        let tokens = |blocks: usize| positions.min(blocks.saturating_mul(block_tokens));
         let context = tokens(blocks);
         let slab = engine.slab().clone();
         let cells = (0..blocks).flat_map(|slot| (0..slab.layers()).map(move |page| (slot, page)));

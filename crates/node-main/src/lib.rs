@@ -61,7 +61,8 @@ fn run(role: Role, flags: NodeCommandLine) -> ExitCode {
         start::begin(&links, &node);
         let node = links.fetch_model(&node, &overrides)?;
         let steps = StepLimits::new(node.step_tokens, node.rows);
-        within_limits(compute(links).paged_on_gpu().open_sized(&model(&node), node.threads(), pool_size, steps)?, &limits)
+        let compute = compute(links).paged_on_gpu().within(limits.range(&node), limits.context_tokens());
+        within_limits(compute.open_sized(&model(&node), node.threads(), pool_size, steps)?, &limits)
     })
 }
 

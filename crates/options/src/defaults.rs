@@ -13,8 +13,8 @@ const LARGE_GPU_BYTES: u64 = 70 << 30;
 
 /// `--gpu-memory-utilization`.
 pub const GPU_MEMORY_UTILIZATION: f64 = GpuNeeds::UTILIZATION;
-/// `--kv-host-size`, as a multiple of the GPU's KV pool. SGLang's hierarchical cache has the same.
-pub const HOST_POOL_RATIO: u64 = 2;
+/// `--kv-host-size`, as a multiple of the GPU's KV pool.
+pub const HOST_POOL_RATIO: u64 = millrace_checkpoint::gpu::HOST_POOL_RATIO;
 /// `--prompt-step-ms`.
 pub const PROMPT_STEP_MS: u32 = 400;
 /// `--startup-timeout`.
@@ -37,7 +37,11 @@ pub fn data_connections(cores: usize, ranks: usize) -> usize {
 
 /// The help of a flag whose default is this `part` of the device's step.
 pub(crate) fn step_help(help: &str, part: fn(StepSize) -> u32) -> String {
-    format!("{help}; on a GPU the default is {}, or {} on an H100 and larger", part(SMALL_GPU_STEP), part(LARGE_GPU_STEP))
+    format!(
+        "{help}; on a GPU the default is {}, or {} on an H100 and larger, and less if its memory is short",
+        part(SMALL_GPU_STEP),
+        part(LARGE_GPU_STEP)
+    )
 }
 
 #[cfg(test)]

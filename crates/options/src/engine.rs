@@ -70,6 +70,9 @@ pub struct EngineFlags {
     /// Do not load the model's vision encoder; a request whose image a node would have to encode fails
     #[arg(long, env = "MILLRACE_LANGUAGE_MODEL_ONLY", help_heading = "Model")]
     pub language_model_only: bool,
+    /// Pixels of the largest image that a node encodes; gateways scale larger ones down [default: the model's, or less if a GPU's memory is short]
+    #[arg(long, value_name = "PIXELS", value_parser = value_parser!(u64).range(1..), help_heading = "Model")]
+    pub max_image_pixels: Option<u64>,
     /// Compute checksums of the KV instead of the model, with this delay for each token: for tests of the cluster
     #[arg(long, hide = true, value_name = "MICROSECONDS")]
     pub checksum_engine: Option<u64>,

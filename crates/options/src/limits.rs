@@ -2,6 +2,7 @@
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
+use millrace_checkpoint::gpu::LimitRange;
 use millrace_net::args::parse_step_tokens;
 use millrace_net::flags::ModelFlags;
 
@@ -33,6 +34,7 @@ pub struct LimitFlags {
 struct Unstated {
     step_tokens: bool,
     rows: bool,
+    prompt_step_ms: bool,
 }
 
 impl Args for Unstated {
@@ -48,7 +50,7 @@ impl Args for Unstated {
 impl clap::FromArgMatches for Unstated {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let is_default = |id| matches.value_source(id) == Some(ValueSource::DefaultValue);
-        Ok(Self { step_tokens: is_default("step_tokens"), rows: is_default("rows") })
+        Ok(Self { step_tokens: is_default("step_tokens"), rows: is_default("rows"), prompt_step_ms: is_default("prompt_step_ms") })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -80,13 +82,36 @@ impl LimitFlags {
     #[must_use]
     pub fn on_device(&self, mut node: NodeFlags, default: Option<StepSize>) -> NodeFlags {
         let Some(default) = default else { return node };
-        let given = StepFlags {
+        let given = self.given(&node);
+        resize_step(&mut node, given, default);
+        node
+    }
+
+    /// After [`Self::on_device`]: the limits that a GPU may lower those of `node` to.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn range(&self, node: &NodeFlags) -> LimitRange {
+        let mut range = self.given(node).range(StepSize::new(node.step_tokens, node.rows));
+        if !self.unstated.prompt_step_ms {
+            range.most.long_prompts = node.prompt_step_ms > 0;
+            range.least.long_prompts = range.most.long_prompts;
+        }
+        range
+    }
+
+    /// `--max-model-len`, if it is a number.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn context_tokens(&self) -> Option<usize> {
+        self.served.tokens_max()
+    }
+
+    fn given(&self, node: &NodeFlags) -> StepFlags {
+        StepFlags {
             step_tokens: (!self.unstated.step_tokens).then_some(node.step_tokens),
             max_num_batched_tokens: self.max_num_batched_tokens,
             max_num_seqs: (!self.unstated.rows).then_some(node.rows),
-        };
-        resize_step(&mut node, given, default);
-        node
+        }
     }
 
     /// The context length to serve of a model with `positions`, whose KV pool holds at most `pool_tokens`.
@@ -149,6 +174,22 @@ mod tests {
         assert_eq!([limits("--threads 1", None), limits("--threads 1", h100)], [(256, 64), (8192, 1024)]);
         assert_eq!([limits("--step-tokens 256", h100), limits("--max-num-seqs 64", h100)], [(256, 256), (8192, 64)]);
         assert_eq!(limits("--max-num-batched-tokens 32", h100), (32, 32));
+    }
+
+    #[test]
+    fn only_unstated_limits_may_be_lowered() {
+        for (flags, least) in [
+            ("--threads 1", (512, 64, false)),
+            ("--step-tokens 4096", (4096, 64, true)),
+            ("--max-num-batched-tokens 4096", (4096, 64, false)),
+            ("--max-num-seqs 600", (600, 600, false)),
+            ("--prompt-step-ms 400", (512, 64, true)),
+        ] {
+            let Line { node: Shared(node), limits } = parse(flags);
+            let node = limits.on_device(limits.apply(node, true), Some(StepSize::new(8192, 1024)));
+            let lowest = limits.range(&node).least;
+            assert_eq!((lowest.step_tokens, lowest.sequences, lowest.long_prompts), least, "{flags}");
+        }
     }
 
     #[test]

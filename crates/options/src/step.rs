@@ -1,6 +1,7 @@
 //! The size of a node's step, from its flags and its device. Nodes and the commands that estimate one share this rule.
 
 use clap::Args;
+use millrace_checkpoint::gpu::{GpuLimits, LimitRange};
 
 use crate::FromNode;
 use crate::defaults::CPU_STEP;
@@ -49,6 +50,22 @@ impl StepFlags {
         let tokens = self.max_num_batched_tokens.or(self.step_tokens).unwrap_or(default.tokens);
         let sequences = self.max_num_seqs.unwrap_or(default.sequences.min(tokens).max(CPU_STEP.sequences));
         StepSize::new(tokens, sequences.min(self.max_num_batched_tokens.unwrap_or(u32::MAX)))
+    }
+
+    /// The limits that a GPU node with these flags may lower its `step` to.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn range(self, step: StepSize) -> LimitRange {
+        let is_batched = self.max_num_batched_tokens.is_some();
+        let mut range = LimitRange::below(GpuLimits { long_prompts: !is_batched, ..GpuLimits::new(step.tokens, step.sequences) });
+        range.is_batched = is_batched;
+        if is_batched || self.step_tokens.is_some() {
+            range.state_tokens();
+        }
+        if self.max_num_seqs.is_some() {
+            range.state_sequences();
+        }
+        range
     }
 
     /// The node's `--prompt-step-ms`, if it is `otherwise` without these flags. A budget for every step lets no prompt exceed it.

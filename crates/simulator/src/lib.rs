@@ -129,7 +129,7 @@ impl Simulator {
         for (role, pool) in [(Role::Prefill, &setup.prefill), (Role::Decode, &setup.decode)] {
             if pool.replicas > 0 {
                 let blocks = setup.blocks(pool)?;
-                let shape = setup.shape(pool);
+                let shape = setup.shape(&Pool { step_tokens: blocks.limits.step_tokens, ..*pool });
                 let ranks = (1..=pool.replicas).flat_map(|number| (0..pool.parallel.data).map(move |rank| (number, rank)));
                 hosts.extend(ranks.map(|place| Host::new(role, place, *pool, blocks, shape.clone())));
             }

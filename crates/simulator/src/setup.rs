@@ -8,7 +8,7 @@ use millrace_core::message::ModelIdentity;
 use millrace_core::route::policy::Policy;
 use millrace_core::tier::{Limits, NodeSizes, TierConfig};
 use millrace_options::{StepFlags, StepSize, defaults};
-use millrace_timing::{Device, DraftHead, Model, Shape};
+use millrace_timing::{Device, Model, Shape};
 
 use crate::Drafts;
 use crate::memory::BLOCKS_MAX;
@@ -87,8 +87,8 @@ pub struct Setup {
     pub tenants: Vec<(String, u32)>,
     /// `--max-num-seqs`.
     pub sequences_max: u32,
-    /// `--prompt-step-ms`.
-    prompt_step_ms: u32,
+    /// The flags that state a limit of the steps. A node may lower the others.
+    pub(crate) step_flags: StepFlags,
     /// `--gpu-memory-utilization`.
     pub gpu_memory_utilization: f64,
     /// `--num-gpu-blocks-override`.
@@ -136,7 +136,7 @@ impl Setup {
             settings: Vec::new(),
             tenants: Vec::new(),
             sequences_max: step.sequences,
-            prompt_step_ms: defaults::PROMPT_STEP_MS,
+            step_flags: StepFlags::default(),
             gpu_memory_utilization: defaults::GPU_MEMORY_UTILIZATION,
             device_blocks: None,
             host_bytes: None,
@@ -156,7 +156,7 @@ impl Setup {
     pub fn size_steps(&mut self, flags: StepFlags) {
         let step = flags.on_device(default_step(&self.device));
         (self.prefill.step_tokens, self.decode.step_tokens, self.sequences_max) = (step.tokens, step.tokens, step.sequences);
-        self.prompt_step_ms = flags.prompt_step_ms(defaults::PROMPT_STEP_MS);
+        self.step_flags = flags;
     }
 
     /// GPUs of the cluster.
@@ -189,10 +189,6 @@ impl Setup {
     #[must_use]
     pub fn shape(&self, pool: &Pool) -> Shape {
         Shape::new(&self.model, pool.parallel.tensor).with_data(pool.parallel.data).with_step_tokens(pool.step_tokens)
-    }
-
-    pub(crate) fn draft_head(&self, pool: &Pool) -> Option<DraftHead> {
-        self.drafts.as_ref().map(|drafts| DraftHead::new(&self.shape(pool), drafts.vocab_size))
     }
 
     pub(crate) fn check_size(&self, hosts: &[Host]) -> Result<(), SetupError> {
@@ -230,12 +226,13 @@ impl Setup {
     }
 
     pub(crate) fn batch(&self, host: &Host) -> BatchConfig {
+        let limits = host.blocks.limits;
         BatchConfig {
             block_tokens: self.model.layout.block_tokens,
             slots: host.blocks.host,
-            step_tokens_max: host.pool.step_tokens,
-            prompt_step_us: u64::from(self.prompt_step_ms) * 1000,
-            rows_max: self.sequences_max,
+            step_tokens_max: limits.step_tokens,
+            prompt_step_us: if limits.long_prompts { u64::from(defaults::PROMPT_STEP_MS) * 1000 } else { 0 },
+            rows_max: limits.sequences,
             context_max: u32::try_from(self.model.spec.max_positions).unwrap_or(u32::MAX),
             headroom_blocks: 1,
             waiting_max: defaults::WAITING,

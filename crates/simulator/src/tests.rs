@@ -2,6 +2,7 @@
 
 mod groups;
 mod io_limits;
+mod limits;
 mod placement;
 mod places;
 mod roles;

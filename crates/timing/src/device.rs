@@ -43,6 +43,15 @@ pub struct Datasheet {
     pub host_gb_per_s: f64,
 }
 
+impl Datasheet {
+    /// The memory that the driver leaves to CUDA.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn usable_bytes(&self) -> u64 {
+        ((self.memory_gib * f64::from(1 << 30)) as u64).saturating_sub(millrace_checkpoint::gpu::DRIVER_BYTES)
+    }
+}
+
 /// Declares the coefficients, each with its value before any fit and with how firmly a fit holds it there.
 macro_rules! coefficients {
     ($($(#[$doc:meta])* $name:ident = $default:literal, $firmness:literal;)*) => {

@@ -3,14 +3,15 @@
 use std::path::Path;
 use std::str::FromStr;
 
+use millrace_checkpoint::gpu::{Footprint, GpuWeights, Kernels, TowerNeeds, fullest_ranks};
 use millrace_checkpoint::hub::{self, Files};
-use millrace_checkpoint::spec::{GpuNeeds, GpuStep, KvShard, Parallel};
+use millrace_checkpoint::spec::{Parallel, Weight};
 use millrace_checkpoint::{
     Architecture, Attention, AttentionKind, Checkpoint, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind,
     Positions, Rope, Scaling,
 };
 use millrace_types::device::KvOffload;
-use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
+use millrace_types::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout, KvParts};
 
 use crate::presets::PRESETS;
 use crate::{Datasheet, TimingError};
@@ -32,6 +33,8 @@ const KNOWN: [Known; 4] = [
     Known { names: ["qwen3-32b", "qwen-32b"], layers: 64, hidden: 5120, heads: 64, mlp: 25_600, vocab: 151_936 },
 ];
 const KNOWN_POSITIONS: usize = 131_072;
+/// A datasheet names no architecture, so every GPU has the kernels of Hopper.
+const CAPABILITY: i32 = 9;
 
 /// The format of a model's matrices on the device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,6 +71,7 @@ pub struct Model {
     pub layout: KvLayout,
     /// Its matrices.
     pub weights: Precision,
+    tower: Option<TowerNeeds>,
 }
 
 /// Whether two names are equal but for case and punctuation.
@@ -83,6 +87,7 @@ impl Model {
     /// It is none of these, or Millrace does not support the model.
     pub fn open(name: &str, kv_dtype: impl Into<KvCacheDtype>, block_tokens: u16) -> Result<Self, TimingError> {
         let kv_dtype = kv_dtype.into();
+        let mut tower = None;
         let (spec, layout) = match KNOWN.iter().find(|known| known.names.iter().any(|known| same_name(known, name))) {
             Some(known) => {
                 let (layers, parts) = (known.layers as u16, KvParts::KeysValues);
@@ -93,11 +98,12 @@ impl Model {
                     let known = [&KNOWN.map(|known| known.names[0])[..], &PRESETS.map(|(name, _)| name)].concat().join(", ");
                     TimingError(format!("model {name:?} is none of {known}, and cannot be opened: {error}"))
                 })?;
+                tower = TowerNeeds::of(&checkpoint, Dtype::Bf16);
                 let in_layout = checkpoint.cache_as(kv_dtype);
                 (checkpoint.spec(), checkpoint.kv_layout(in_layout, block_tokens))
             }
         };
-        Ok(Self { name: name.to_owned(), spec, layout: layout.with_dtype(kv_dtype), weights: Precision::Bf16 })
+        Ok(Self { name: name.to_owned(), spec, layout: layout.with_dtype(kv_dtype), weights: Precision::Bf16, tower })
     }
 
     /// The same model with its matrices in another format.
@@ -106,26 +112,22 @@ impl Model {
         Self { weights, ..self }
     }
 
-    /// Blocks of a node's device pool, with an estimate of the step that real nodes measure. 0 if the weights do not fit.
+    /// What the model needs of the GPUs of one node, with or without an MTP head.
     ///
     /// # Errors
     /// The model cannot be divided so.
-    pub fn device_blocks(&self, parallel: Parallel, step: GpuStep, gpu: &Datasheet, utilization: f64) -> Result<u64, TimingError> {
-        let share_bytes = (gpu.memory_gib * utilization * f64::from(1 << 30)) as u64;
-        let mut blocks = u64::MAX;
-        self.spec.check_parallel(parallel).map_err(|error| TimingError(error.to_string()))?;
-        // The last data-parallel rank has the most experts.
-        for rank in parallel.ranks_of(parallel.data - 1) {
-            let spec = self.spec.for_rank(rank).map_err(|error| TimingError(error.to_string()))?;
-            let layout = KvShard::new(&spec, self.layout).layout();
-            let mut needs = GpuNeeds::of(&spec, layout, step, true);
-            if self.weights == Precision::Fp8 {
-                let matrices = spec.layers.iter().flat_map(|layer| layer.weights()).map(|weight| weight.elements());
-                needs.weight_bytes -= matrices.sum::<usize>() as u64;
-            }
-            blocks = blocks.min(needs.blocks(layout, share_bytes));
+    #[doc(hidden)]
+    pub fn footprint(&self, parallel: Parallel, has_head: bool) -> Result<Footprint, TimingError> {
+        let ranks = fullest_ranks(&self.spec, parallel).map_err(|error| TimingError(error.to_string()))?;
+        let is_fp8 = |weight: &Weight| self.weights == Precision::Fp8 && weight.name.starts_with("model.layers.");
+        let dtype = if self.layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 };
+        let weights = GpuWeights::new(dtype, |weight| is_fp8(weight).then(|| weight.elements()));
+        let mut footprint = Footprint::new(&self.spec, &ranks, self.layout, &weights, Kernels::all(CAPABILITY));
+        footprint.tower = self.tower;
+        if has_head {
+            footprint.add_mtp_head(&ranks, &weights);
         }
-        Ok(blocks)
+        Ok(footprint)
     }
 
     /// How a node with `--kv-offload` and a device pool of `blocks` streams what does not fit.
@@ -178,6 +180,8 @@ impl Known {
 
 #[cfg(test)]
 mod tests {
+    use millrace_checkpoint::spec::GpuStep;
+
     use super::*;
     use crate::Device;
 

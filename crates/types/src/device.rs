@@ -44,6 +44,17 @@ pub struct DeviceMemory {
 impl DeviceMemory {
     /// Blocks of a running sequence whose states the device keeps: its last, and the checkpoint before that.
     pub const SEQUENCE_STATES: usize = 2;
+
+    /// The blocks of the longest sequence that it holds, if that keeps the windows of its last `kept` blocks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn longest_blocks(&self, kept: usize) -> usize {
+        let whole = self.total_bytes.checked_div(self.block_bytes + self.window_bytes).unwrap_or(usize::MAX);
+        if whole < kept {
+            return whole;
+        }
+        (self.total_bytes - kept * self.window_bytes).checked_div(self.block_bytes).unwrap_or(usize::MAX)
+    }
 }
 
 /// How a device computes a step that reads more blocks than it holds (`--kv-offload`).

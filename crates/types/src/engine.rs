@@ -23,6 +23,22 @@ pub use masks::{LateMasks, MaskJob, Masker, TokenMask};
 pub use released::{Row, RowResult, Sampled, Step, step_by_execute};
 pub use step::{OnLayer, RowOutput, SampledToken, StepInput, StepOutput, StepRow};
 
+/// What an engine's memory allows. The default leaves the node's flags as they are.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct MemoryLimits {
+    /// The largest token budget of a step.
+    pub step_tokens: Option<u32>,
+    /// Most sequences in a step.
+    pub sequences: Option<u32>,
+    /// No prompt may exceed the budget.
+    pub bounds_prompts: bool,
+    /// See [`NodeDetails::image_pixels_max`](crate::message::NodeDetails::image_pixels_max).
+    pub image_pixels_max: u64,
+    /// See [`NodeDetails::context_flags`](crate::message::NodeDetails::context_flags).
+    pub context_flags: Vec<String>,
+}
+
 /// What a row needs beyond plain sampling.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -300,6 +316,12 @@ pub trait Engine: Send {
     /// For [`NodeDetails::warnings`](crate::message::NodeDetails::warnings).
     fn warnings(&self) -> Vec<(String, String)> {
         Vec::new()
+    }
+
+    /// The limits that it has fitted to its GPUs' memory.
+    #[doc(hidden)]
+    fn memory_limits(&self) -> MemoryLimits {
+        MemoryLimits::default()
     }
 
     /// Names what changes the numbers in its KV although the fingerprint omits it: the type of the activations, and any conversion of

@@ -59,6 +59,8 @@ impl<'a> Images<'a> {
             return Err(fields.unsupported(name, "together with images"));
         }
         let default = checkpoint.request_defaults.processor.unwrap_or(vision.processor);
+        // A request that asks for more itself is refused by the nodes.
+        let default = first.place.pixels_max.map_or(default, |pixels| with_pixels_max(default, pixels));
         let processor = match fields.object("mm_processor_kwargs")? {
             Some(own) => default.within(vision.processor, own.all()).map_err(|why| fields.invalid("mm_processor_kwargs", why))?,
             None => default,
@@ -162,6 +164,14 @@ fn with_low_detail(mut processor: Processor) -> Processor {
     }
     if let Processor::Area { min_pixels, max_pixels, .. } = &mut processor {
         *max_pixels = LOW_DETAIL_PIXELS_MAX.min(*max_pixels).max(*min_pixels);
+    }
+    processor
+}
+
+fn with_pixels_max(mut processor: Processor, pixels: u64) -> Processor {
+    if let Processor::Area { min_pixels, max_pixels, .. } = &mut processor {
+        *min_pixels = pixels.min(*min_pixels);
+        *max_pixels = pixels.min(*max_pixels);
     }
     processor
 }

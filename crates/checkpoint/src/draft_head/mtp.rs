@@ -13,6 +13,8 @@ use crate::{Checkpoint, CheckpointError, Extras, HfOverrides, ModelConfig};
 
 /// Only a head has one of these.
 const PROJECTIONS: [&str; 4] = [".eh_proj.weight", ".e_proj.weight", "mtp.fc.weight", "mtp.fc_hidden.weight"];
+/// The fields of a config that count the layers of its head.
+const LAYER_COUNTS: [&str; 2] = ["num_nextn_predict_layers", "mtp_num_hidden_layers"];
 /// What comes before `layers` or `mtp` in some checkpoints.
 const PREFIXES: [&str; 3] = ["model.", "language_model.", "model."];
 /// Most layers of one prediction step. Nemotron's has two.
@@ -32,9 +34,7 @@ const FINAL_NORMS: [&str; 2] = ["shared_head.norm.weight", "final_layernorm.weig
 impl DraftHead {
     /// The model's MTP head, from its own files or from `directory`. `None` if they have none.
     pub fn mtp(model: &Checkpoint, directory: Option<&Path>) -> Result<Option<Self>> {
-        let is_projection = |name: &str| PROJECTIONS.iter().any(|end| name.ends_with(end));
-        let is_pooled = model.extras().indexing.as_ref().is_some_and(|indexing| indexing.pool.is_some());
-        if is_pooled && (directory.is_some() || model.tensor_names().any(is_projection)) {
+        if has_pooled_keys(model) && (directory.is_some() || model.tensor_names().any(is_projection)) {
             return Err(CheckpointError::unsupported(model.path(), "MTP head", format!("that of {}", model.config.architecture)));
         }
         let (path, stored) = match directory.filter(|directory| *directory != model.path()) {
@@ -59,6 +59,30 @@ impl DraftHead {
         }
         Self::new(path, (config, extras), weights, spec, path == model.path()).map(Some)
     }
+}
+
+impl Checkpoint {
+    /// Whether a node would find an MTP head. Without the weight files, the config says so.
+    #[doc(hidden)]
+    pub fn has_mtp_head(&self) -> bool {
+        if !self.path().is_dir() || self.extras().long_rope.is_some() || has_pooled_keys(self) {
+            return false;
+        }
+        if self.has_weights() {
+            return self.tensor_names().any(is_projection);
+        }
+        let Ok(Some(config)) = self.overrides.config(self.path()) else { return false };
+        let text = config.object("text_config").ok().flatten().unwrap_or(config);
+        LAYER_COUNTS.iter().any(|field| text.get(field).and_then(serde_json::Value::as_u64) > Some(0))
+    }
+}
+
+fn has_pooled_keys(model: &Checkpoint) -> bool {
+    model.extras().indexing.as_ref().is_some_and(|indexing| indexing.pool.is_some())
+}
+
+fn is_projection(name: &str) -> bool {
+    PROJECTIONS.iter().any(|end| name.ends_with(end))
 }
 
 /// The head's layer that a tensor is in, if any, and the rest of its name. `None` for a tensor of the model.

@@ -2,13 +2,14 @@
 //!
 //! The files say how each is stored. Without them, as in `millctl model show` of a Hugging Face id, it is estimated from the config.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use millrace_types::layout::Dtype;
 use tokenizers::utils::SysRegex;
 
 use super::method::{Format, Kind, Method};
-use crate::spec::{Mixer, Shard, SparseKeys, Weight};
+use crate::gpu::GpuWeights;
+use crate::spec::{Shard, Weight};
 use crate::{Checkpoint, ModelConfig, ModelSpec, directory_config, names};
 
 /// A GPU's kernels read so many neighbouring weights at a time.
@@ -32,22 +33,14 @@ impl Checkpoint {
 
     /// A function from this model's spec, or that of a rank, to the bytes of its weights on a GPU that computes in `dtype`.
     pub fn gpu_weight_bytes(&self, dtype: Dtype) -> impl Fn(&ModelSpec) -> u64 {
+        let weights = GpuWeights::stored(self, dtype);
+        move |spec| weights.bytes(spec)
+    }
+
+    /// As [`Self::packed_bytes`], but also without the weight files.
+    pub(crate) fn packed_or_estimated_bytes(&self) -> impl Fn(&Weight) -> Option<usize> {
         let estimated = if self.has_weights() { Estimated::new() } else { self.estimate_quantized() };
-        move |spec| {
-            // MLA's up projection is absorbed into two plain tensors.
-            let absorbed = spec.layers.iter().filter_map(|layer| match &layer.mixer {
-                Mixer::Mla(mla) => Some(&mla.kv_up.name),
-                Mixer::Sparse(sparse) if let SparseKeys::Latent(up) = &sparse.keys => Some(&up.name),
-                _ => None,
-            });
-            let absorbed: BTreeSet<&String> = absorbed.collect();
-            let bytes = |weight: &Weight| {
-                let packed = self.packed_bytes(weight).or_else(|| estimated_bytes(weight, *estimated.get(&weight.name)?));
-                let plain = weight.elements() * if dtype == Dtype::F32 { 4 } else { 2 };
-                packed.filter(|_| !absorbed.contains(&weight.name)).unwrap_or(plain) as u64
-            };
-            spec.weights().into_iter().map(bytes).sum()
-        }
+        move |weight| self.packed_bytes(weight).or_else(|| estimated_bytes(weight, *estimated.get(&weight.name)?))
     }
 
     fn estimate_quantized(&self) -> Estimated {

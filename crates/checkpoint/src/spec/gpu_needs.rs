@@ -1,18 +1,16 @@
 //! What a model, or one rank's part of it, needs of a GPU, and how many blocks of KV fit in the rest.
 //!
-//! A node measures what its steps take. `millctl model show` and the simulator have no GPU to ask, and estimate it.
+//! `gpu` fills these in for a whole node.
 
 use millrace_types::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout, KvParts};
 
-use super::{Cache, Layer, Mixer, Mlp, ModelSpec};
+use super::{Cache, Layer, ModelSpec};
 
 const GIB: u64 = 1 << 30;
 /// What NCCL's buffers and the hidden states between stages take of each GPU.
 const COMMUNICATION_BYTES: u64 = GIB;
 /// The scheduler gives a lone prompt up to so many tokens beyond `--step-tokens`.
 const LONE_PROMPT_TOKENS: usize = 2048;
-/// Prompt scoring and speculation have up to so many rows of logits, whatever `--rows` says.
-const LOGIT_ROWS_MIN: usize = 64;
 
 /// The largest step of a node.
 #[derive(Clone, Copy, Debug)]
@@ -59,36 +57,6 @@ impl GpuNeeds {
     pub const UTILIZATION: f64 = 0.9;
     /// A pool with fewer blocks serves nothing.
     pub const BLOCKS_MIN: u64 = 2;
-
-    /// An estimate, for planning only.
-    /// `layout` is that of the device's pool, whose type the activations have too; with FP8 they are bf16.
-    /// Without flash attention, prefill needs a mask.
-    pub fn of(spec: &ModelSpec, layout: KvLayout, step: GpuStep, has_flash: bool) -> Self {
-        let gathered = gathered_as(layout.cache_dtype());
-        let (dtype, rank) = (if gathered == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 }, spec.placement.rank);
-        let entries = || spec.layers.iter().filter_map(|layer| layer.caches.first()?.entries());
-        let queries = spec.attention.heads * entries().map(|entries| entries.dim).fold(spec.attention.query_dim, usize::max);
-        let entry_bytes = entries().map(|entries| entries.bytes(gathered.into())).max().unwrap_or(0);
-        let mlp_width = spec.layers.iter().map(|layer| mlp_width(&layer.mlp, spec.hidden_size)).max().unwrap_or(0);
-        // Temporaries of one layer that can be alive together, counted in f32. LongRoPE computes each token twice.
-        let token_numbers = 4 * spec.hidden_size + 2 * queries + 3 * mlp_width + 3 * spec.layer_inputs_width();
-        // MLA's queries are so wide that this would be twice what a node measures. They are in the engine's type, and freed before the
-        // MLP. Its context is expanded for flash attention, so there is no mask.
-        let is_mla = spec.layers.iter().any(|layer| matches!(layer.mixer, Mixer::Mla(_))) && dtype == Dtype::Bf16;
-        let token_numbers = if is_mla { 4 * spec.hidden_size + (2 * queries).max(3 * mlp_width) / 2 } else { token_numbers };
-        let tokens = step.tokens * if spec.long_rope().is_some() { 2 } else { 1 };
-        let logits = if rank.is_leader() { 3 * step.rows.max(LOGIT_ROWS_MIN) * spec.vocab_size } else { 0 };
-        let communication = if rank.parallel.world() > 1 { COMMUNICATION_BYTES } else { 0 };
-        // A layer's KV is gathered. A mask is there as booleans and as numbers.
-        let mask_bytes = if has_flash || is_mla { 0 } else { step.tokens * (1 + number_bytes(dtype)) };
-        Self {
-            weight_bytes: Self::weight_bytes(spec, dtype),
-            step_bytes: ((tokens * token_numbers + logits) * size_of::<f32>()) as u64 + communication,
-            context_token_bytes: (2 * entry_bytes + mask_bytes) as u64,
-            positions: spec.max_positions as u64,
-            context_factor: context_factor(spec),
-        }
-    }
 
     /// Adds the buffers of collectives to a step, if `spec` is a rank's.
     pub fn new(spec: &ModelSpec, weight_bytes: u64, [step_bytes, context_token_bytes]: [u64; 2]) -> Self {
@@ -152,16 +120,6 @@ fn context_factor(spec: &ModelSpec) -> u64 {
     }
     let full: u64 = caches().filter(|cache| cache.window().is_none_or(|window| window >= spec.max_positions)).map(bytes).sum();
     if full == 0 { 1 } else { caches().map(bytes).sum::<u64>().div_ceil(full) }
-}
-
-/// Elements of one token's intermediate state. Each routed expert also gets a copy of the token.
-fn mlp_width(mlp: &Mlp, hidden_size: usize) -> usize {
-    match mlp {
-        Mlp::Absent => 0,
-        Mlp::Gated(mlp) => mlp.down.columns(),
-        Mlp::Gelu(mlp) => mlp.down.columns(),
-        Mlp::Moe(moe) => moe.shape.chosen * (moe.shape.width + hidden_size) + moe.shape.shared_width,
-    }
 }
 
 fn number_bytes(dtype: Dtype) -> usize {

@@ -21,14 +21,16 @@ fn cut_contexts(nodes: &[&Value]) -> Vec<Check> {
     for node in nodes.iter().filter(|node| node["gpu"].is_object()) {
         let tokens = |field: &str| node["capabilities"][field].as_u64().unwrap_or(0);
         if tokens("context_tokens") < tokens("max_model_len") {
-            let cut = (tokens("context_tokens"), tokens("max_model_len"), node["kv_offload"] == true);
+            // Only the node knows which flags work for its model.
+            let flags: Vec<String> = list(&node["context_flags"]).iter().map(text).collect();
+            let cut = (tokens("context_tokens"), tokens("max_model_len"), flags.join(" or "));
             groups.entry(cut).or_default().push(text(&node["name"]));
         }
     }
-    let check = |((served, wanted, offloads), names): ((u64, u64, bool), Vec<String>)| {
+    let check = |((served, wanted, flags), names): ((u64, u64, String), Vec<String>)| {
         let detail = format!("the KV pool of {} limits the context to {served} of {wanted} tokens", names.join(", "));
-        let longer = if offloads { "raise --kv-host-size" } else { "add --kv-offload" };
-        let cure = format!("{longer} or give the pool more GPU memory, or accept the limit with --max-model-len {served}");
+        let longer = if flags.is_empty() { flags } else { format!("add {flags}, or ") };
+        let cure = format!("{longer}give the pool more GPU memory, or accept the limit with --max-model-len {served}");
         Check { name: "context".into(), verdict: Verdict::Warn, detail, cure: Some(cure) }
     };
     groups.into_iter().map(check).collect()

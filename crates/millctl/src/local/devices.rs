@@ -73,7 +73,7 @@ impl DeviceArgs {
             }
         };
         let gpu_nodes = nodes.iter().filter(|other| !other.is_empty()).count();
-        if !gpus.is_empty() && gpu_nodes > 1 {
+        if !gpus.is_empty() {
             flags.push(format!("--nodes-per-host={gpu_nodes}"));
         }
         // Without any GPU the nodes get it too, and say why they refuse it.
@@ -175,7 +175,7 @@ mod tests {
         let two = [gpu(2, 0.25), gpu(2, 0.25)].map(|flags| flags + " --nodes-per-host=2");
         assert_eq!(flags("--device cuda:2,cuda:02 --gpu-memory-utilization 0.5", 2).unwrap(), two);
         let mixed = flags("--device cuda:0,cpu --kv-host-size 1KiB", 2).unwrap();
-        assert_eq!(mixed, [gpu(0, 0.9) + " --kv-host-size=1024", "--device=cpu".into()]);
+        assert_eq!(mixed, [gpu(0, 0.9) + " --nodes-per-host=1 --kv-host-size=1024", "--device=cpu".into()]);
         for wrong in ["--device gpu", "--device cuda:0,", "--device 0,1", "--gpu-memory-utilization 90"] {
             assert!(flags(wrong, 1).is_err(), "{wrong}");
         }

@@ -1,13 +1,14 @@
 //! `millctl model show --device`: which tensor-, pipeline- and data-parallel sizes fit GPUs of one kind, and with how much KV.
 //!
-//! A node measures its steps; here they are estimated. It reads no weights.
+//! A node sizes its pool by the same estimate. No weights are read.
 
 use std::str::FromStr;
 
 use anyhow::{Result, bail};
 use bytesize::{ByteSize, GIB, MIB};
 use clap::Args;
-use millrace_checkpoint::spec::{GpuNeeds, GpuStep, KvShard, Layer, Parallel};
+use millrace_checkpoint::gpu::{self, DRIVER_BYTES, Fit, Footprint, GpuWeights, Kernels, Target, TowerNeeds};
+use millrace_checkpoint::spec::Parallel;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_core::device::DeviceMemory;
 use millrace_core::layout::{Dtype, KvDtype, KvLayout};
@@ -23,7 +24,9 @@ const GPUS: &[(&str, u64, i32)] = &[
     ("L4", 23_034, 8),
     ("A10", 23_028, 8),
     ("A10G", 23_028, 8),
+    ("RTX-3090", 24_576, 8),
     ("RTX-4090", 24_564, 8),
+    ("RTX-5090", 32_607, 12),
     ("L40S", 46_068, 8),
     ("A100-40GB", 40_960, 8),
     ("A100", 81_920, 8),
@@ -35,12 +38,6 @@ const GPUS: &[(&str, u64, i32)] = &[
 ];
 /// A GPU that is given by its memory counts as Ampere.
 const CAPABILITY: i32 = 8;
-/// The limits of a node's flags.
-const TENSOR_MAX: usize = 64;
-const PIPELINE_MAX: usize = 16;
-/// The data-parallel sizes that are tried, each with these tensor-parallel sizes.
-const DATA_SIZES: [usize; 6] = [2, 4, 8, 16, 32, 64];
-const DATA_TENSOR_SIZES: [usize; 2] = [1, 2];
 /// What a GPU uploads over PCIe 4.0, for the cost of `--kv-offload`.
 const HOST_BYTES_PER_S: f64 = 25e9;
 /// Layouts are listed up to so many GPUs, or twice the fewest that fit.
@@ -53,7 +50,7 @@ const LISTED_GPUS: usize = 8;
     mut_arg("max_num_seqs", |arg| arg.requires("device"))
 )]
 pub(super) struct LayoutArgs {
-    /// Also show the parallel sizes that fit this GPU: a name such as H100 or L4, or its memory, such as 48GiB
+    /// Also show the parallel sizes that fit this GPU: a name such as H100 or L4, or the memory that CUDA reports, such as 48GiB
     #[arg(long, visible_alias = "gpu", value_name = "GPU")]
     device: Option<Gpu>,
     #[arg(from_node = "gpu-memory-utilization", requires = "device")]
@@ -61,12 +58,18 @@ pub(super) struct LayoutArgs {
     gpu_memory_utilization: Option<f64>,
     #[command(flatten)]
     step: StepFlags,
+    #[arg(from_node = "language-model-only", requires = "device", help = "Leave the vision encoder out, as on the nodes")]
+    language_model_only: bool,
+    #[arg(from_node = "max-image-pixels", requires = "device", conflicts_with = "language_model_only")]
+    max_image_pixels: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
 struct Gpu {
     name: String,
     bytes: u64,
+    /// What CUDA reports of that.
+    usable_bytes: u64,
     capability: i32,
 }
 
@@ -78,11 +81,11 @@ impl FromStr for Gpu {
         if let Some(&(name, mib, capability)) =
             GPUS.iter().find(|(name, ..)| plain(name) == plain(word).trim_start_matches("NVIDIA"))
         {
-            return Ok(Self { name: name.into(), bytes: mib * MIB, capability });
+            return Ok(Self { name: name.into(), bytes: mib * MIB, usable_bytes: mib * MIB - DRIVER_BYTES, capability });
         }
         match word.parse::<ByteSize>() {
             Ok(size) if !word.ends_with(|last: char| last.is_ascii_digit()) => {
-                Ok(Self { name: word.into(), bytes: size.0, capability: CAPABILITY })
+                Ok(Self { name: word.into(), bytes: size.0, usable_bytes: size.0, capability: CAPABILITY })
             }
             _ => {
                 let names: Vec<&str> = GPUS.iter().map(|(name, ..)| *name).collect();
@@ -93,58 +96,65 @@ impl FromStr for Gpu {
 }
 
 /// A model on GPUs of one kind.
-struct Fit<'a> {
+struct Estimate<'a> {
     spec: &'a ModelSpec,
-    /// Of `spec`, or of a rank's part of it.
-    weight_bytes: &'a dyn Fn(&ModelSpec) -> u64,
+    weights: GpuWeights<'a>,
     layout: KvLayout,
-    capability: i32,
-    share_bytes: u64,
-    step: GpuStep,
+    kernels: Kernels,
+    tower: Option<TowerNeeds>,
+    has_head: bool,
+    target: Target,
 }
 
 impl LayoutArgs {
-    /// `null` without `--device`.
-    pub(super) fn describe(&self, checkpoint: &Checkpoint, layout: KvLayout) -> Result<Value> {
-        let Some(Gpu { name, bytes, capability }) = &self.device else { return Ok(Value::Null) };
+    /// `null` without `--device`. `context_tokens` stands for a node's `--max-model-len`.
+    pub(super) fn describe(&self, checkpoint: &Checkpoint, layout: KvLayout, context_tokens: Option<u32>) -> Result<Value> {
+        let Some(Gpu { name, bytes, usable_bytes, capability }) = &self.device else { return Ok(Value::Null) };
         if layout.cache_dtype() == KvDtype::Int8.into() {
             bail!("a GPU does not keep int8 KV; use --kv-dtype bf16, fp8 or f32 with --device");
         }
-        let utilization = self.gpu_memory_utilization.unwrap_or(GPU_MEMORY_UTILIZATION);
-        let step = self.step.on_device(gpu_step(name, *bytes));
-        let weight_bytes = &checkpoint.gpu_weight_bytes(if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 });
-        let fit = Fit {
+        let dtype = if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 };
+        let tower = TowerNeeds::of(checkpoint, dtype).filter(|_| !self.language_model_only);
+        let step = self.step.on_device(gpu_step(name, *usable_bytes));
+        let mut target = Target::new(*usable_bytes, self.step.range(step));
+        target.utilization = self.gpu_memory_utilization.unwrap_or(GPU_MEMORY_UTILIZATION);
+        target.context_tokens = context_tokens.map(u64::from);
+        if let Some(pixels) = self.max_image_pixels {
+            if tower.and_then(|tower| tower.scalable_pixels()).is_none() {
+                bail!("--max-image-pixels needs a vision encoder that takes images of any size, and this model has none");
+            }
+            target.range.state_image_pixels(pixels);
+        }
+        let estimate = Estimate {
             spec: &checkpoint.spec(),
-            weight_bytes,
+            weights: GpuWeights::stored(checkpoint, dtype).with_marlin(*capability >= 8),
             layout,
-            capability: *capability,
-            share_bytes: (*bytes as f64 * utilization) as u64,
-            step: GpuStep::new(step.tokens, step.sequences),
+            kernels: Kernels::of(checkpoint, *capability),
+            tower,
+            has_head: checkpoint.has_mtp_head(),
+            target,
         };
         Ok(json!({
-            "name": name, "memory_bytes": bytes, "gpu_memory_utilization": utilization,
-            "step_tokens": step.tokens, "max_num_seqs": step.sequences, "layouts": fit.layouts(),
-            "data_parallel_layouts": fit.data_parallel_layouts(),
-            "sequence_state_tokens": fit.sequence_state_tokens(),
+            "name": name, "memory_bytes": bytes, "usable_bytes": usable_bytes, "gpu_memory_utilization": target.utilization,
+            "step_tokens": step.tokens, "max_num_seqs": step.sequences, "layouts": estimate.layouts(),
+            "data_parallel_layouts": estimate.data_parallel_layouts(),
+            "sequence_state_tokens": estimate.sequence_state_tokens(),
         }))
     }
 }
 
-impl Fit<'_> {
+impl Estimate<'_> {
     /// By their number of GPUs. Of the layouts that do not fit, only those without a pipeline are listed.
     fn layouts(&self) -> Vec<Value> {
-        let sizes = self.spec.tensor_sizes(false).into_iter().filter(|size| *size <= TENSOR_MAX);
-        let stages = 1..=PIPELINE_MAX.min(self.spec.layers.len());
-        let mut all: Vec<_> = sizes.flat_map(|size| stages.clone().map(move |stages| Parallel::new(size, stages, false))).collect();
-        all.sort_by_key(|parallel| (parallel.world(), parallel.pipeline));
-        let (weight_bytes, mut rows) = (self.needs(self.spec, self.layout).weight_bytes, Vec::new());
+        let weight_bytes = self.weights.bytes(self.spec);
+        let mut rows = Vec::new();
         let mut gpus_max = usize::MAX;
-        for parallel in all {
-            let may_fit = weight_bytes / (parallel.world() as u64) < self.share_bytes;
+        for parallel in gpu::layouts(self.spec) {
+            let may_fit = weight_bytes / (parallel.world() as u64) < self.target.share_bytes();
             if parallel.world() > gpus_max || parallel.pipeline > 1 && !may_fit {
                 continue;
             }
-            let row = self.row(parallel);
+            let Some(row) = self.row(parallel) else { continue };
             if row["fits"] == true {
                 gpus_max = gpus_max.min(LISTED_GPUS.max(2 * parallel.world()));
             }
@@ -155,38 +165,67 @@ impl Fit<'_> {
 
     /// Those that fit, by their number of GPUs.
     fn data_parallel_layouts(&self) -> Vec<Value> {
-        let sizes = DATA_SIZES.map(|data| DATA_TENSOR_SIZES.map(|tensor| Parallel::new(tensor, 1, true).with_data(data)));
-        let mut all: Vec<_> = sizes.concat().into_iter().filter(|parallel| self.spec.check_parallel(*parallel).is_ok()).collect();
-        all.sort_by_key(|parallel| (parallel.world(), parallel.tensor));
-        let (mut rows, mut gpus_max) = (Vec::new(), usize::MAX);
-        for parallel in all {
-            let fitting =
-                (parallel.world() <= gpus_max).then(|| self.weights_and_tokens(parallel)).filter(|(_, tokens)| *tokens > 0);
-            let Some((weight_bytes, tokens)) = fitting else { continue };
+        let mut rows = Vec::new();
+        let mut gpus_max = usize::MAX;
+        for parallel in gpu::data_parallel_layouts(self.spec) {
+            if parallel.world() > gpus_max {
+                break;
+            }
+            let Some((footprint, fit)) = self.fit(parallel).filter(|(_, fit)| fit.blocks > 0) else { continue };
             gpus_max = gpus_max.min(LISTED_GPUS.max(2 * parallel.world()));
-            rows.push(json!({
-                "gpus": parallel.world(), "data_parallel_size": parallel.data, "tensor_parallel_size": parallel.tensor,
-                "weight_bytes": weight_bytes, "kv_tokens": tokens * parallel.data as u64,
-                "longest_context_tokens": self.longest_context(tokens),
-            }));
+            let mut row = self.pool(parallel, &footprint, &fit);
+            row["data_parallel_size"] = parallel.data.into();
+            rows.push(row);
         }
         rows
     }
 
-    fn row(&self, parallel: Parallel) -> Value {
-        let (weight_bytes, kv_tokens) = self.weights_and_tokens(parallel);
+    /// `None` if the model cannot be divided so.
+    fn row(&self, parallel: Parallel) -> Option<Value> {
+        let (footprint, fit) = self.fit(parallel)?;
         let experts = Parallel::new(parallel.tensor, parallel.pipeline, true);
-        let with_experts =
-            (parallel.tensor > 1 && self.spec.check_parallel(experts).is_ok()).then(|| self.weights_and_tokens(experts).1);
+        let with_experts = (parallel.tensor > 1).then(|| self.fit(experts)).flatten();
+        let mut row = self.pool(parallel, &footprint, &fit);
+        row["pipeline_parallel_size"] = parallel.pipeline.into();
+        row["fits"] = (fit.blocks > 0).into();
+        row["expert_parallel_kv_tokens"] = with_experts.map(|(_, fit)| self.kv_tokens(&fit)).into();
+        row["kv_offload"] = self.kv_offload(parallel, footprint).into();
+        Some(row)
+    }
+
+    /// The fields that both kinds of rows have.
+    fn pool(&self, parallel: Parallel, footprint: &Footprint, fit: &Fit) -> Value {
+        let lowered = Some(fit.limits.flags(&self.target.range.most)).filter(|flags| fit.blocks > 0 && !flags.is_empty());
         json!({
-            "gpus": parallel.world(), "tensor_parallel_size": parallel.tensor, "pipeline_parallel_size": parallel.pipeline,
-            "fits": kv_tokens > 0, "weight_bytes": weight_bytes, "kv_tokens": kv_tokens, "expert_parallel_kv_tokens": with_experts,
-            "longest_context_tokens": self.longest_context(kv_tokens), "kv_offload": self.kv_offload(parallel, kv_tokens), })
+            "gpus": parallel.world(), "tensor_parallel_size": parallel.tensor, "weight_bytes": footprint.weight_bytes(),
+            "kv_tokens": self.kv_tokens(fit) * parallel.data as u64, "longest_context_tokens": fit.tokens,
+            "context_tokens": fit.tokens.min(self.spec.max_positions as u64), "lowered_limits": lowered,
+        })
+    }
+
+    fn fit(&self, parallel: Parallel) -> Option<(Footprint, Fit)> {
+        let ranks = gpu::fullest_ranks(self.spec, parallel).ok()?;
+        let mut footprint = Footprint::new(self.spec, &ranks, self.layout, &self.weights, self.kernels);
+        footprint.tower = self.tower;
+        if self.has_head {
+            footprint.add_mtp_head(&ranks, &self.weights);
+        }
+        let fit = footprint.fit(&self.target);
+        Some((footprint, fit))
+    }
+
+    /// The tokens that a node's GPUs hold in all layers, beside the recurrent states of one sequence.
+    fn kv_tokens(&self, fit: &Fit) -> u64 {
+        if self.spec.kv_windows(self.layout).is_some() { fit.blocks * u64::from(self.layout.block_tokens) } else { fit.tokens }
     }
 
     /// The context with `--kv-offload`, and the time of a step at its end. `None` if that gains nothing, or the model does not allow it.
-    fn kv_offload(&self, parallel: Parallel, kv_tokens: u64) -> Option<Value> {
-        let blocks = self.layout.blocks(kv_tokens as usize);
+    fn kv_offload(&self, parallel: Parallel, mut footprint: Footprint) -> Option<Value> {
+        footprint.kv_offload = true;
+        for rank in &mut footprint.ranks {
+            rank.head = None;
+        }
+        let blocks = footprint.fit(&self.target).blocks as usize;
         let offload = self.spec.kv_offload(parallel, self.layout, (blocks as u32, HOST_BYTES_PER_S)).ok()?;
         let longest = offload.longest_blocks().min(self.layout.blocks(self.spec.max_positions));
         let tokens = (longest * usize::from(self.layout.block_tokens)).min(self.spec.max_positions);
@@ -197,48 +236,6 @@ impl Fit<'_> {
     fn sequence_state_tokens(&self) -> Option<usize> {
         let bytes = Some(self.spec.kv_block_bytes(self.layout)).filter(|bytes| bytes.state > 0)?;
         (DeviceMemory::SEQUENCE_STATES * bytes.state * usize::from(self.layout.block_tokens)).checked_div(bytes.full)
-    }
-
-    /// What one sequence can have of a pool of `kv_tokens`. It keeps only the last of its sliding windows.
-    fn longest_context(&self, kv_tokens: u64) -> u64 {
-        let Some(windows) = self.spec.kv_windows(self.layout) else { return kv_tokens };
-        let (blocks, block_tokens) = (self.layout.blocks(kv_tokens as usize), u64::from(self.layout.block_tokens));
-        windows.longest_in(blocks * windows.layers().len(), windows.slots(blocks)) as u64 * block_tokens
-    }
-
-    /// The most weight bytes on one GPU, and the tokens that all GPUs of a node hold. In a stage the first or the last rank has the
-    /// most, and of data-parallel ranks the last.
-    fn weights_and_tokens(&self, parallel: Parallel) -> (u64, u64) {
-        let (mut weight_bytes, mut blocks, mut specs) = (0, u64::MAX, Vec::new());
-        for rank in parallel.ranks_of(parallel.data - 1).filter(|rank| rank.tensor == 0 || rank.tensor + 1 == parallel.tensor) {
-            let spec = self.spec.for_rank(rank).expect("only sizes that the model allows are tried");
-            let layout = KvShard::new(&spec, self.layout).layout();
-            let needs = self.needs(&spec, layout);
-            (weight_bytes, blocks) = (needs.weight_bytes.max(weight_bytes), needs.blocks(layout, self.share_bytes).min(blocks));
-            specs.push(spec);
-        }
-        if blocks < GpuNeeds::BLOCKS_MIN {
-            return (weight_bytes, 0);
-        }
-        let held = specs.iter().map(|spec| self.without_states(spec, blocks)).min().unwrap_or(blocks);
-        (weight_bytes, held * u64::from(self.layout.block_tokens))
-    }
-
-    /// The blocks that a rank holds in the memory of so many whole ones, beside the recurrent states of one sequence.
-    fn without_states(&self, spec: &ModelSpec, blocks: u64) -> u64 {
-        if !spec.layers.iter().any(Layer::is_recurrent) || self.spec.kv_windows(self.layout).is_some() {
-            return blocks;
-        }
-        let shard = KvShard::on_device(spec, self.layout);
-        let [block_bytes, state_bytes] = [shard.slot_bytes(), shard.window_bytes()].map(|bytes| bytes as u64);
-        let left = (blocks * block_bytes).saturating_sub(DeviceMemory::SEQUENCE_STATES as u64 * state_bytes);
-        left / (block_bytes - state_bytes).max(1)
-    }
-
-    fn needs(&self, spec: &ModelSpec, layout: KvLayout) -> GpuNeeds {
-        let mut needs = GpuNeeds::of(spec, layout, self.step, GpuNeeds::flash_takes(layout, self.capability));
-        needs.weight_bytes = (self.weight_bytes)(spec);
-        needs
     }
 }
 
@@ -270,14 +267,15 @@ pub(super) fn add_to(page: Page, device: &Value, context_tokens: u64) -> Page {
         return page;
     }
     let (name, memory, layouts) = (text(&device["name"]), gib(&device["memory_bytes"]), list(&device["layouts"]));
+    let driver = if device["usable_bytes"] == device["memory_bytes"] { "" } else { " less the driver's part" };
     let has_experts = layouts.iter().any(|layout| !layout["expert_parallel_kv_tokens"].is_null());
     let has_windows = layouts.iter().any(|layout| layout["longest_context_tokens"] != layout["kv_tokens"]);
     let others = [has_experts.then_some(EXPERTS_COLUMN), has_windows.then_some(WINDOWS_COLUMN)];
-    let columns: Vec<Column> = COLUMNS.iter().copied().chain(others.into_iter().flatten()).collect();
+    let columns: Vec<Column> = COLUMNS.iter().copied().chain(others.into_iter().flatten()).chain(lowered_column(layouts)).collect();
     let page = page
         .line("")
         .line(format_args!(
-            "Estimate for {name}: {} of {memory} GiB; weights are those of the fullest GPU",
+            "Estimate for {name}: {} of {memory} GiB{driver}; weights are those of the fullest GPU",
             device["gpu_memory_utilization"]
         ))
         .line(format_args!("Steps have up to {} tokens and {} sequences", device["step_tokens"], device["max_num_seqs"]))
@@ -298,8 +296,16 @@ pub(super) fn add_to(page: Page, device: &Value, context_tokens: u64) -> Page {
     let page = if has_windows { page.line(WINDOWS_NOTE) } else { page }.table(&columns, layouts);
     match list(&device["data_parallel_layouts"]) {
         [] => page,
-        layouts => page.line("").line(DATA_NOTE).table(DATA_COLUMNS, layouts),
+        layouts => {
+            let columns: Vec<Column> = DATA_COLUMNS.iter().copied().chain(lowered_column(layouts)).collect();
+            page.line("").line(DATA_NOTE).table(&columns, layouts)
+        }
     }
+}
+
+/// `None` if all layouts keep their default limits.
+fn lowered_column(layouts: &[Value]) -> Option<Column> {
+    layouts.iter().any(|layout| layout["lowered_limits"].is_string()).then_some(column("DEFAULTS LOWERED TO", "lowered_limits"))
 }
 
 /// Names the fewest GPUs that hold one whole context. Fewer may start, with too little KV for it.
@@ -344,7 +350,7 @@ mod tests {
         std::fs::write(folder.path().join("config.json"), config.to_string()).unwrap();
         let checkpoint = Checkpoint::open_without_weights(folder.path()).unwrap();
         let args = parse(&format!("--device {device}"))?;
-        args.describe(&checkpoint, checkpoint.kv_layout(dtype, 16))
+        args.describe(&checkpoint, checkpoint.kv_layout(dtype, 16), None)
     }
 
     fn layout(device: &Value, tensor: usize, pipeline: usize) -> &Value {
@@ -359,7 +365,7 @@ mod tests {
         assert!(tokens(1, 1) == 0 && tokens(2, 1) < 16_384, "{h100}");
         // The leader has a quarter of 68.45 billion parameters in layers, and 2.1 billion outside. 30 GiB are left, for 80 KiB a token.
         assert_eq!(gib(&layout(&h100, 4, 1)["weight_bytes"]), "35.8");
-        assert!((385_000..400_000).contains(&tokens(4, 1)) && tokens(2, 2) > 360_000 && tokens(8, 1) > 1_200_000, "{h100}");
+        assert!((390_000..405_000).contains(&tokens(4, 1)) && tokens(2, 2) > 360_000 && tokens(8, 1) > 1_200_000, "{h100}");
         assert!(layout(&h100, 3, 1).is_null() && layout(&h100, 16, 1).is_null());
         let page = add_to(Page::new(), &h100, 131_072).render(false, false);
         assert!(page.contains("Estimate for H100: 0.9 of 79.6 GiB") && !page.contains("EXPERT"), "{page}");
@@ -376,9 +382,10 @@ mod tests {
         // Half of 68.45 billion bytes in layers, and 2.1 billion bf16 outside.
         assert_eq!(gib(&layout(&h100, 2, 1)["weight_bytes"]), "35.8");
         assert!(layout(&h100, 2, 1)["kv_tokens"].as_u64().unwrap() > 131_072, "{h100}");
-        assert_eq!(layout(&h100, 1, 1)["fits"], false, "an H100's default step leaves no memory for KV");
-        let small_step = shown(&config, "H100 --step-tokens 256 --max-num-seqs 64", KvDtype::Bf16).unwrap();
-        assert_eq!(layout(&small_step, 1, 1)["fits"], true, "{small_step}");
+        assert_eq!(layout(&h100, 1, 1)["lowered_limits"], "--max-num-batched-tokens 512 --max-num-seqs 64", "{h100}");
+        assert!(add_to(Page::new(), &h100, 1).render(false, false).contains("DEFAULTS LOWERED TO"));
+        let stated = shown(&config, "H100 --step-tokens 16384 --max-num-seqs 1024", KvDtype::Bf16).unwrap();
+        assert_eq!([&layout(&stated, 1, 1)["fits"], &layout(&stated, 2, 1)["lowered_limits"]], [&json!(false), &Value::Null]);
     }
 
     #[test]
@@ -481,8 +488,8 @@ mod tests {
             let is_sixteen = |row: &&Value| row["data_parallel_size"] == 16 && row["gpus"] == 16;
             let group = list(&device["data_parallel_layouts"]).iter().find(is_sixteen).unwrap();
             let tokens = |row: &Value| row["kv_tokens"].as_f64().unwrap();
-            // Nodes on the null device measure steps that leave 1.04 million tokens.
-            assert!((0.9e6..1.1e6).contains(&tokens(group)) && tokens(group) > tokens(layout(&device, 8, 2)), "{device}");
+            assert!(tokens(group) > tokens(layout(&device, 8, 2)) && group["lowered_limits"].is_string(), "{device}");
+            assert!(group["context_tokens"].as_u64() > Some(100_700), "an agent's turn fits a rank: {group}");
         }
     }
 }

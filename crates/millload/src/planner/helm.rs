@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 
+use millrace_checkpoint::gpu::GpuLimits;
 use millrace_files::escape::terminal;
 use millrace_simulator::{Pool, Setup};
 use millrace_timing::{Precision, Work};
@@ -95,10 +96,11 @@ impl<'a> Values<'a> {
             writeln!(out, "  dataParallelSize: {data}\n  enableExpertParallel: true")?;
         }
         writeln!(out, "  pinRole: {}", self.layout.mode != Mode::Elastic)?;
-        let (tokens, sequences) = (pool.step_tokens, self.setup.sequences_max);
-        match self.layout.step.max_num_batched_tokens {
-            Some(_) => writeln!(out, "  maxNumBatchedTokens: {tokens}\n  extraArgs: [--max-num-seqs={sequences}]")?,
-            None => writeln!(out, "  extraArgs: [--step-tokens={tokens}, --max-num-seqs={sequences}]")?,
+        let limits = self.setup.limits(pool).unwrap_or(GpuLimits::new(pool.step_tokens, self.setup.sequences_max));
+        let GpuLimits { step_tokens: tokens, sequences, .. } = limits;
+        match limits.long_prompts {
+            false => writeln!(out, "  maxNumBatchedTokens: {tokens}\n  extraArgs: [--max-num-seqs={sequences}]")?,
+            true => writeln!(out, "  extraArgs: [--step-tokens={tokens}, --max-num-seqs={sequences}]")?,
         }
         self.memory(out, pool)?;
         let connections = self.data_connections();

@@ -154,6 +154,7 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
         }
     }
     let (began, mut simulator) = (Instant::now(), Simulator::new(setup.clone())?);
+    warn_of_lowered_limits(&setup)?;
     warn_of_context(&plan, simulator.context_tokens() as u64);
     simulator.gateways().for_each(|gateway| gateway.keep_sessions(!args.no_sessions));
     // A real cluster restarts its nodes by itself, so the timeline has no such verb.
@@ -185,6 +186,19 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
 }
 
 /// A generated workload does not know the model that it will be sent to.
+fn warn_of_lowered_limits(setup: &Setup) -> Result<()> {
+    for (role, pool) in [("prefill", setup.prefill), ("decode", setup.decode)].into_iter().filter(|(_, pool)| pool.replicas > 0) {
+        let limits = setup.limits(&pool)?;
+        if limits.step_tokens < pool.step_tokens || limits.sequences < setup.sequences_max {
+            eprintln!(
+                "warning: to leave GPU memory for KV, {role} nodes lower their steps to {} tokens and {} sequences",
+                limits.step_tokens, limits.sequences
+            );
+        }
+    }
+    Ok(())
+}
+
 fn warn_of_context(plan: &Plan, context_tokens: u64) {
     let count = plan.requests.iter().filter(|request| request.prompt_tokens() + u64::from(request.out) > context_tokens).count();
     if count > 0 && plan.header.millload_plan == kind::VERSION {

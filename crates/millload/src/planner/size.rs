@@ -177,8 +177,11 @@ impl SizeArgs {
 
     /// One pool for each parallel size to try, for requests of up to `longest_tokens`.
     pub fn pools(&self, base: &Setup, longest_tokens: u64) -> Result<Vec<Pool>> {
-        let pool =
-            |(tensor, stages), data| Pool::new(0, Parallel::new(tensor, stages, data > 1).with_data(data), base.decode.step_tokens);
+        let pool = |(tensor, stages), data| {
+            let mut pool = Pool::new(0, Parallel::new(tensor, stages, data > 1).with_data(data), base.decode.step_tokens);
+            pool.step_tokens = base.limits(&pool).map_or(pool.step_tokens, |limits| limits.step_tokens);
+            pool
+        };
         if !self.tensor_parallel_size.is_empty() || !self.data_parallel_size.is_empty() {
             let sizes =
                 |given: &[u8]| if given.is_empty() { vec![1] } else { given.iter().map(|size| usize::from(*size)).collect() };

@@ -47,7 +47,7 @@ pub(crate) use pool::{check_copies, device_memory};
 pub(crate) use sparse::{FinishSteps, LayerKernels, NormTensors, SparseKernels, Target};
 pub(crate) use stream::StepStream;
 pub(crate) use vllm::{available, missing_kernels};
-pub(crate) use weights::{Loader, marlin_padding_bytes};
+pub(crate) use weights::Loader;
 
 /// Rows of the largest pass that a graph replays.
 pub(crate) const PADDED_ROWS_MAX: usize = padded::ROWS_MAX;

@@ -22,7 +22,6 @@ use tch::{Device, Kind, Tensor};
 
 use self::linear::Matrix;
 pub(super) use self::linear::{MARLIN, MARLIN_EXPERTS, SCALED_MM, UNQUANTIZED};
-pub(crate) use self::marlin::marlin_padding_bytes;
 use self::packed::Target;
 pub(super) use self::stacked::{Matmul, Stacked};
 pub(super) use self::tiles::Tiles;

@@ -67,10 +67,11 @@ pub(crate) struct Gpu {
     pub(crate) context_token_bytes: u64,
 }
 
-/// A node's largest step, as its flags give it.
+/// A node's largest step.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq)]
 pub(crate) struct ProbeStep {
-    pub(crate) flags: (u32, u32),
+    pub(crate) tokens: u32,
+    pub(crate) rows: u32,
     /// Whether the pool is sized by what that takes.
     pub(crate) is_measured: bool,
 }
@@ -98,8 +99,11 @@ impl Probe<'_> {
         let asked = crate::cuda::available(asked, device);
         let (name, mut gpu) = describe(ordinal)?;
         let default = if device.is_cuda() { defaults::gpu_step(&name, gpu.total_bytes) } else { defaults::CPU_STEP };
-        let (tokens, rows) = step.map_or((default.tokens, default.sequences), |step| step.flags);
-        let steps = StepLimits::new(tokens, rows);
+        let mut steps = StepLimits::new(default.tokens, default.sequences);
+        if let Some(step) = step {
+            steps.tokens = step.tokens as usize;
+            steps.rows = step.rows as usize;
+        }
         let Verdict { paths, used, failed, unrepeated } =
             if check { self.compare(asked, steps).map_err(PoolError::FastPathCheck)? } else { Verdict::unchecked(asked) };
         for (path, reason) in &failed {

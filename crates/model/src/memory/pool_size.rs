@@ -13,7 +13,7 @@ pub use millrace_options::PoolSize;
 use millrace_types::engine::EngineError;
 use millrace_types::layout::KvLayout;
 
-pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, weight_bytes};
+pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, gpu_weights, weight_bytes};
 use crate::ModelError;
 pub use millrace_checkpoint::spec::GpuStep as StepLimits;
 
@@ -84,8 +84,7 @@ pub enum PoolError {
     /// The node's share of the GPU leaves no room for a pool.
     #[error(
         "not enough GPU memory: weights ({weights}) and activations and runtime ({runtime}) leave no KV pool in {share} \
-         (--gpu-memory-utilization {utilization}); split the model with a larger --tensor-parallel-size, or use a GPU for each \
-         node, a higher share, lower --step-tokens, --speculative-tokens 0 if it has a draft model or head, or a smaller model"
+         (--gpu-memory-utilization {utilization})"
     )]
     DeviceShare {
         /// The weights on the device.
@@ -98,10 +97,7 @@ pub enum PoolError {
         utilization: f64,
     },
     /// Weights and a pool of a stated size exceed the GPU.
-    #[error(
-        "not enough GPU memory: weights ({weights}) and KV pool ({pool}) exceed the free {free}; lower --kv-cache-size or --kv-blocks, \
-         or raise --tensor-parallel-size"
-    )]
+    #[error("not enough GPU memory: weights ({weights}) and KV pool ({pool}) exceed the free {free}")]
     DevicePool {
         /// The weights on the device.
         weights: ByteSize,
@@ -110,6 +106,18 @@ pub enum PoolError {
         /// Free memory of the device.
         free: ByteSize,
     },
+    /// [`Self::DeviceShare`] or [`Self::DevicePool`], with the flags that would let this model start.
+    #[error("{shortage}; {advice}")]
+    #[non_exhaustive]
+    DeviceMemory {
+        /// What does not fit.
+        shortage: Box<PoolError>,
+        /// What would.
+        advice: String,
+    },
+    /// `--max-image-pixels` for a node that has no images to scale.
+    #[error("--max-image-pixels needs a vision encoder that takes images of any size, and this node has none")]
+    ImagePixels,
     /// The host pool is smaller than the device's, or exceeds the host's memory.
     #[error(
         "a host KV pool of {size} (--kv-host-size) is out of range: it holds a copy of the GPU's pool, so it needs at least {least}, \

@@ -2,19 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
+use millrace_checkpoint::gpu::{GpuWeights, HeadNeeds};
 use millrace_checkpoint::hub::{self, Files};
-use millrace_checkpoint::spec::{HeadLayout, HeadSpec, KvShard, Parallel, Weight};
+use millrace_checkpoint::spec::{HeadLayout, HeadSpec, Parallel, Weight};
 use millrace_checkpoint::{Checkpoint, CheckpointError, DraftHead};
 use millrace_options::{SpeculativeConfig, SpeculativeMethod};
 use tracing::subscriber::NoSubscriber;
 
 use super::{EngineKind, Request};
+use crate::ModelError;
 use crate::compute::Weights;
 use crate::pool_size::{PoolError, Pools};
-use crate::{ModelError, tensors};
-
-/// Copies of a token's hidden state that the head has at a time, beside the taps.
-const STATE_COPIES: usize = 8;
 
 /// A head that fits the served model.
 pub(crate) struct Chosen {
@@ -29,10 +27,7 @@ pub(crate) struct Chosen {
 /// What one rank has of a head.
 pub(crate) struct Part {
     pub(crate) spec: HeadSpec,
-    /// Of its weights and activations.
-    pub(super) bytes: u64,
-    /// Of each block on its device.
-    pub(super) block_bytes: usize,
+    pub(super) needs: HeadNeeds,
 }
 
 impl Request<'_> {
@@ -41,17 +36,23 @@ impl Request<'_> {
         matches!(&self.engine, EngineKind::Model { speculative, .. } if speculative.method == SpeculativeMethod::Auto)
     }
 
+    /// The head that the flags and the checkpoint give, unless `--kv-offload` rules it out.
+    pub(super) fn allowed_head(&self, model: &Checkpoint) -> Result<Option<Chosen>, PoolError> {
+        let head = self.head(model)?;
+        if head.is_none() || !self.placement.paths.kv_offload {
+            return Ok(head);
+        }
+        tracing::info!("--kv-offload leaves the draft head out; drafting by prompt lookup");
+        let refused = PoolError::KvOffload("a draft head needs its whole context on the GPU; use the method ngram".into());
+        if self.has_automatic_head() { Ok(None) } else { Err(refused) }
+    }
+
     /// An automatic head is left out if it would take over half of the KV pool. `pools` sizes that with and without a head.
     pub(super) fn affordable(
         &self,
         head: Chosen,
         pools: impl Fn(Option<&Chosen>) -> Result<Pools, PoolError>,
     ) -> Result<Option<Chosen>, PoolError> {
-        if self.placement.paths.kv_offload {
-            tracing::info!("--kv-offload leaves the draft head out; drafting by prompt lookup");
-            let refused = PoolError::KvOffload("a draft head needs its whole context on the GPU; use the method ngram".into());
-            return if self.has_automatic_head() { Ok(None) } else { Err(refused) };
-        }
         if !self.has_automatic_head() {
             return Ok(Some(head));
         }
@@ -103,7 +104,7 @@ impl Request<'_> {
         let ranks = self.topology.as_ref().map_or_else(|| vec![Parallel::SINGLE.rank(0)], |topology| topology.of_head(&head.spec));
         let specs = ranks.into_iter().map(|rank| head.spec.for_rank(rank).expect("the head allows its ranks"));
         let parts: Vec<Part> = specs.map(|spec| self.part(&head.checkpoint, spec, layout)).collect();
-        let (ranks, rank_bytes) = (parts.len(), parts[0].bytes);
+        let (ranks, rank_bytes) = (parts.len(), parts[0].needs.bytes(self.step_tokens()));
         tracing::info!(path = %file.display(), pages = layout.pages(), ranks, rank_bytes, "drafting with a trained head");
         Ok(Chosen {
             layout,
@@ -114,12 +115,8 @@ impl Request<'_> {
     }
 
     fn part(&self, checkpoint: &Checkpoint, spec: HeadSpec, layout: HeadLayout) -> Part {
-        let element_bytes = tensors::kind(self.model.dtype).elt_size_in_bytes();
         let stored = |weight: &Weight| checkpoint.quantized_weight_bytes(weight).filter(|_| self.compute.weights == Weights::Kept);
-        let weights: usize = spec.weights().into_iter().map(|own| stored(own).unwrap_or(own.elements() * element_bytes)).sum();
-        let step_tokens = self.placement.sizing.map_or(0, |(.., steps)| steps.tokens);
-        let activations = step_tokens * (spec.taps.len() + STATE_COPIES) * spec.state_width() * size_of::<f32>();
-        Part { bytes: (weights + activations) as u64, block_bytes: KvShard::new(&spec.decoder, layout.kv).slot_bytes(), spec }
+        Part { needs: HeadNeeds::new(&spec, layout, &GpuWeights::new(self.model.dtype, stored)), spec }
     }
 }
 

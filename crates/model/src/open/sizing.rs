@@ -1,13 +1,12 @@
 //! Adds up what a host and each GPU must hold for a request, and has `memory` size the KV pools from that.
 
-use millrace_checkpoint::spec::{GpuNeeds, KvShard};
+use millrace_checkpoint::gpu::widen;
+use millrace_checkpoint::spec::KvShard;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_memory::Limit;
 use millrace_types::layout::KvLayout;
 
 use super::{Chosen, EngineKind, Request};
-use crate::backend::recurrent;
-use crate::device::probe::Gpu;
 use crate::fast_paths::FastPaths;
 use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, PoolError, PoolSize, Pools, RUNTIME_BYTES, weight_bytes};
 use crate::ranks::Topology;
@@ -34,44 +33,26 @@ impl<'a> Beside<'a> {
         Self { bytes: self.bytes + bytes, ..self }
     }
 
-    fn host_bytes(self) -> u64 {
-        self.bytes + self.head.iter().flat_map(|chosen| &chosen.parts).map(|part| part.bytes).sum::<u64>()
+    fn host_bytes(self, step_tokens: usize) -> u64 {
+        self.bytes + self.head.iter().flat_map(|chosen| &chosen.parts).map(|part| part.needs.bytes(step_tokens)).sum::<u64>()
     }
 
     /// With room for the head's pages.
-    fn host_layout(self, whole: KvLayout) -> KvLayout {
+    pub(super) fn host_layout(self, whole: KvLayout) -> KvLayout {
         widen(whole, self.head.map_or(0, |chosen| usize::from(chosen.layout.pages()) * chosen.blocks_factor) * whole.cell_bytes())
     }
-
-    /// `devices` are in the order of ranks.
-    fn add_to(self, devices: &mut [DeviceBudget]) {
-        devices.iter_mut().take(1).for_each(|first| first.needs = first.needs.beside(self.bytes));
-        let Some(chosen) = self.head else { return };
-        for (device, part) in devices.iter_mut().zip(&chosen.parts) {
-            // Blocks without their recurrent states have the head's pages too.
-            let factor = if device.stateless_factor > 1.0 { device.stateless_factor } else { chosen.blocks_factor as f64 };
-            let block_bytes = (part.block_bytes as f64 * factor) as usize;
-            (device.needs, device.layout) = (device.needs.beside(part.bytes), widen(device.layout, block_bytes));
-        }
-    }
 }
 
-/// With at least so many more bytes in a block.
-fn widen(layout: KvLayout, bytes: usize) -> KvLayout {
-    let more = bytes.div_ceil(layout.cell_bytes());
-    KvLayout { layers: layout.layers.saturating_add(more.try_into().unwrap_or(u16::MAX)), ..layout }
-}
-
-/// `gpus` has one entry for each rank of the node, or none.
+/// `devices` has one entry for each rank of the node, or none.
 pub(super) fn pools(
     request: &Request<'_>,
     checkpoint: &Checkpoint,
-    (gpus, paths): (&[Gpu], FastPaths),
+    devices: &[DeviceBudget],
     beside: Beside<'_>,
 ) -> Result<Pools, PoolError> {
     let flag_blocks = request.model.slots;
-    let Some((size, mut device_size, _)) = request.placement.sizing else {
-        return Ok(Pools { host: flag_blocks, device: flag_blocks, extra_pages: None });
+    let Some((size, device_size, _)) = request.placement.sizing else {
+        return Ok(Pools::alike(flag_blocks));
     };
     let specs = rank_specs(request, checkpoint)?;
     let adapter_bytes = request.lora.reserved_bytes(checkpoint, &specs, request.model.dtype);
@@ -82,21 +63,13 @@ pub(super) fn pools(
         true => checkpoint.spec().kv_windows_or_states(layout).is_some(),
         false => !request.has_device_pool() && checkpoint.spec().kv_windows(layout).is_some(),
     };
-    if paths.kv_offload {
-        let layers = specs.iter().map(|spec| spec.layers.len() as u16).min().unwrap_or(0);
-        device_size = device_size.offloading(layers, layout.blocks(checkpoint.spec().max_positions));
-    }
+    let offload_layers = specs.iter().map(|spec| spec.layers.len() as u16).min().filter(|_| request.placement.paths.kv_offload);
+    let device_size = device_size.for_context(layout.blocks(checkpoint.config.max_positions) as u64, offload_layers);
     let paged = |pools| if is_paged { device_size.paged(pools, layout, size) } else { pools };
     if !request.has_device_pool() {
         return device_size.one_pool(&host, size, flag_blocks as u64).map(paged);
     }
-
-    let mut devices: Vec<_> =
-        specs.iter().zip(gpus).map(|(spec, gpu)| device_budget(request, checkpoint, spec, (*gpu, paths))).collect();
-    beside.add_to(&mut devices);
-    // A device has a stacked copy too.
-    devices.iter_mut().zip(adapter_bytes).for_each(|(device, bytes)| device.needs = device.needs.beside(2 * bytes));
-    device_size.pools(&host, &devices, size, flag_blocks as u64).map(paged)
+    device_size.pools(&host, devices, size, flag_blocks as u64).map(paged)
 }
 
 /// Refuses `--kv-offload` where it cannot work.
@@ -112,7 +85,7 @@ pub(super) fn check_kv_offload(request: &Request<'_>, checkpoint: &Checkpoint) -
 }
 
 /// A size for each rank as that of the node's pool. The rank with the largest share of a block decides.
-fn of_whole_node(size: PoolSize, ranks: &[ModelSpec], layout: KvLayout) -> PoolSize {
+pub(super) fn of_whole_node(size: PoolSize, ranks: &[ModelSpec], layout: KvLayout) -> PoolSize {
     let PoolSize::RankBytes(bytes) = size else { return size };
     let share = ranks.iter().map(|rank| KvShard::new(rank, layout).layout().block_bytes()).max().unwrap_or(0).max(1);
     PoolSize::Bytes((u128::from(bytes) * layout.block_bytes() as u128 / share as u128).try_into().unwrap_or(u64::MAX))
@@ -157,27 +130,16 @@ fn host_budget(request: &Request<'_>, checkpoint: &Checkpoint, specs: &[ModelSpe
     let local = &specs[request.topology.as_ref().map_or(0..1, Topology::local_ranks)];
     let weights = |spec| cpu::resident_bytes(checkpoint, spec, request.compute, request.model.dtype);
     let (weight_bytes, process_bytes) = match (&request.engine, request.placement.device) {
-        (EngineKind::Checksum { .. }, _) => (Some(0), 0),
-        (_, DeviceChoice::Cpu) => (Some(local.iter().map(weights).sum::<u64>() + beside.host_bytes()), RUNTIME_BYTES),
-        (_, DeviceChoice::Cuda(_)) => (None, RUNTIME_BYTES + CUDA_BYTES),
+        (EngineKind::Checksum { .. }, _) => (0, 0),
+        (_, DeviceChoice::Cpu) => {
+            (local.iter().map(weights).sum::<u64>() + beside.host_bytes(request.step_tokens()), RUNTIME_BYTES)
+        }
+        (_, DeviceChoice::Cuda(_)) => (0, RUNTIME_BYTES + CUDA_BYTES),
     };
-    // The budget itself allows for one process.
-    let others = (local.len() > 1).then(|| weight_bytes.unwrap_or(0) + process_bytes * (local.len() as u64 - 1));
+    // The budget itself allows for the runtime of one process.
+    let process_bytes = (process_bytes * local.len() as u64).saturating_sub(RUNTIME_BYTES);
     let layout = request.layout(checkpoint);
-    Budget::of_process(beside.host_layout(layout), request.model.block_tokens, others.or(weight_bytes))
+    Budget::of_process(beside.host_layout(layout), request.model.block_tokens, Some(weight_bytes + process_bytes))
         .divided(request.topology.as_ref().map_or(1, Topology::nodes_per_host))
         .locked_by(if request.placement.device == DeviceChoice::Cpu { 0 } else { local.len() })
-}
-
-fn device_budget(request: &Request<'_>, checkpoint: &Checkpoint, spec: &ModelSpec, (gpu, paths): (Gpu, FastPaths)) -> DeviceBudget {
-    let (Gpu { free_bytes, total_bytes, step_bytes, context_token_bytes }, whole) = (gpu, request.layout(checkpoint));
-    let layout = KvShard::new(spec, whole).layout();
-    let ranks = request.topology.as_ref().map_or(1, |topology| topology.ranks_per_host() * topology.nodes_per_host()) as u64;
-    let needs = GpuNeeds::new(spec, weight_bytes(checkpoint, spec, request.model.dtype, paths), [step_bytes, context_token_bytes]);
-    let needs = if paths.kv_offload { needs.with_kv_offload(spec.layers.len()) } else { needs };
-    let devices = tch::Cuda::device_count().unsigned_abs() / ranks;
-    let shard = KvShard::on_device(spec, whole);
-    let state_bytes = if recurrent::is_recurrent(spec) { shard.window_bytes() } else { 0 };
-    let stateless_factor = shard.slot_bytes() as f64 / (shard.slot_bytes() - state_bytes).max(1) as f64;
-    DeviceBudget { free_bytes, total_bytes, devices, layout, needs, stateless_factor }
 }

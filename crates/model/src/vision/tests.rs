@@ -17,7 +17,7 @@ fn embeddings(family: &str, picture: &str, dtype: Dtype) -> Vec<f32> {
     let settings = Settings { device: Device::Cpu, dtype, slots: 0, block_tokens: 16, compute: Compute::fixed(2) };
     let wanted = Arc::new(());
     let mut job = ImageJob::new(image, file, &wanted);
-    VisionEncoder::load(&checkpoint, settings).into_encoder()(&mut job);
+    VisionEncoder::load(&checkpoint, settings, None).into_encoder()(&mut job);
     let bytes = job.result.unwrap().unwrap().bytes;
     let count = bytes.len() / tensors::kind(dtype).elt_size_in_bytes();
     tensors::to_f32(&tensors::from_bytes(&bytes, &[count as i64], tensors::kind(dtype), Device::Cpu).unwrap()).unwrap()

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use millrace_checkpoint::spec;
-use millrace_checkpoint::vision::{self, Processor, Tile, Vision};
+use millrace_checkpoint::vision::{self, Tile, Vision};
 use millrace_kernels::Packer;
 use tch::{Device, Kind, Tensor};
 
@@ -69,22 +69,13 @@ impl Tower {
 
     /// About the memory of its weights.
     pub(super) fn weight_bytes(&self, vision: &Vision) -> u64 {
-        let vision::Tower { layers, hidden, intermediate, merge, output, .. } = vision.tower;
-        let (merged, levels) = (hidden * merge.pow(2), usize::from(self.levels()));
-        let weights = layers * hidden * (4 * hidden + 2 * intermediate) + levels * merged * (merged.min(intermediate) + output);
-        (weights * if let Layers::Cpu { .. } = self.layers { 2 } else { self.positions.kind().elt_size_in_bytes() }) as u64
+        let number_bytes = if let Layers::Cpu { .. } = self.layers { 2 } else { self.positions.kind().elt_size_in_bytes() };
+        (vision.tower.parameters() * number_bytes) as u64
     }
 
-    /// About the memory of the activations of the largest tile that memory is set aside for.
+    /// About the memory of the activations of a tile of the trained size. A CPU would take hours over the largest.
     pub(super) fn activation_bytes(&self, vision: &Vision) -> u64 {
-        let patches = match vision.processor {
-            // A CPU would take hours over the largest tile, so no memory is set aside for it there.
-            Processor::Area { max_pixels, .. } if self.positions.device().is_cuda() => {
-                max_pixels / vision.tower.patch.pow(2) as u64
-            }
-            _ => vision.tower.positions_side.pow(2) as u64,
-        };
-        patches * self.patch_bytes(&vision.tower)
+        vision.tower.positions_side.pow(2) as u64 * self.patch_bytes(&vision.tower)
     }
 
     /// About the host memory that [`Self::encode`] takes for a tile of so many tokens.
@@ -98,7 +89,7 @@ impl Tower {
 
     fn patch_bytes(&self, spec: &vision::Tower) -> u64 {
         let size = if let Layers::Cpu { .. } = self.layers { 4 } else { self.positions.kind().elt_size_in_bytes() };
-        ((8 * spec.hidden + spec.intermediate) * size) as u64
+        (spec.patch_numbers() * size) as u64
     }
 
     /// `[tokens, levels, output]`, or `None` once `is_wanted` says no.

@@ -30,6 +30,8 @@ const ENCODER: &str = "rank 0 runs the vision encoder, with a cache of fixed siz
 const OWN_SCHEDULER: &str = "Millrace has its own scheduler";
 const DETECTED: &str = "the format is detected from the files";
 const MAPPED: &str = "weights are memory-mapped";
+const CONTEXT_PARALLEL: &str = "a sequence is not split between ranks; the same GPUs hold more KV with fewer tensor-parallel ranks and \
+    more --pipeline-parallel-size, or with --data-parallel-size (`millctl model show MODEL --device GPU` compares them)";
 const COORDINATORS: &str = "give it to the coordinators, or to `millctl serve`";
 const AS_CHECKPOINT: &str = "the checkpoint says how it is quantized";
 /// The methods that vLLM has only for checkpoints that are quantized already.
@@ -70,7 +72,7 @@ const FLAGS: &[(&str, Verdict)] = &[
     ("enable-mamba-cache-stochastic-rounding", Either("recurrent states are always float32")),
     ("enable-eplb enable-ep-weight-filter", Either("each rank loads a fixed share of the experts")),
     ("eplb-config expert-placement-strategy", Valued(&[], "each rank loads a fixed share of the experts")),
-    ("decode-context-parallel-size prefill-context-parallel-size", Valued(&["1"], "a sequence is not split between ranks")),
+    ("decode-context-parallel-size prefill-context-parallel-size", Valued(&["1"], CONTEXT_PARALLEL)),
     ("speculative-config", Object(objects::speculative)),
     ("reasoning-config", Object(objects::reasoning)),
     ("structured-outputs-config", Object(objects::structured_outputs)),

@@ -40,7 +40,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use millrace_core::batch::BatchConfig;
-use millrace_core::engine::Engine;
+use millrace_core::engine::{Engine, MemoryLimits};
 use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};
 use millrace_core::message::{Capabilities, Hello, Join, ModelIdentity, NodeDetails};
 use millrace_core::node::{Node, NodeSetup, RoleSetup};
@@ -93,8 +93,10 @@ struct Parts {
 
 impl Config {
     /// Serves until shutdown. Fails if the cluster refuses the node, or its device or one of its threads is gone.
-    async fn serve(self, parts: Parts) -> Result<()> {
+    async fn serve(mut self, parts: Parts) -> Result<()> {
         let Parts { endpoint, mut engine, slab, storage, offer, shutdown, status } = parts;
+        let limits = engine.memory_limits();
+        self.lower_steps(&limits);
         let (hello, join) = self.introduction(&endpoint)?;
         let (events_tx, events) = mpsc::channel(event::EVENTS_MAX);
         let pages = pages::Pages::new(slab).with_head_of(engine.as_ref())?;
@@ -141,6 +143,8 @@ impl Config {
         let warnings = warnings::Warnings::new(engine.warnings(), slab, self.model.layout.block_tokens);
         details.gpu = engine.gpu();
         details.warnings = warnings.current(Time(0));
+        details.image_pixels_max = limits.image_pixels_max;
+        details.context_flags = limits.context_flags;
         warn_of_short_context(&node, &details);
         details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
         details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
@@ -178,6 +182,15 @@ impl Config {
         result
     }
 
+    fn lower_steps(&mut self, limits: &MemoryLimits) {
+        let batch = &mut self.batch;
+        batch.step_tokens_max = batch.step_tokens_max.min(limits.step_tokens.unwrap_or(u32::MAX));
+        batch.rows_max = batch.rows_max.min(limits.sequences.unwrap_or(u32::MAX));
+        if limits.bounds_prompts {
+            batch.prompt_step_us = 0;
+        }
+    }
+
     /// What the node says of itself: to everybody, and to the cluster.
     fn introduction(&self, endpoint: &Endpoint) -> Result<(Hello, Join)> {
         let PeerIdentity { cluster, role, name } = endpoint.me().clone();
@@ -194,12 +207,9 @@ impl Config {
 fn warn_of_short_context(node: &Node, details: &NodeDetails) {
     let is_cut = |own: &Capabilities| own.context_tokens < own.max_model_len && node.batch().device_stats().is_some();
     let Some(Capabilities { context_tokens, max_model_len, .. }) = details.capabilities.filter(is_cut) else { return };
-    let cure = match details.kv_offload {
-        None => "--kv-offload serves longer sequences from host memory if all layers have full attention",
-        Some(offload) if offload.longest_blocks() > node.batch().pool_stats().total as usize => "raise --kv-host-size",
-        Some(_) => "give the GPU's pool more memory",
-    };
+    let longer = details.context_flags.iter().map(|flags| format!("{flags} or ")).collect::<String>();
     tracing::warn!(
-        "the KV pool limits the context to {context_tokens} of {max_model_len} tokens; {cure}, or lower --max-model-len"
+        "the KV pool limits the context to {context_tokens} of {max_model_len} tokens; {longer}more GPU memory for the pool would \
+         lengthen it, and --max-model-len {context_tokens} accepts it"
     );
 }

@@ -53,6 +53,12 @@ pub struct NodeDetails {
     /// The steps of its last minute of work, by which gateways compare it with other nodes.
     #[doc(hidden)]
     pub recent_steps: Vec<super::RecentStep>,
+    /// The pixels of the largest image that it encodes; 0 for the model's own limit.
+    #[doc(hidden)]
+    pub image_pixels_max: u64,
+    /// If its KV pool cuts the context: the flags that would lengthen it, each entry by itself.
+    #[doc(hidden)]
+    pub context_flags: Vec<String>,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

@@ -134,6 +134,8 @@ tables! {
         184 optional: keeps_states,
         200 optional: answers_probes,
         201 optional: recent_steps,
+        210 optional: image_pixels_max,
+        211 optional: context_flags,
     }
     CacheUse {
         162 optional: load,

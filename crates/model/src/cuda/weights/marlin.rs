@@ -4,8 +4,8 @@
 
 use std::ops::Range;
 
-use millrace_checkpoint::spec::{Linear, Mlp};
-use millrace_checkpoint::{Checkpoint, Code, ModelSpec, QuantizedMatrix};
+use millrace_checkpoint::gpu::{MARLIN_TILE_COLUMNS as TILE_COLUMNS, MARLIN_TILE_OUTPUTS as TILE_OUTPUTS};
+use millrace_checkpoint::{Code, QuantizedMatrix};
 use tch::{Kind, Tensor};
 
 use super::packed::{Packed, Target, equal_groups};
@@ -14,9 +14,6 @@ use crate::ModelError;
 use crate::backend::weights::Bytes;
 use crate::cuda::vllm::{MarlinType, MarlinWeights};
 
-/// Marlin's tile.
-const TILE_OUTPUTS: usize = 128;
-const TILE_COLUMNS: usize = 64;
 /// Four for each multiprocessor, of which no GPU has so many.
 const LOCKS: i64 = 4 * 256;
 /// Codes that are repacked at a time, but at least those of one matrix. Each takes up to three bytes meanwhile.
@@ -42,17 +39,6 @@ pub(in crate::cuda) struct Marlin {
     /// The columns in the order of the weights.
     order: Option<Tensor>,
     target: Target,
-}
-
-/// What padding adds to the quantised experts of `spec`. Other matrices of published models have whole tiles.
-pub(crate) fn marlin_padding_bytes(checkpoint: &Checkpoint, spec: &ModelSpec) -> u64 {
-    let of_linear = |linear: &Linear| {
-        let bytes: usize = linear.weights.iter().filter_map(|weight| checkpoint.packed_bytes(weight)).sum();
-        let padded = linear.rows().next_multiple_of(TILE_OUTPUTS) * linear.columns().next_multiple_of(TILE_COLUMNS);
-        (bytes * padded / (linear.rows() * linear.columns()).max(1)).saturating_sub(bytes) as u64
-    };
-    let experts = spec.layers.iter().filter_map(|layer| if let Mlp::Moe(moe) = &layer.mlp { Some(&moe.experts) } else { None });
-    experts.flatten().map(|expert| of_linear(&expert.gate_up) + of_linear(&expert.down)).sum()
 }
 
 impl MarlinForm {

@@ -1,12 +1,14 @@
 //! Sizes the two KV pools of a GPU node before anything is allocated: the device's from its memory, and the host's from the device's.
 //!
-//! What a model needs besides its pool is in [`GpuNeeds`]: its weights, and the largest step as `probe` has measured it.
+//! What a model needs besides its pool is in [`GpuNeeds`]: its weights, and the largest step, both as estimated and as `probe` has
+//! measured it. The larger step counts, so that a node has the pool that `millctl model show` gave unless that is unsafe.
 
 use bytesize::ByteSize;
+use millrace_checkpoint::gpu::{GpuWeights, default_host_blocks};
 use millrace_checkpoint::spec::GpuNeeds;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_options::GpuMemoryFlags;
-use millrace_options::defaults::{GPU_MEMORY_UTILIZATION, HOST_POOL_RATIO};
+use millrace_options::defaults::GPU_MEMORY_UTILIZATION;
 use millrace_types::device::KvOffload;
 use millrace_types::layout::KvLayout;
 
@@ -24,13 +26,15 @@ pub(crate) struct DeviceSize {
     gpu_memory_utilization: Option<f64>,
     kv_host_size: Option<ByteSize>,
     nodes_per_host: Option<u16>,
-    /// With `--kv-offload`: the fewest layers on a GPU, and the blocks of the model's context.
-    offload: Option<(u16, usize)>,
+    /// Blocks of the model's context.
+    context_blocks: u64,
+    /// With `--kv-offload`: the fewest layers on a GPU.
+    offload_layers: Option<u16>,
 }
 
 impl From<GpuMemoryFlags> for DeviceSize {
     fn from(GpuMemoryFlags { gpu_memory_utilization, kv_host_size, nodes_per_host, .. }: GpuMemoryFlags) -> Self {
-        Self { gpu_memory_utilization, kv_host_size, nodes_per_host, offload: None }
+        Self { gpu_memory_utilization, kv_host_size, nodes_per_host, context_blocks: 0, offload_layers: None }
     }
 }
 
@@ -41,6 +45,8 @@ pub(crate) struct Pools {
     pub(crate) device: usize,
     /// What both have beyond those. See [`super::slab_shape`].
     pub(crate) extra_pages: Option<usize>,
+    /// The blocks that the device would hold if the host pool were large enough.
+    pub(crate) device_max: usize,
 }
 
 /// A GPU's memory, and what has to fit in it.
@@ -52,26 +58,42 @@ pub(crate) struct DeviceBudget {
     pub(crate) devices: u64,
     /// Of the part of each block that this GPU holds.
     pub(crate) layout: KvLayout,
+    /// With the step that was measured.
     pub(crate) needs: GpuNeeds,
+    /// With the step that was estimated. It never keeps a node from starting.
+    pub(crate) estimate: Option<GpuNeeds>,
     /// How many times more blocks it holds without their recurrent states.
     pub(crate) stateless_factor: f64,
 }
 
-/// The weights of `spec`, which is the checkpoint's or a part of it, on a device with these fast paths.
-pub(crate) fn weight_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, dtype: Dtype, paths: FastPaths) -> u64 {
-    match paths.has(FastPath::Kernels) && paths.has(FastPath::PackedMatmul) {
-        true if paths.has(FastPath::MarlinMoe) && dtype == Dtype::Bf16 => {
-            checkpoint.gpu_weight_bytes(dtype)(spec) + crate::cuda::marlin_padding_bytes(checkpoint, spec)
-        }
-        true => checkpoint.gpu_weight_bytes(dtype)(spec),
-        false => GpuNeeds::weight_bytes(spec, dtype),
+impl Pools {
+    /// The one pool of a CPU, or a device's of the host's size.
+    pub(crate) const fn alike(blocks: usize) -> Self {
+        Self { host: blocks, device: blocks, extra_pages: None, device_max: blocks }
     }
 }
 
+/// How a device with these fast paths keeps the checkpoint's weights.
+pub(crate) fn gpu_weights(checkpoint: &Checkpoint, dtype: Dtype, paths: FastPaths) -> GpuWeights<'_> {
+    match paths.has(FastPath::Kernels) && paths.has(FastPath::PackedMatmul) {
+        true => GpuWeights::stored(checkpoint, dtype).with_marlin(paths.has(FastPath::MarlinMoe)),
+        false => GpuWeights::new(dtype, |_| None),
+    }
+}
+
+/// The weights of `spec`, which is the checkpoint's or a part of it, on a device with these fast paths.
+pub(crate) fn weight_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, dtype: Dtype, paths: FastPaths) -> u64 {
+    gpu_weights(checkpoint, dtype, paths).bytes(spec)
+}
+
 impl DeviceSize {
-    /// The default host pool then has room for the longest context, beside a copy of the device's pool.
-    pub(crate) const fn offloading(self, layers: u16, context_blocks: usize) -> Self {
-        Self { offload: Some((layers, context_blocks)), ..self }
+    pub(crate) fn utilization(&self) -> f64 {
+        self.gpu_memory_utilization.unwrap_or(GPU_MEMORY_UTILIZATION)
+    }
+
+    /// With `offload_layers`, the default host pool has room for the longest context beside a copy of the device's pool.
+    pub(crate) const fn for_context(self, context_blocks: u64, offload_layers: Option<u16>) -> Self {
+        Self { context_blocks, offload_layers, ..self }
     }
 
     /// The pool of a CPU node, which refuses these flags.
@@ -79,11 +101,7 @@ impl DeviceSize {
         match self {
             Self { kv_host_size: Some(_), .. } => Err(PoolError::NeedsDevice("--kv-host-size")),
             Self { gpu_memory_utilization: Some(_), .. } => Err(PoolError::NeedsDevice("--gpu-memory-utilization")),
-            _ => host.blocks(size, flag_blocks).map(|blocks| Pools {
-                host: blocks as usize,
-                device: blocks as usize,
-                extra_pages: None,
-            }),
+            _ => host.blocks(size, flag_blocks).map(|blocks| Pools::alike(blocks as usize)),
         }
     }
 
@@ -96,7 +114,7 @@ impl DeviceSize {
         size: PoolSize,
         flag_blocks: u64,
     ) -> Result<Pools, PoolError> {
-        let (utilization, layout) = (self.gpu_memory_utilization.unwrap_or(GPU_MEMORY_UTILIZATION), &host.layout);
+        let (utilization, layout) = (self.utilization(), &host.layout);
         let stated = match size {
             PoolSize::Blocks => Some(flag_blocks),
             PoolSize::Bytes(bytes) => Some(host.blocks_in(bytes)?),
@@ -114,27 +132,25 @@ impl DeviceSize {
                 let share = devices.first().map_or(1.0, |device| utilization / device.devices.max(1) as f64);
                 // The host has every block of the device, each with its states.
                 let factors = devices.iter().filter(|_| stated.is_none()).map(|device| device.stateless_factor);
-                let stateless = (factors.reduce(f64::min).unwrap_or(1.0) * wanted as f64) as u64;
-                let longest =
-                    |(layers, context): (u16, usize)| KvOffload::new(wanted as u32, layers, 0).longest_blocks().min(context) as u64;
+                let stateless_factor = factors.reduce(f64::min).unwrap_or(1.0);
+                let longest = |layers| (KvOffload::new(wanted as u32, layers, 0).longest_blocks() as u64).min(self.context_blocks);
                 // Without a container, `share` divides the machine already.
-                let most = if host.contained { own.pinned_blocks_max(share) } else { host.pinned_blocks_max(share) };
-                (HOST_POOL_RATIO * wanted)
-                    .max(stateless)
-                    .max(wanted + self.offload.map_or(0, longest))
-                    .min(most)
-                    .min(blocks_fit)
-                    .max(least)
+                let mut most = if host.contained { own.pinned_blocks_max(share) } else { host.pinned_blocks_max(share) };
+                if self.nodes_per_host.is_some() {
+                    // No other node will start, so the share of idle GPUs need not cut the context.
+                    let needed = self.offload_layers.map_or(wanted, longest).min(self.context_blocks);
+                    most = most.max(needed.min(own.pinned_blocks_max(1.0)));
+                }
+                let blocks = default_host_blocks(wanted, stateless_factor, self.offload_layers.map_or(0, longest));
+                blocks.min(most).min(blocks_fit).max(least)
             }
         };
         if !(least..=blocks_fit).contains(&host_blocks) {
             let bytes = |blocks: u64| ByteSize(blocks.saturating_mul(layout.block_bytes() as u64));
             return Err(PoolError::HostPool { size: bytes(host_blocks), least: bytes(least), most: bytes(blocks_fit) });
         }
-        if host_blocks < wanted {
-            tracing::warn!(wanted, host_blocks, "host memory limits the GPU's KV pool; raise --kv-host-size or the memory limit");
-        }
-        let pools = Pools { host: host_blocks as usize, device: wanted.min(host_blocks) as usize, extra_pages: None };
+        let device_max = wanted.min(own.blocks_max()) as usize;
+        let pools = Pools { host: host_blocks as usize, device: wanted.min(host_blocks) as usize, extra_pages: None, device_max };
         tracing::info!(device_blocks = pools.device, host_blocks, block_bytes = layout.block_bytes(), "KV pools sized");
         Ok(pools)
     }
@@ -183,7 +199,8 @@ impl DeviceBudget {
             let [weights, runtime, share] = [weight_bytes, step_bytes + CUDA_BYTES, share].map(ByteSize);
             return Err(PoolError::DeviceShare { weights, runtime, share, utilization });
         }
-        Ok(blocks)
+        let estimated = self.estimate.map(|needs| needs.blocks(self.layout, share)).filter(|estimated| *estimated >= BLOCKS_MIN);
+        Ok(estimated.map_or(blocks, |estimated| estimated.min(blocks)))
     }
 
     /// A stated size only has to fit beside the weights. The warm-up finds out whether a step does too.
@@ -217,6 +234,7 @@ mod tests {
             devices: 1,
             layout: LAYOUT,
             needs,
+            estimate: None,
             stateless_factor: 1.0,
         }
     }
@@ -252,6 +270,16 @@ mod tests {
         assert_eq!(pools(flags(Some(0.5), Some(300)), gpu(80), PoolSize::Unstated), Ok((22 * 512, 300 * 512)));
         // 4.6 GiB are left. The pool bounds the context here, so attention needs a sixteenth of it, not 1 GiB.
         assert_eq!(pools(flags(None, None), gpu(24), PoolSize::Unstated), Ok((2216, 4432)));
+    }
+
+    #[test]
+    fn the_larger_step_counts_but_only_a_measured_one_refuses() {
+        let device_gib = |estimated_gib: u64| {
+            let mut estimate = gpu(80).needs;
+            estimate.step_bytes = estimated_gib * GIB;
+            pools(flags(None, None), DeviceBudget { estimate: Some(estimate), ..gpu(80) }, PoolSize::Unstated).unwrap().0 / 512
+        };
+        assert_eq!([0, 3, 60].map(device_gib), [54, 52, 54]);
     }
 
     #[test]
@@ -319,12 +347,20 @@ mod tests {
     }
 
     #[test]
+    fn a_node_that_is_alone_takes_the_share_of_idle_gpus_for_its_context() {
+        let host_gib = |nodes_per_host, context_gib: u64| {
+            let flags = DeviceSize { nodes_per_host, ..flags(None, None) }.for_context(context_gib * 512, None);
+            flags.pools(&host(80, false), &[DeviceBudget { devices: 8, ..gpu(80) }], PoolSize::Unstated, 0).unwrap().host / 512
+        };
+        assert_eq!([host_gib(None, 16), host_gib(Some(1), 16), host_gib(Some(1), 100)], [4, 16, 39]);
+    }
+
+    #[test]
     fn what_does_not_fit_is_refused_with_the_figures() {
         let taken = DeviceBudget { free_bytes: 30 * GIB, ..gpu(80) };
         for (flags, gpu, size, words) in [
             (flags(None, None), taken, PoolSize::Unstated, "only 30.0 GiB of the GPU's 80.0 GiB"),
             (flags(Some(0.5), None), gpu(24), PoolSize::Unstated, "weights (15.0 GiB)"),
-            (flags(Some(0.5), None), gpu(24), PoolSize::Unstated, "--tensor-parallel-size"),
             (flags(None, None), gpu(24), PoolSize::Bytes(10 * GIB), "KV pool (10.0 GiB)"),
             (flags(None, Some(1)), gpu(80), PoolSize::Blocks, "at least 4.0 GiB"),
             (flags(None, Some(2000)), gpu(80), PoolSize::Unstated, "--kv-host-size"),
