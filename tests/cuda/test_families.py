@@ -16,7 +16,7 @@ from null_device import LLAMA_8B, MEMORY_BYTES, cluster, environment, sparse_lla
 
 # Bounds of a decode step. LibTorch's sort, which experts use, has more kernels for 64 rows than for one.
 LAUNCHES_PER_LAYER_MAX = 90
-# Sparse attention and hyper-connections are made of LibTorch's operators.
+# Sparse layers and hyper-connections have more operations.
 SPARSE_LAUNCHES_PER_LAYER_MAX = 300
 LAUNCH_GROWTH_MAX = 1.5
 HOST_CALLS_MAX = 9
