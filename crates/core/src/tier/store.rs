@@ -316,10 +316,7 @@ impl Store {
     pub fn on_cached(&mut self, now: Time, hash: BlockHash, key: Option<Key>) {
         match &mut self.kind {
             Kind::Disk(disk) => disk.on_cached(&mut self.base, now, hash, key),
-            Kind::Shared(_) => match key.filter(|_| self.base.sizes.has_runs() && self.base.pending.backlog.has_delay()) {
-                Some(key) => self.base.delay(now, key),
-                None => self.base.queue(hash),
-            },
+            Kind::Shared(shared) => shared.on_cached(&mut self.base, now, hash, key),
         }
     }
 
@@ -472,8 +469,9 @@ impl Store {
     fn begin_eviction(&mut self, now: Time, what: &Evict) {
         self.base.pending.forget(what);
         self.base.evictions.begin(now, what);
-        if let Kind::Disk(disk) = &mut self.kind {
-            disk.evict(&mut self.base, now, what);
+        match &mut self.kind {
+            Kind::Disk(disk) => disk.evict(&mut self.base, now, what),
+            Kind::Shared(shared) => shared.on_eviction(),
         }
     }
 

@@ -5,14 +5,16 @@ mod sweeps;
 
 use alloc::boxed::Box;
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use self::groups::Groups;
 use self::sweeps::Sweeps;
 use super::base::Base;
 use super::evictions::push_bounded;
-use super::{BlockRead, ChainUse, Conditions};
+use super::{BlockRead, ChainUse, Conditions, REMEMBERED_MAX};
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
+use crate::pool::Pool;
 use crate::tier::run::Location;
 use crate::tier::shared::Group;
 use crate::tier::{Done, Job, Key, Opened, Read, TierConfig};
@@ -23,6 +25,9 @@ pub(super) struct Shared {
     sweeps: Sweeps,
     /// The blocks whose windows a hit needs.
     hit_window_blocks: usize,
+    /// The blocks that the pool cached while an eviction of their tenant was under way. A sweep cannot tell their records from the
+    /// evicted ones, whichever node wrote them, so they are written again after it.
+    cached_during_eviction: Vec<BlockHash>,
 }
 
 pub(super) fn read_job(base: &Base, read: BlockRead<'_>) -> Job {
@@ -37,7 +42,28 @@ pub(super) fn read_job(base: &Base, read: BlockRead<'_>) -> Job {
 
 impl Shared {
     pub fn new(config: &TierConfig) -> Self {
-        Self { groups: Groups::new(config.plain_blocks), sweeps: Sweeps::default(), hit_window_blocks: config.hit_window_blocks }
+        Self {
+            groups: Groups::new(config.plain_blocks),
+            sweeps: Sweeps::default(),
+            hit_window_blocks: config.hit_window_blocks,
+            cached_during_eviction: Vec::new(),
+        }
+    }
+
+    pub fn on_cached(&mut self, base: &mut Base, now: Time, hash: BlockHash, key: Option<Key>) {
+        let is_at_risk = key.is_some_and(|key| base.evictions.may_concern(key.owner));
+        if is_at_risk && self.cached_during_eviction.len() < REMEMBERED_MAX {
+            self.cached_during_eviction.push(hash);
+        }
+        match key.filter(|_| base.sizes.has_runs() && base.pending.backlog.has_delay()) {
+            Some(key) => base.delay(now, key),
+            None => base.queue(hash),
+        }
+    }
+
+    /// An eviction begins. It may mean the blocks that were cached before it, so those are not written again.
+    pub fn on_eviction(&mut self) {
+        self.cached_during_eviction.clear();
     }
 
     pub fn on_used(&mut self, base: &mut Base, now: Time, usage: ChainUse<'_>) {
@@ -71,6 +97,9 @@ impl Shared {
         self.turn_space(base, now);
         if base.is_up() {
             base.write_mark(now);
+            if base.evictions.are_done() {
+                self.write_again(base, conditions.pool);
+            }
             self.write_some(base, conditions);
             self.sweep(base, now);
         }
@@ -109,6 +138,15 @@ impl Shared {
         }
         self.sweeps = Sweeps::default();
         base.come_up();
+    }
+
+    /// Queues the blocks that an eviction's sweep may have deleted. Those in the backlog have not been written yet.
+    fn write_again(&mut self, base: &mut Base, pool: &Pool) {
+        for hash in core::mem::take(&mut self.cached_during_eviction) {
+            if pool.record(&hash).is_some() && !base.pending.backlog.has(&hash) {
+                base.queue(hash);
+            }
+        }
     }
 
     fn write_some(&mut self, base: &mut Base, conditions: &Conditions) {

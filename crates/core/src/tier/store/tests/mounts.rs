@@ -139,3 +139,32 @@ fn the_files_of_a_load_are_closed_after_its_last_read() {
     rig.done(Done::Read(read.key(), gate, 0, Read::Hit));
     assert_eq!([true, false, false].map(|is_open| closes(&mut rig, is_open)), [false, true, false]);
 }
+
+/// Ends the writes among the jobs, and returns their blocks. Other jobs stay in flight.
+fn finish_writes(rig: &mut Rig) -> Vec<BlockHash> {
+    let mut written = Vec::new();
+    while let Some(at) = rig.jobs.iter().position(|job| matches!(job, Job::Write { .. })) {
+        let Some(Job::Write { key, .. }) = rig.jobs.remove(at) else { unreachable!() };
+        written.push(key.name);
+        rig.done(Done::Written(key, Ok(true)));
+    }
+    written
+}
+
+#[test]
+fn only_blocks_that_are_cached_during_their_eviction_are_written_again_after_its_sweep() {
+    let history = chain(1, 8);
+    for (what, again) in [(Evict::Prompt(history.clone()), 2..6), (Evict::All, 2..6), (DELETED, 0..0)] {
+        let mut rig = shared();
+        rig.done(Done::Opened(Ok(Opened::default())));
+        rig.done(Done::Swept(Ok(Usage::default())));
+        rig.jobs.clear();
+        rig.compute(&history[..2]);
+        assert_eq!(finish_writes(&mut rig), history[..2]);
+        evict(&mut rig, &what, 5);
+        rig.compute(&history[..6]);
+        assert_eq!(finish_writes(&mut rig), history[2..6]);
+        rig.done(Done::Swept(Ok(Usage::default())));
+        assert_eq!(finish_writes(&mut rig), history[again], "{what:?}");
+    }
+}
