@@ -141,9 +141,7 @@ impl Gateway {
                 return Err(NotPlaced::Unsent);
             }
             Err(NotNow::Holder(holder)) => {
-                tracing::info!(target: LOG, %attempt, holder = %holder.node, patience = ?holder.patience, "waits for its history's node");
-                self.accept_offer(now, request);
-                request.await_holder(now, holder.node, holder.patience);
+                self.wait_for_holder(now, request, &holder);
                 return Err(NotPlaced::Unsent);
             }
         };
@@ -153,37 +151,51 @@ impl Gateway {
         }
         let decision = chosen.as_ref().map(|chosen| chosen.route.decision.clone()).map_err(|error| *error);
         let no = self.routing.decisions.record(&question, decision, fallback);
-        let Chosen { route, prefill, decode, held_blocks, advice, context_max, split, holdings } =
-            chosen.map_err(NotPlaced::NoPlace)?;
-        let decision = &route.decision;
-        self.routing.placed(now, &names, hot.hot, decision);
-        self.charge_zones(now, &route, tokens.len());
-        if attempt.attempt == 0 {
+        let chosen = chosen.map_err(NotPlaced::NoPlace)?;
+        self.routing.placed(now, &names, hot.hot, &chosen.route.decision);
+        self.count_placement(now, &question, &chosen);
+        request.context_max = chosen.context_max;
+        request.expects(Expected {
+            cached_tokens: chosen.held_blocks.saturating_mul(self.block_tokens() as u32),
+            first_token: Duration::from_micros(chosen.route.decision.cost.ttft_us),
+            ..Expected::default()
+        });
+        let mut watch = self.watch(now, no, &question, &chosen);
+        watch.has_adapter = request.spec().options.adapter.is_some();
+        self.routing.learn(now, self.registry.placed(attempt.request, watch));
+        drop(placing);
+        let Chosen { route, prefill, decode, advice, split, holdings, .. } = chosen;
+        let mut assignment = self.assignment(now, request, tokens, key);
+        assignment.ticket.decode = decode;
+        assignment.options.reads = advice;
+        self.add_limits(now, request, &mut assignment, split);
+        self.accept_offer(now, request);
+        let survey = Survey { names, holdings, plan: route.reads.sources() };
+        Ok(Placement { prefill, assignment, route, survey })
+    }
+
+    /// Lets a request wait for the node that has its history.
+    fn wait_for_holder(&self, now: Instant, request: &mut RequestState, holder: &holder::AbsentHolder) {
+        let attempt = request.next_attempt();
+        tracing::info!(target: LOG, %attempt, holder = %holder.node, patience = ?holder.patience, "waits for its history's node");
+        self.accept_offer(now, request);
+        request.await_holder(now, holder.node, holder.patience);
+    }
+
+    /// Charges an attempt to the links between zones and to the demand that decides the roles.
+    fn count_placement(&self, now: Instant, question: &Question, chosen: &Chosen) {
+        let decision = &chosen.route.decision;
+        self.charge_zones(now, &chosen.route, question.tokens as usize);
+        if question.attempt.attempt == 0 {
             let mut splitter = self.served.splitter.lock();
             splitter.admit(question.tokens);
             splitter.note_prompt(decision.prefill_cached_blocks.saturating_mul(self.block_tokens() as u32)..question.tokens);
         }
         tracing::debug!(
-            target: LOG, %attempt, prefill = prefill.name, decode = decode.as_ref().map(|peer| peer.name.as_str()),
+            target: LOG, attempt = %question.attempt, prefill = chosen.prefill.name,
+            decode = chosen.decode.as_ref().map(|peer| peer.name.as_str()),
             cached_blocks = decision.prefill_cached_blocks, cost_us = decision.cost.total_us(), "placed"
         );
-        request.context_max = context_max;
-        request.expects(Expected {
-            cached_tokens: held_blocks.saturating_mul(self.block_tokens() as u32),
-            first_token: Duration::from_micros(decision.cost.ttft_us),
-            ..Expected::default()
-        });
-        let mut watch = self.watch(now, no, &question, decision.clone(), (&prefill, decode.as_ref().unwrap_or(&prefill)));
-        watch.has_adapter = request.spec().options.adapter.is_some();
-        watch.holder = route.reads.holder.map(|(holder, _)| holder);
-        self.routing.learn(now, self.registry.placed(attempt.request, watch));
-        drop(placing);
-        let mut assignment = self.assignment(now, request, tokens, key);
-        (assignment.ticket.decode, assignment.options.reads) = (decode, advice);
-        self.add_limits(now, request, &mut assignment, split);
-        self.accept_offer(now, request);
-        let survey = Survey { names, holdings, plan: route.reads.sources() };
-        Ok(Placement { prefill, assignment, route, survey })
     }
 
     /// The node that would decode a running request if it left its own now. Starts nothing. O(tokens).
@@ -297,25 +309,22 @@ impl Gateway {
     }
 
     /// Compares what the nodes will say of the attempt with what was predicted.
-    fn watch(
-        &self,
-        now: Instant,
-        no: DecisionNo,
-        asked: &Question,
-        decision: Decision,
-        (prefill, decode): (&Peer, &Peer),
-    ) -> Watch {
+    fn watch(&self, now: Instant, no: DecisionNo, asked: &Question, chosen: &Chosen) -> Watch {
+        let prefill = &chosen.prefill;
+        let decode = chosen.decode.as_ref().unwrap_or(prefill);
         let plan = Plan {
             no,
             attempt: asked.attempt,
-            decision: Box::new(decision),
+            decision: Box::new(chosen.route.decision.clone()),
             prefill: (prefill.node, prefill.epoch),
             decode: (decode.node, decode.epoch),
             tokens: asked.tokens,
             block_tokens: self.block_tokens() as u32,
             layers: self.model.layout.layers,
         };
-        Watch::new(now, plan)
+        let mut watch = Watch::new(now, plan);
+        watch.holder = chosen.route.reads.holder.map(|(holder, _)| holder);
+        watch
     }
 
     pub(super) fn block_tokens(&self) -> usize {
