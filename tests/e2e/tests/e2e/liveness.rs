@@ -103,8 +103,8 @@ async fn take_away(cluster: &Cluster, signal: &str, name: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_gone_is_not_chosen_later_than_a_second() {
     let _turn = turns::alone().await;
-    let cluster = Cluster::start(Plan { restart: false, ..Plan::checksum(100) }).await;
-    // A node that stood still is predicted to be slow for a while, so the others are the ones to kill.
+    // Every usable node gets its turn. The default route would also pass over one that has only been slow.
+    let cluster = Cluster::start(Plan { restart: false, route: "round-robin", ..Plan::checksum(100) }).await;
     for (signal, name) in [("STOP", "decode-1"), ("STOP", "prefill-1"), ("KILL", "decode-2"), ("KILL", "prefill-2")] {
         take_away(&cluster, signal, name).await;
     }
