@@ -2,6 +2,7 @@
 //!
 //! A dense model hits all whole blocks that a prompt shares with an earlier one. One test shows that, and the others compare with it.
 //! A token is a byte. `MILLRACE_SLICE` chooses the family and the block size of each test, and `all` runs every pair.
+//! The simulator's scripts try each place of a history on each route.
 #![allow(clippy::unwrap_used)]
 
 #[path = "breakpoints/chats.rs"]
@@ -229,64 +230,37 @@ fn loaded_tokens(response: &Value, tier: &str) -> u64 {
     response["millrace"]["cache"][format!("{tier}_tokens")].as_u64().unwrap()
 }
 
+/// Waits until the earlier cases have left the working set. Together they fill the pool, which evicts a chat's first prompt before them.
+async fn sessions_have_ended(cluster: &Cluster) {
+    cluster.until("cache stat", |stat| stat["sessions"][0]["working_set_tokens"] == 0).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dense_model_hits_every_shared_block() {
     let setup = Setup { model: "tiny-qwen3", ..Setup::new(0) };
-    let (_cluster, mut client) = setup.start("whole", &[]).await;
+    let (cluster, mut client) = setup.start("whole", &[]).await;
     client.fill_pool().await;
     for (api, case) in client.cases().await {
+        sessions_have_ended(&cluster).await;
         let earlier = client.begin(api, &case).await;
         let response = client.end(api, &case, &earlier).await;
         assert_eq!(api.cached_tokens(&response), client.dense_hit(&case).await, "{}", case.name);
     }
 }
 
-async fn hits_in_memory(setup: Setup, route: &'static str) {
-    let (_cluster, mut client) = setup.start(route, &[]).await;
-    client.fill_pool().await;
-    for (api, case) in client.cases().await {
-        let earlier = client.begin(api, &case).await;
-        client.end(api, &case, &earlier).await;
-    }
-    client.continue_stored(Api::Responses).await;
-    client.continue_stored(Api::Messages).await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn aggregated_requests_hit() {
+async fn a_full_pool_has_the_state() {
     for setup in Setup::of_test(0) {
-        hits_in_memory(setup, "whole").await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn disaggregated_requests_hit() {
-    for setup in Setup::of_test(1) {
-        hits_in_memory(setup, "split").await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_peer_has_the_state() {
-    for setup in Setup::of_test(2) {
-        let (cluster, mut client) = setup.start("whole", &[]).await;
-        let mut nodes = ["decode-1", "decode-2"];
-        let mut change_node = async || {
-            nodes.reverse();
-            cluster.ctl(&format!("nodes uncordon {}", nodes[0])).await;
-            cluster.ctl(&format!("nodes cordon {}", nodes[1])).await;
-        };
-        client.fill_pool().await;
-        change_node().await;
+        let (cluster, mut client) = setup.start(setup.any_route(), &[]).await;
         client.fill_pool().await;
         for (api, case) in client.cases().await {
+            sessions_have_ended(&cluster).await;
             let earlier = client.begin(api, &case).await;
-            cluster
-                .until("cache verify", |found| found["nodes"].as_array().unwrap().iter().all(|node| node["names"] == "equal"))
-                .await;
-            change_node().await;
-            let response = client.end(api, &case, &earlier).await;
-            assert!(loaded_tokens(&response, "peer") > 0, "{}, {setup:?}", case.name);
+            client.end(api, &case, &earlier).await;
+        }
+        for api in [Api::Responses, Api::Messages] {
+            sessions_have_ended(&cluster).await;
+            client.continue_stored(api).await;
         }
     }
 }

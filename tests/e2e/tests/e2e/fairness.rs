@@ -1,4 +1,4 @@
-//! The gateways' queues on real clusters: tenants' weights, a light tenant beside a flood, the queue's bound, and sessions.
+//! The gateways' queues on real clusters: tenants' weights, a light tenant beside a flood, and the queue's bound.
 //!
 //! Nodes have four rows and a mock engine that sleeps, so they are full with few requests and their speed hardly depends on the host.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::http::{self, Header, Reply, bearer};
 use millrace_e2e::{WAIT_MAX, eventually, prompt};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -133,26 +133,4 @@ async fn a_light_tenant_overtakes_a_flood_which_cannot_fill_the_queue() {
     until_metric(&cluster, "millrace_requests_running", "", |running| running == 0.0).await;
     assert_eq!(http::metric(cluster.http, "millrace_queue_waiting", "").await, Ok(0.0));
     cluster.rests().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_sessions_kv_outlasts_other_requests_whether_it_is_known_by_header_or_by_prefix() {
-    let cluster = Cluster::start(Plan { coordinators: 1, prefill: 0, decode: 1, kv_blocks: 64, ..Plan::checksum(0) }).await;
-    let cached = async |salt: &str, tokens: usize, header: Option<Header>| -> Value {
-        let body = json!({"model": cluster.model, "prompt": prompt(0, tokens), "max_tokens": 1, "cache_salt": salt});
-        let reply = http::post_with(cluster.http, COMPLETIONS, body.to_string(), header).await.unwrap();
-        reply.ok()["usage"]["prompt_tokens_details"]["cached_tokens"].take()
-    };
-    let header = || Some(("x-claude-code-session-id", "one".to_owned()));
-    cached("header", 128, header()).await;
-    cached("prefix", 96, None).await;
-    cached("prefix", 128, None).await;
-    cached("neither", 128, None).await;
-    // Together they are larger than the pool.
-    for salt in ["a", "b", "c"] {
-        cached(salt, 400, None).await;
-    }
-    let found = [cached("header", 150, header()).await, cached("prefix", 150, None).await, cached("neither", 150, None).await];
-    assert_eq!(found, [128, 128, 0]);
-    assert_eq!(http::metric(cluster.http, "millrace_sessions_turns_total", "").await, Ok(4.0));
 }

@@ -1,10 +1,10 @@
-//! Requests that end their nodes, and nodes that are lost for other reasons.
+//! Requests that end their nodes. The simulator's `poison` worlds also lose nodes for other reasons, and the quorum.
 
 use futures_util::future::join_all;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan, gateway};
 use millrace_e2e::http::{self, Reply};
-use millrace_e2e::{WAIT_MAX, eventually, process, prompt};
+use millrace_e2e::{process, prompt};
 use serde_json::{Value, json};
 
 const COMPLETIONS: &str = "/v1/completions";
@@ -61,56 +61,6 @@ async fn a_request_that_crashes_its_node_is_quarantined_after_two() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_blocks_its_prefill_node_is_quarantined_after_two() {
     a_fatal_request_ends_two_nodes(Plan { prefill: 3, decode: 2, route: "round-robin", ..Plan::checksum(2000) }, BLOCKS).await;
-}
-
-/// Every node's steps are blocked, so the request stays before its first token wherever it goes.
-#[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_give_notice_blame_nobody() {
-    let blocked = tempfile::tempdir().unwrap();
-    let env = vec![("MILLRACE_CHECKSUM_BLOCK_DIR".into(), blocked.path().display().to_string())];
-    let cluster = Cluster::start(Plan { coordinators: 1, prefill: 0, decode: 4, restart: false, env, ..Plan::checksum(0) }).await;
-    let asked = Asked::undisturbed(cluster.http, COMPLETIONS, vec![body(&cluster, &prompt(0, 20), 20)]).await;
-    let files: Vec<_> = cluster.rests().await.nodes.iter().map(|node| blocked.path().join(node.pid.to_string())).collect();
-    files.iter().for_each(|file| std::fs::write(file, "").unwrap());
-    let (running, mut killed) = (asked.start(0, "rollout", 0).1, Vec::new());
-    let node_with = async |holds: &dyn Fn(&Value) -> bool| {
-        let pid = |status: &Value| status["nodes"].as_array().unwrap().iter().find(|node| holds(node))?["pid"].as_u64();
-        pid(&cluster.until("cluster status", |status| pid(status).is_some()).await).unwrap() as u32
-    };
-    for _ in 0..3 {
-        let is_new = |node: &Value| !killed.iter().any(|pid| node["pid"] == *pid);
-        let pid = node_with(&|node| node["requests"] == 1 && is_new(node)).await;
-        assert!(process::signal("TERM", pid));
-        node_with(&|node| node["pid"] == pid && node["state"] == "draining").await;
-        process::kill(pid).await;
-        killed.push(pid);
-    }
-    files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
-    asked.same("a rollout", vec![running]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_a_request_ends_two_nodes_at_most() {
-    let (cluster, pids) = start(Plan { prefill: 0, decode: 5, ..Plan::checksum(0) }).await;
-    let members = cluster.rests().await.members;
-    let at = gateway(&members[0]).unwrap();
-    for member in &members[1..] {
-        process::kill(member.pid.unwrap()).await;
-    }
-    let has_no_leader = async || {
-        http::metric(at, "millrace_raft_has_leader", "")
-            .await
-            .and_then(|has| if has == 0.0 { Ok(()) } else { Err("it has".into()) })
-    };
-    eventually("the leader is gone", WAIT_MAX, has_no_leader).await;
-    let ask = async |prompt: Vec<u32>| {
-        http::send(at, "POST", COMPLETIONS, json!({"model": cluster.model, "prompt": prompt}).to_string()).await.unwrap()
-    };
-    for _ in 0..2 {
-        assert_quarantined(&ask([prompt(20, 40), vec![ABORTS]].concat()).await);
-    }
-    assert_eq!(ask(prompt(1, 20)).await.status, 200);
-    assert_eq!(pids.iter().filter(|pid| !process::lives(**pid)).count(), 2);
 }
 
 /// The request is harmless: it meets two engines that were blocked before it came.

@@ -1,9 +1,11 @@
 //! Scripted worlds with real gateways and nodes. Each counts the tokens that engines computed.
 
+mod breakpoints;
 mod causes;
 mod damage;
 mod network;
 mod roles;
+mod sessions;
 mod writes;
 
 use millrace_control::history::Cause;

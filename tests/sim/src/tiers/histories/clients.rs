@@ -15,7 +15,7 @@ use millrace_control::types::{FailureKind, NodeEvent, Output, RequestSpec, Submi
 use millrace_core::cluster::{Command, Entry, NodeState};
 use millrace_core::identity::{Chain, block_names};
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, Time, TokenId};
-use millrace_core::message::{Hits, LogitsOptions};
+use millrace_core::message::{Breakpoint, Hits, LogitsOptions};
 
 use super::attempts::Attempt;
 use super::explanations::Prompt;
@@ -46,6 +46,10 @@ pub struct Ask {
     pub gateway: Option<usize>,
     /// The hosts whose nodes are cordoned while a gateway accepts it.
     pub cordoned: Vec<Host>,
+    /// The hash of the client's session id, or 0.
+    pub session_id: u64,
+    /// What the gateway would find with a chat template.
+    pub breakpoints: Vec<Breakpoint>,
 }
 
 /// What a request has cost.
@@ -103,6 +107,8 @@ impl Call {
     fn spec(&self) -> RequestSpec {
         let mut spec = RequestSpec::greedy(TENANTS[self.ask.tenant].into(), self.ask.tokens.clone(), self.ask.answer_tokens);
         spec.tenant_key = Some(tenant_key(self.ask.tenant));
+        spec.session = self.ask.session_id;
+        spec.options.breakpoints.clone_from(&self.ask.breakpoints);
         spec.delivered.clone_from(&self.answer.tokens);
         spec
     }

@@ -47,16 +47,22 @@ impl Script {
 
     /// Has a prompt answered wherever the router puts it.
     pub fn ask(&mut self, tokens: &[TokenId]) -> Answer {
-        let request = self.send(Ask::of(tokens));
-        self.answer(request)
+        self.request(Ask::of(tokens))
     }
 
     /// Has a prompt answered while all other nodes are cordoned.
     pub fn ask_on(&mut self, host: Host, tokens: &[TokenId]) -> Answer {
-        let others = self.0.change_states(&Ask::of(tokens).on(host).cordoned, NodeState::Up, NodeState::Cordoned);
-        let answer = self.ask(tokens);
-        self.0.change_states(&others, NodeState::Cordoned, NodeState::Up);
+        let answer = self.request(Ask::of(tokens).on(host));
         assert_eq!(answer.host, host, "the request ran on a cordoned node");
+        answer
+    }
+
+    /// Has a request answered. The nodes that it cordons stay so until its end.
+    pub fn request(&mut self, mut ask: Ask) -> Answer {
+        let cordoned = self.0.change_states(&std::mem::take(&mut ask.cordoned), NodeState::Up, NodeState::Cordoned);
+        let request = self.send(ask);
+        let answer = self.answer(request);
+        self.0.change_states(&cordoned, NodeState::Cordoned, NodeState::Up);
         answer
     }
 

@@ -61,7 +61,7 @@ impl Histories {
         let moves = if home.is_some_and(|home| self.is_crowded(home)) { 3 * self.habits.moves } else { self.habits.moves };
         let cordoned = Vec::from_iter(home.filter(|_| !self.is_late() && self.world.random.chance(moves)));
         let answer_tokens = self.world.random.between(ANSWER_TOKENS) as u32;
-        self.send(Ask { tenant, tokens, answer_tokens, gateway: None, cordoned }, Some(session))
+        self.send(Ask { tenant, tokens, answer_tokens, cordoned, ..Ask::default() }, Some(session))
     }
 
     pub(super) fn send_branch(&mut self, session: usize) {
@@ -70,7 +70,7 @@ impl Histories {
         let Session { tenant, home, ref tokens, .. } = self.sessions[session];
         let tokens = [&tokens[..tokens.len() * kept_percent / 100], &added].concat();
         self.reached.add("branches", 1);
-        self.send(Ask { tenant, tokens, answer_tokens: 4, gateway: None, cordoned: Vec::from_iter(home) }, None);
+        self.send(Ask { tenant, tokens, answer_tokens: 4, cordoned: Vec::from_iter(home), ..Ask::default() }, None);
     }
 
     /// Two prompts take almost all of one pool. Long answers keep it full, and may outgrow it, so that one of them is preempted.
@@ -82,7 +82,7 @@ impl Histories {
         for _ in 0..2 {
             let tokens = self.text(prompt_blocks * self.block_tokens() as u64);
             let cordoned = (0..HOSTS.len()).filter(|other| *other != host).collect();
-            self.send(Ask { tenant: BULK_TENANT, tokens, answer_tokens, gateway: None, cordoned }, None);
+            self.send(Ask { tenant: BULK_TENANT, tokens, answer_tokens, cordoned, ..Ask::default() }, None);
         }
         self.reached.add("bursts", 1);
         self.schedule_burst();
