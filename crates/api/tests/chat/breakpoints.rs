@@ -159,17 +159,6 @@ fn with_and_without_thinking() -> [Value; 2] {
 }
 
 #[test]
-fn later_requests_resume_within_a_token_of_what_they_share() {
-    let templates = [DROPS_REASONING, CHANNELS, ALTERNATING].map(String::from).into_iter().chain(unusual_templates());
-    for template in templates {
-        let model = model(&template);
-        for kwargs in with_and_without_thinking() {
-            assert_eq!(check(&context(&model), &kwargs, 1), Ok(()), "{kwargs} {template}");
-        }
-    }
-}
-
-#[test]
 fn so_they_do_with_the_templates_of_deepseek() {
     for model_type in ["deepseek_v32", "deepseek_v4"] {
         let model = model_of(json!({"model_type": model_type, "max_position_embeddings": 131_072}), None, &["<think>", "</think>"]);
@@ -367,5 +356,20 @@ fn only_what_can_be_read_counts_as_written() {
         });
         assert_eq!(usage(Api::Messages, tokens, cached, retained), wanted);
         assert_eq!(usage(Api::Responses, tokens, cached, retained)["input_tokens_details"]["cache_write_tokens"], all);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn later_requests_resume_within_a_token_of_what_they_share() {
+        let templates = [DROPS_REASONING, CHANNELS, ALTERNATING].map(String::from).into_iter().chain(unusual_templates());
+        for template in templates {
+            let model = model(&template);
+            for kwargs in with_and_without_thinking() {
+                assert_eq!(check(&context(&model), &kwargs, 1), Ok(()), "{kwargs} {template}");
+            }
+        }
     }
 }

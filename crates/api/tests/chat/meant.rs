@@ -228,47 +228,6 @@ fn an_answer_that_stops_after_a_call_in_a_file_is_cut_off() {
 }
 
 #[test]
-fn a_grammar_lets_a_file_hold_markup() {
-    for format in FORMATS.iter().filter(|format| format.is_unescaped()) {
-        let ending = format.write(&[shell("HERE")]).split_once("HERE").unwrap().1.to_owned();
-        for (is_special, choice) in [(false, ToolChoice::Auto), (true, ToolChoice::Auto), (false, ToolChoice::Named("save".into()))]
-        {
-            let strict = format.strict(is_special, choice);
-            let each = files(format).into_iter().flat_map(|file| [save(&file, true), save(&file, false)]);
-            for call in each.chain([save(&format!("a{ending}\nb"), true)]) {
-                let calls = [call];
-                assert_eq!(strict.read(&format.write(&calls)), Some(Outcome::of("", &calls)), "{} {is_special}", format.name);
-            }
-        }
-    }
-}
-
-#[test]
-fn a_grammar_lets_the_model_quote_calls_and_no_invalid_call_is_complete() {
-    for format in FORMATS.iter().filter(|format| format.is_marked() && format.name != "openai") {
-        let incomplete = ("save".to_owned(), json!({"text": "a"}));
-        let invalid = format.write(std::slice::from_ref(&incomplete));
-        let valid = format.write(&[shell("ls")]);
-        for is_special in [false, true] {
-            let strict = format.strict(is_special, ToolChoice::Auto);
-            for text in QUOTED.map(|pattern| pattern.replace('@', &invalid)) {
-                assert_eq!(strict.read(&text), Some(Outcome::of(&text, &[])));
-                assert_eq!(strict.read(&format!("{text}\n{valid}")).expect(&text).calls, [shell("ls")]);
-            }
-            for before in ["", "Run `ls` in ~/a.\n", "So:\n```sh\nls\n```\n"] {
-                assert_eq!(strict.read(&format!("{before}{invalid}")), None, "{invalid}");
-            }
-            assert_eq!(strict.read(&format.write(&[save("a", true), incomplete.clone()])), None, "{invalid}");
-            for pattern in ["A ` alone.\n@", "```\n@\n```"] {
-                assert_eq!(strict.read(&pattern.replace('@', &valid)).unwrap().calls, [shell("ls")]);
-                let outcome = strict.read(&pattern.replace('@', &invalid)).unwrap();
-                assert!(outcome.is_cut_off && outcome.calls.is_empty(), "{outcome:?}");
-            }
-        }
-    }
-}
-
-#[test]
 fn lookahead_is_bounded() {
     let format = format("qwen3_coder");
     let call = format.write(&[shell("ls")]);
@@ -289,6 +248,52 @@ fn lookahead_is_bounded() {
             parser.push(&(unit.repeat(count) + &filler));
             parser.finish();
             assert_eq!(parser.has_broken_call(), is_cut_off, "{count} of {unit}");
+        }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_grammar_lets_the_model_quote_calls_and_no_invalid_call_is_complete() {
+        for format in FORMATS.iter().filter(|format| format.is_marked() && format.name != "openai") {
+            let incomplete = ("save".to_owned(), json!({"text": "a"}));
+            let invalid = format.write(std::slice::from_ref(&incomplete));
+            let valid = format.write(&[shell("ls")]);
+            for is_special in [false, true] {
+                let strict = format.strict(is_special, ToolChoice::Auto);
+                for text in QUOTED.map(|pattern| pattern.replace('@', &invalid)) {
+                    assert_eq!(strict.read(&text), Some(Outcome::of(&text, &[])));
+                    assert_eq!(strict.read(&format!("{text}\n{valid}")).expect(&text).calls, [shell("ls")]);
+                }
+                for before in ["", "Run `ls` in ~/a.\n", "So:\n```sh\nls\n```\n"] {
+                    assert_eq!(strict.read(&format!("{before}{invalid}")), None, "{invalid}");
+                }
+                assert_eq!(strict.read(&format.write(&[save("a", true), incomplete.clone()])), None, "{invalid}");
+                for pattern in ["A ` alone.\n@", "```\n@\n```"] {
+                    assert_eq!(strict.read(&pattern.replace('@', &valid)).unwrap().calls, [shell("ls")]);
+                    let outcome = strict.read(&pattern.replace('@', &invalid)).unwrap();
+                    assert!(outcome.is_cut_off && outcome.calls.is_empty(), "{outcome:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_grammar_lets_a_file_hold_markup() {
+        for format in FORMATS.iter().filter(|format| format.is_unescaped()) {
+            let ending = format.write(&[shell("HERE")]).split_once("HERE").unwrap().1.to_owned();
+            for (is_special, choice) in
+                [(false, ToolChoice::Auto), (true, ToolChoice::Auto), (false, ToolChoice::Named("save".into()))]
+            {
+                let strict = format.strict(is_special, choice);
+                let each = files(format).into_iter().flat_map(|file| [save(&file, true), save(&file, false)]);
+                for call in each.chain([save(&format!("a{ending}\nb"), true)]) {
+                    let calls = [call];
+                    assert_eq!(strict.read(&format.write(&calls)), Some(Outcome::of("", &calls)), "{} {is_special}", format.name);
+                }
+            }
         }
     }
 }

@@ -83,61 +83,6 @@ fn a_cluster_holds_the_agents_whose_histories_fit_and_each_layout_has_a_curve() 
 }
 
 #[test]
-fn agents_get_the_host_memory_or_the_disk_that_their_histories_need() {
-    let dir = with_sessions();
-    let words = format!("s.jsonl {SLO} --sessions 16 --modes aggregated --storage-gbps 400");
-    let (text, found) = size(&dir, &words);
-    let best = &found["layouts"][0];
-    let host_mib = best["node_kv_host_bytes"].as_u64().unwrap() / MIB;
-    // The histories take 6 GiB.
-    assert!(best["devices"] == 1 && best["node_kv_disk_bytes"] == 0 && (6_000..16_000).contains(&host_mib), "{text}");
-    assert!(read(&dir, "values.yaml").contains(&format!("kvHostSize: {host_mib}MiB")));
-    let less = format!("{words} --devices 1 --kv-disk-size 0 --kv-host-size {}MiB {NODES}", host_mib / 2);
-    assert!(run(&dir, 1, &format!("size {less}")).contains("No layout holds 16 agents"));
-    assert!(!dir.path().join("sizing/values.yaml").exists());
-
-    let (text, found) = size(&dir, &format!("{words} --kv-host-max 4GiB"));
-    let best = &found["layouts"][0];
-    let disk_mib = best["node_kv_disk_bytes"].as_u64().unwrap() / MIB;
-    assert!(best["devices"] == 1 && best["node_kv_host_bytes"] == 4096 * MIB && disk_mib > 6_000, "{text}");
-    assert!(read(&dir, "values.yaml").contains(&format!("kvDisk: {{size: {disk_mib}MiB}}")));
-    let command = best["simulate"].as_str().unwrap();
-    for shown in [command, best["node_flags"].as_str().unwrap()] {
-        assert!(text.contains(shown) && shown.contains("--kv-host-size 4GiB --kv-disk-size "), "{text}");
-    }
-    let replayed = run(&dir, 0, command.strip_prefix("millload ").unwrap());
-    let about = Results::load(&dir.path().join("results")).unwrap().summary.about;
-    assert!(about.users == Some(16) && about.slo.ttft_ms == Some(90.0) && replayed.contains("writes to disks"), "{replayed}");
-
-    let (text, found) = size(&dir, &format!("{words} --kv-host-max 4GiB --kv-disk-size 0"));
-    assert!(number(&found["layouts"][0]["devices"]) >= 2.0, "{text}");
-}
-
-#[test]
-fn prices_rank_the_layouts_by_the_cost_of_an_agent() {
-    let dir = with_sessions();
-    let ranked = |disk: &str| {
-        let prices = format!("--prices gpu=48/day,host=73/GiB/month,disk={disk}");
-        size(&dir, &format!("s.jsonl {SLO} --max-concurrency 16 --modes aggregated --storage-gbps 400 {prices}"))
-    };
-    let (text, found) = ranked("1.024/TiB-hour");
-    let best = &found["layouts"][0];
-    let gib = |field: &str| number(&best[field]) / f64::from(1 << 30);
-    let per_hour = 2.0 + 0.1 * gib("node_kv_host_bytes") + 0.001 * gib("node_kv_disk_bytes");
-    let tokens_per_hour = 3600.0 * number(&best["output_tokens_per_s_per_device"]);
-    for (field, expected) in [
-        ("per_hour", per_hour),
-        ("per_agent_hour", per_hour / 16.0),
-        ("per_million_output_tokens", 1e6 * per_hour / tokens_per_hour),
-    ] {
-        assert!((number(&best["cost"][field]) / expected - 1.0).abs() < 1e-9, "{field}: {best}");
-    }
-    assert!(gib("node_kv_disk_bytes") > 0.0 && number(&found["layouts"][1]["cost"]["per_hour"]) > per_hour, "{text}");
-    assert!(text.contains("/agent-hour") && read(&dir, "size.html").contains("/agent-hour"), "{text}");
-    assert_eq!(ranked("1/GiB/h").1["layouts"][0]["node_kv_disk_bytes"], 0);
-}
-
-#[test]
 fn prices_also_apply_to_a_request_rate() {
     let dir = with_trace();
     let words = "trace.jsonl --slo ttft=60s --modes aggregated,disaggregated --requests-max 40";
@@ -228,4 +173,63 @@ fn slow_storage_is_named_as_the_limit() {
     let cluster = "--decode 1 --modes aggregated --kv-host-size 4GiB --kv-disk-size 1TB --storage-gbps 4 --gateways 1";
     let text = run(&with_sessions(), 1, &format!("size s.jsonl {SLO} --sessions 16 {cluster} {NODES}"));
     assert!(text.contains("storage is the limit") && !text.contains("links are"), "{text}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn agents_get_the_host_memory_or_the_disk_that_their_histories_need() {
+        let dir = with_sessions();
+        let words = format!("s.jsonl {SLO} --sessions 16 --modes aggregated --storage-gbps 400");
+        let (text, found) = size(&dir, &words);
+        let best = &found["layouts"][0];
+        let host_mib = best["node_kv_host_bytes"].as_u64().unwrap() / MIB;
+        // The histories take 6 GiB.
+        assert!(best["devices"] == 1 && best["node_kv_disk_bytes"] == 0 && (6_000..16_000).contains(&host_mib), "{text}");
+        assert!(read(&dir, "values.yaml").contains(&format!("kvHostSize: {host_mib}MiB")));
+        let less = format!("{words} --devices 1 --kv-disk-size 0 --kv-host-size {}MiB {NODES}", host_mib / 2);
+        assert!(run(&dir, 1, &format!("size {less}")).contains("No layout holds 16 agents"));
+        assert!(!dir.path().join("sizing/values.yaml").exists());
+
+        let (text, found) = size(&dir, &format!("{words} --kv-host-max 4GiB"));
+        let best = &found["layouts"][0];
+        let disk_mib = best["node_kv_disk_bytes"].as_u64().unwrap() / MIB;
+        assert!(best["devices"] == 1 && best["node_kv_host_bytes"] == 4096 * MIB && disk_mib > 6_000, "{text}");
+        assert!(read(&dir, "values.yaml").contains(&format!("kvDisk: {{size: {disk_mib}MiB}}")));
+        let command = best["simulate"].as_str().unwrap();
+        for shown in [command, best["node_flags"].as_str().unwrap()] {
+            assert!(text.contains(shown) && shown.contains("--kv-host-size 4GiB --kv-disk-size "), "{text}");
+        }
+        let replayed = run(&dir, 0, command.strip_prefix("millload ").unwrap());
+        let about = Results::load(&dir.path().join("results")).unwrap().summary.about;
+        assert!(about.users == Some(16) && about.slo.ttft_ms == Some(90.0) && replayed.contains("writes to disks"), "{replayed}");
+
+        let (text, found) = size(&dir, &format!("{words} --kv-host-max 4GiB --kv-disk-size 0"));
+        assert!(number(&found["layouts"][0]["devices"]) >= 2.0, "{text}");
+    }
+
+    #[test]
+    fn prices_rank_the_layouts_by_the_cost_of_an_agent() {
+        let dir = with_sessions();
+        let ranked = |disk: &str| {
+            let prices = format!("--prices gpu=48/day,host=73/GiB/month,disk={disk}");
+            size(&dir, &format!("s.jsonl {SLO} --max-concurrency 16 --modes aggregated --storage-gbps 400 {prices}"))
+        };
+        let (text, found) = ranked("1.024/TiB-hour");
+        let best = &found["layouts"][0];
+        let gib = |field: &str| number(&best[field]) / f64::from(1 << 30);
+        let per_hour = 2.0 + 0.1 * gib("node_kv_host_bytes") + 0.001 * gib("node_kv_disk_bytes");
+        let tokens_per_hour = 3600.0 * number(&best["output_tokens_per_s_per_device"]);
+        for (field, expected) in [
+            ("per_hour", per_hour),
+            ("per_agent_hour", per_hour / 16.0),
+            ("per_million_output_tokens", 1e6 * per_hour / tokens_per_hour),
+        ] {
+            assert!((number(&best["cost"][field]) / expected - 1.0).abs() < 1e-9, "{field}: {best}");
+        }
+        assert!(gib("node_kv_disk_bytes") > 0.0 && number(&found["layouts"][1]["cost"]["per_hour"]) > per_hour, "{text}");
+        assert!(text.contains("/agent-hour") && read(&dir, "size.html").contains("/agent-hour"), "{text}");
+        assert_eq!(ranked("1/GiB/h").1["layouts"][0]["node_kv_disk_bytes"], 0);
+    }
 }

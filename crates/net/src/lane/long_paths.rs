@@ -271,11 +271,6 @@ fn random_loss_leaves_the_link_full_and_shrinks_the_packets() {
     }
 }
 
-#[test]
-fn a_cubic_flow_keeps_its_share_of_a_bottleneck() {
-    share_a_bottleneck_with_cubic([1, 7]);
-}
-
 fn share_a_bottleneck_with_cubic(seeds: impl IntoIterator<Item = u64>) {
     for seed in seeds {
         for buffer in [RTT / 6, RTT, RTT * 3] {
@@ -304,7 +299,7 @@ fn a_fast_long_path_is_not_held_to_the_first_windows() {
 
 mod slow {
     #[test]
-    fn a_cubic_flow_keeps_its_share_with_further_seeds() {
-        super::share_a_bottleneck_with_cubic(2..=6);
+    fn a_cubic_flow_keeps_its_share_of_a_bottleneck() {
+        super::share_a_bottleneck_with_cubic(1..=7);
     }
 }
