@@ -125,6 +125,19 @@ class SlowStarts(unittest.TestCase):
             self.assertEqual(running.complete([5, 6, 7], 4)["completion_tokens"], 4)
             self.assertNotIn("no progress", running.log("decode"))
 
+    def test_a_host_that_comes_late(self):
+        with NullCluster() as running:
+            model = [f"--model={LLAMA}", "--model-name=model"]
+            running.start_coordinators(1, model)
+            hosts = f"--pipeline-parallel-size=2 --nnodes=2 --master-addr=127.0.0.1 --master-port={reserve_port()}"
+            flags = [*model, TWO, *hosts.split(), "--kv-blocks=64", f"--startup-timeout={TIMEOUT_S}"]
+            leader = running.start_node("decode-1", [*flags, "--node-rank=0"])
+            running.wait("the wait", lambda: "startup phase: waiting for other hosts" in leader.log())
+            time.sleep(2 * TIMEOUT_S + 1)
+            running.start_node("decode-1", [*flags, "--node-rank=1"], host="follower")
+            running.wait_until_ready()
+            self.assertEqual(running.complete([5, 6, 7], 4)["completion_tokens"], 4)
+
     def test_one_long_compile_in_the_driver(self):
         self.assert_serves(TWO, {"NULL_DEVICE_DELAYS": f"cuModuleLoadData,0,1,{3000 * TIMEOUT_S}"} | SPINS)
 
