@@ -248,20 +248,24 @@ async fn a_dense_model_hits_every_shared_block() {
     }
 }
 
+async fn hits_in_memory(setup: Setup, route: &'static str) {
+    let (cluster, mut client) = setup.start(route, &[]).await;
+    client.fill_pool().await;
+    for (api, case) in client.cases().await {
+        sessions_have_ended(&cluster).await;
+        let earlier = client.begin(api, &case).await;
+        client.end(api, &case, &earlier).await;
+    }
+    for api in [Api::Responses, Api::Messages] {
+        sessions_have_ended(&cluster).await;
+        client.continue_stored(api).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_pool_has_the_state() {
     for setup in Setup::of_test(0) {
-        let (cluster, mut client) = setup.start(setup.any_route(), &[]).await;
-        client.fill_pool().await;
-        for (api, case) in client.cases().await {
-            sessions_have_ended(&cluster).await;
-            let earlier = client.begin(api, &case).await;
-            client.end(api, &case, &earlier).await;
-        }
-        for api in [Api::Responses, Api::Messages] {
-            sessions_have_ended(&cluster).await;
-            client.continue_stored(api).await;
-        }
+        hits_in_memory(setup, setup.any_route()).await;
     }
 }
 
@@ -298,10 +302,23 @@ async fn shared_storage_has_the_state_after_a_restart() {
     }
 }
 
+/// These models have sparse attention beside recurrent layers.
+fn sparse_hybrids() -> [Setup; 2] {
+    ["tiny-qwen4-moe-multimodal", "tiny-glm5-next"].map(|model| Setup { model, ..Setup::new(0) })
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn sparse_attention_beside_recurrent_layers_hits_in_memory_and_on_disk() {
-    hits_in_memory(Setup { model: "tiny-qwen4-moe-multimodal", ..Setup::new(0) }, "split").await;
-    hits_after_a_restart(Setup { model: "tiny-glm5-next", ..Setup::new(0) }, "disk", &["--kv-disk-size", "1GiB"]).await;
+async fn sparse_hybrids_hit_in_a_full_pool() {
+    for setup in sparse_hybrids() {
+        hits_in_memory(setup, "split").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sparse_hybrids_hit_on_a_disk() {
+    for setup in sparse_hybrids() {
+        hits_after_a_restart(setup, "disk", &["--kv-disk-size", "1GiB"]).await;
+    }
 }
 
 /// Each kind of node is of both releases, and the prefill node and the decode node of a request may be either.
