@@ -73,7 +73,8 @@ impl Setup {
         }
         let path = directory.path().join("config.json");
         let mut config: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
-        config["max_position_embeddings"] = POOL_TOKENS.into();
+        let text = if config["text_config"].is_object() { &mut config["text_config"] } else { &mut config };
+        text["max_position_embeddings"] = POOL_TOKENS.into();
         std::fs::write(path, config.to_string()).unwrap();
         directory
     }
@@ -304,7 +305,7 @@ async fn shared_storage_has_the_state_after_a_restart() {
 
 /// These models have sparse attention beside recurrent layers.
 fn sparse_hybrids() -> [Setup; 2] {
-    ["tiny-qwen4-moe-multimodal", "tiny-glm5-next"].map(|model| Setup { model, ..Setup::new(0) })
+    ["tiny-qwen4-moe-multimodal", "tiny-glm5-next"].map(|model| Setup { model, block_tokens: 128, ..Setup::new(0) })
 }
 
 #[tokio::test(flavor = "multi_thread")]

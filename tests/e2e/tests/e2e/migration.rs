@@ -108,12 +108,17 @@ async fn latent_and_windowed_kv_and_recurrent_states_move_live() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn sparse_hybrids_move_live() {
+    for model in ["tiny-glm5-next", "tiny-qwen4-moe-multimodal"] {
+        check(Plan::of(data(model)), &PLAIN[..1], TOKENS, json!({})).await;
+    }
+}
+
 /// These have no batch-invariant kernels.
 #[tokio::test(flavor = "multi_thread")]
 async fn sparse_and_compressed_kv_moves_live() {
-    for model in ["tiny-glm-moe-dsa", "tiny-glm5-next", "tiny-qwen4-moe-multimodal"] {
-        check(Plan::of(data(model)), &PLAIN[..1], TOKENS, json!({})).await;
-    }
+    check(Plan::of(data("tiny-glm-moe-dsa")), &PLAIN[..1], TOKENS, json!({})).await;
     // This prompt fills one of the model's large blocks.
     check(Plan::of(data("tiny-deepseek-v4")), &PLAIN[..1], (270, 100), json!({})).await;
 }
