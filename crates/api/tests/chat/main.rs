@@ -17,6 +17,7 @@ mod pause;
 mod prefixes;
 mod prompts;
 mod scores;
+mod turns;
 mod walks;
 
 use millrace_api::chat::Chat;
