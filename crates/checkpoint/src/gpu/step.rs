@@ -97,6 +97,7 @@ impl StepCost {
             let is_in_place = kernels.reads_in_place(entries, layout.cache_dtype());
             match &layer.mixer {
                 Mixer::Sparse(sparse) => cost.context_token_bytes = cost.context_token_bytes.max(index_score_bytes(sparse)),
+                Mixer::SparseHeads(heads) => cost.context_token_bytes = INDEX_SCORE_BYTES / heads.indexer.group,
                 Mixer::Mla(mla) if computed == KvDtype::Bf16 => {
                     cost.fixed_bytes = mla.heads * if is_in_place { PAGED_LATENT_HEAD_BYTES } else { EXPANDED_LATENT_HEAD_BYTES };
                 }
@@ -138,6 +139,9 @@ fn mixer_bytes(spec: &ModelSpec, layer: &Layer) -> usize {
             let index_queries = sparse.indexer.as_ref().map_or(0, |indexer| indexer.query.rows());
             query_bytes + INDEX_QUERY_BYTES * index_queries + CHOSEN_ENTRY_BYTES * sparse.top_k.unwrap_or(0)
         }
+        Mixer::SparseHeads(heads) => {
+            query_bytes + INDEX_QUERY_BYTES * heads.indexer.input.rows() + CHOSEN_ENTRY_BYTES * heads.top_k
+        }
         _ => query_bytes,
     }
 }
@@ -159,6 +163,7 @@ fn mlp_bytes(mlp: &Mlp, hidden_size: usize) -> usize {
 fn index_score_bytes(sparse: &SparseAttention) -> usize {
     match sparse.indexer.as_ref().map(|indexer| &indexer.keys) {
         Some(IndexKeys::Compressed(compressor)) => INDEX_SCORE_BYTES / compressor.shape.ratio,
+        Some(IndexKeys::Pooled(_)) => INDEX_SCORE_BYTES / sparse.group,
         Some(_) => INDEX_SCORE_BYTES,
         None => 0,
     }
