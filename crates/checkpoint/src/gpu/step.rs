@@ -17,6 +17,8 @@ const INDEX_QUERY_BYTES: usize = 6;
 const CHOSEN_ENTRY_BYTES: usize = 8;
 /// The chunked scan keeps about ten copies of a convolution's channel, in f32.
 const SCAN_CHANNEL_BYTES: usize = 40;
+/// Kimi Delta Attention has no chunked scan.
+const KIMI_CHANNEL_BYTES: usize = 14;
 const MLP_BYTES: usize = 10;
 const ROUTED_COPY_BYTES: usize = 6;
 const LAYER_INPUT_BYTES: usize = 12;
@@ -133,6 +135,7 @@ fn mixer_bytes(spec: &ModelSpec, layer: &Layer) -> usize {
     let query_bytes = QUERY_BYTES * spec.attention.heads * entry_dim.max(spec.attention.query_dim);
     match &layer.mixer {
         Mixer::Absent => 0,
+        Mixer::DeltaNet(net) if net.shape.kimi => KIMI_CHANNEL_BYTES * net.conv.shape[0],
         Mixer::DeltaNet(net) => SCAN_CHANNEL_BYTES * net.conv.shape[0],
         Mixer::ShortConv(conv) => SCAN_CHANNEL_BYTES * conv.channels(),
         Mixer::Sparse(sparse) => {
