@@ -142,6 +142,10 @@ def write(folder: Path, config: dict[str, Any]) -> None:
         tensors |= stream_mix("model.hc_head.hc_", config, [config["hc_mult"]])
     for index in range(config["num_hidden_layers"]):
         tensors |= {f"model.layers.{index}.{name}": tensor for name, tensor in layer(config, index).items()}
+    save(folder, config, tensors)
+
+
+def save(folder: Path, config: dict[str, Any], tensors: Tensors) -> None:
     header, size = {}, 0
     for name, (dtype, shape) in tensors.items():
         start, size = size, size + TYPE_BYTES[dtype] * math.prod(shape)
