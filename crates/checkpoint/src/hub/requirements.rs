@@ -136,7 +136,11 @@ fn check_index(model: &Checkpoint, tensors: &[String]) -> std::result::Result<()
         let weight = CODES.iter().find_map(|(codes, weight)| Some(format!("{}{weight}", name.strip_suffix(codes)?)));
         names::in_directory(&model.config, weight.unwrap_or_else(|| name.clone()), slot.clone())
     };
-    let listed: BTreeSet<String> = tensors.iter().flat_map(canonical).map(|(name, _)| group(&name)).collect();
+    let mut listed = BTreeSet::new();
+    for (name, _) in tensors.iter().flat_map(canonical) {
+        listed.extend(names::piece_of(&name).map(|(whole, _)| whole));
+        listed.insert(group(&name));
+    }
     let spec = model.spec();
     match spec.weights().into_iter().find(|weight| weight.name != "lm_head.weight" && !listed.contains(&group(&weight.name))) {
         Some(weight) => {

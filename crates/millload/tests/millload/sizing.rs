@@ -145,11 +145,13 @@ fn the_default_link_grows_with_a_nodes_gpus_and_the_traffic_is_reported() {
 }
 
 #[test]
-fn smaller_steps_are_advised_where_they_leave_memory_for_kv() {
+fn default_steps_shrink_to_leave_memory_for_kv_and_stated_ones_get_advice_that_works() {
     let dir = tempfile::tempdir().unwrap();
     run(&dir, 0, "plan -o plan random --requests 1 --output 2");
     let simulate = "simulate plan --gpu-memory-utilization 0.22";
-    let text = run(&dir, 2, simulate);
+    let text = run(&dir, 0, simulate);
+    assert!(text.contains("decode nodes lower their steps to 512 tokens"), "{text}");
+    let text = run(&dir, 2, &format!("{simulate} --step-tokens 8192"));
     let flags = text.split_once("give ").and_then(|(_, rest)| rest.split_once(',')).expect(&text).0;
-    run(&dir, 0, &format!("{simulate} {flags}"));
+    run(&dir, 0, &format!("simulate plan --step-tokens 8192 {flags}"));
 }

@@ -142,8 +142,11 @@ impl Cpu {
     }
 
     fn vectors(&self, CacheId { layer, cache }: CacheId) -> Vectors<'_> {
-        let caches = self.shard.caches_of(layer).iter().filter_map(|placed| Some((placed, placed.cache.entries()?)));
-        let mut by_head = caches.flat_map(|(placed, entries)| self.shard.heads(entries).map(move |head| (placed, head)));
+        let mut by_head = self.shard.caches_of(layer).iter().flat_map(|placed| {
+            // Only the heads of a gathered cache count one by one.
+            let gathered = placed.cache.entries().filter(|entries| entries.gathered);
+            gathered.map_or(0..1, |entries| self.shard.heads(entries)).map(move |head| (placed, head))
+        });
         let (placed, head) = by_head.nth(cache).expect("the layer has that cache");
         Vectors::new(&self.slab, placed, head, self.element)
     }

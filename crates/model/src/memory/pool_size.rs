@@ -17,7 +17,7 @@ pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, gpu_w
 use crate::ModelError;
 pub use millrace_checkpoint::spec::GpuStep as StepLimits;
 
-/// Memory of an idle node besides weights and pool (docs/benchmarks.md).
+/// Memory of an idle node besides weights and pool.
 pub(crate) const RUNTIME_BYTES: u64 = 200 * MIB;
 /// The part of that which is mapped libraries or idle buffers, and so is there for images even beside the largest pool.
 const SPARE_BYTES_MIN: u64 = 128 * MIB;
