@@ -12,7 +12,7 @@
 //
 // NULL_DEVICE_DELAYS=CALL,DEVICE,COUNT,MS makes the first COUNT such calls on that device sleep, or spin with NULL_DEVICE_SPINS.
 // With NULL_DEVICE_DOWNLOADS_ZEROS=logits, all tokens are equally likely. NULL_DEVICE_BREAKS_REPLAYS gives other logits after a replayed
-// collective.
+// collective. With NULL_DEVICE_COUNTS_DOWNLOADS, each download has another token than the ones before it, so no draft is right.
 //
 // A call on the default stream is traced after a line `default-stream`.
 //
@@ -65,6 +65,9 @@ constexpr size_t COPY_BYTES_MAX = 1 << 20;
 // Smaller downloads are sampled tokens.
 constexpr size_t LOGITS_BYTES_MIN = 1024;
 
+// The vocabulary of every tiny model has so many.
+constexpr int64_t COUNTED_TOKENS = 200;
+
 // Whether the last collective was part of a graph.
 std::atomic<bool> has_replayed;
 
@@ -72,6 +75,11 @@ bool has_equal_logits() { return getenv("NULL_DEVICE_DOWNLOADS_ZEROS") && strcmp
 
 // No kernel runs, so a result is otherwise whatever was last uploaded to its memory.
 void clear_download(void *to, size_t bytes) {
+    if (getenv("NULL_DEVICE_COUNTS_DOWNLOADS")) {
+        static std::atomic<int64_t> downloads;
+        memset(to, 0, bytes);
+        std::fill_n(static_cast<int64_t *>(to), bytes / sizeof(int64_t), downloads++ % COUNTED_TOKENS);
+    }
     if (!getenv("NULL_DEVICE_DOWNLOADS_ZEROS") || (has_equal_logits() && bytes < LOGITS_BYTES_MIN)) return;
     memset(to, has_replayed && getenv("NULL_DEVICE_BREAKS_REPLAYS") ? 0x3f : 0, bytes);
 }

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 import mock_driver
 import null_device
@@ -49,13 +51,14 @@ def with_head(name, folder):
 class NullDevice(unittest.TestCase):
     def assert_replays(self, name, flags, ranks):
         model = with_head(name, self.enterContext(tempfile.TemporaryDirectory()))
+        self.enterContext(mock.patch.dict(os.environ, NULL_DEVICE_COUNTS_DOWNLOADS="1"))
         with null_device.cluster("L4", model, f"{FLAGS} {flags} --tensor-parallel-size={ranks}") as running:
             # The first request captures the sizes that the warm-up has not.
             running.complete([5, 6, 7], 24)
             before = running.calls()
             running.complete([8, 6, 7], 24)
             self.assertEqual((len(before), running.gpu_check()["verdict"]), (ranks, "ok"))
-            self.assertNotIn("draft head failed", running.log("decode"))
+            self.assertNotIn("failed", running.log("decode"))
             for device, calls in running.calls().items():
                 kinds = [call[0] for call in calls[len(before[device]) :]]
                 # No draft is right. The 23 steps are graphs, and so is each draft token that the answer has room for.
