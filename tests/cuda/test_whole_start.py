@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 import re
 import sys
@@ -29,6 +30,8 @@ LATENT = ("tiny-deepseek-v3", "", "kernels")
 MAMBA = ("tiny-nemotron-h", "", "kernels")
 DELTA = ("tiny-qwen3-5", "", "kernels")
 PACKED = ("quantized/awq", "", "packed-matmul")
+STREAMS = ("tiny-deepseek-v4", "", "kernels")
+SPARSE = ("tiny-glm-moe-dsa", "", "sparse-attention")
 KERNELS = {
     "packed_matvec": PACKED,
     "dequantize": PACKED,
@@ -38,7 +41,15 @@ KERNELS = {
     "top_logprobs": DENSE,
     "add_norm": DENSE,
     "gated_activation": DENSE,
-    "sinkhorn": ("tiny-deepseek-v4", "", "kernels"),
+    "sinkhorn": STREAMS,
+    "stream_weights": STREAMS,
+    "route_softplus": STREAMS,
+    "index_scores": SPARSE,
+    "sparse_finish": SPARSE,
+    "sparse_attend": SPARSE,
+    "sparse_merge": SPARSE,
+    "sparse_pool": ("tiny-deepseek-v4", "", "sparse-attention"),
+    "sparse_pages": ("tiny-deepseek-v32", "", "sparse-flash"),
     "latent_split": LATENT,
     "latent_rotate": LATENT,
     "expert_matvec": ("tiny-qwen3-moe", "", "kernels"),
@@ -127,7 +138,8 @@ class StartupCheck(unittest.TestCase):
         for kernel, (model, flags, path) in KERNELS.items():
             # Only bf16 rounds activations to FP8.
             dtype = "bf16" if kernel == "quantize_fp8" else "f32"
-            with self.subTest(kernel), cluster(DATA / model, dtype=dtype) as running:
+            libraries = vllm_kernels() if path == "sparse-flash" else contextlib.nullcontext()
+            with self.subTest(kernel), libraries, cluster(DATA / model, dtype=dtype) as running:
                 running.start("decode", f"{SMALL_STEPS} {flags}", kernel)
                 self.assertIn(f"path={path} ", first_verdict(running))
 
