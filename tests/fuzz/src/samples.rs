@@ -224,6 +224,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(loss_frames(ticket, token))
         .chain(breakpoint_frames(ticket, token))
         .chain(probe_frames())
+        .chain([memory_limits_frame()])
         .chain(fetch_frames(ticket, token))
         .collect()
 }
@@ -375,12 +376,17 @@ fn data_parallel() -> Frame {
     Frame::NodeDetails(details)
 }
 
+fn memory_limits_frame() -> Frame {
+    let mut details = NodeDetails::default();
+    details.image_pixels_max = 1 << 20;
+    details.context_flags = vec!["--kv-offload".into()];
+    Frame::NodeDetails(details)
+}
+
 fn probe_frames() -> [Frame; 6] {
     use millrace_core::message::{PathProbe, ProbeOrder, ProbeReport, ProbeTarget, RecentStep};
     let mut details = NodeDetails::default();
     details.answers_probes = true;
-    details.image_pixels_max = 1 << 20;
-    details.context_flags = vec!["--kv-offload".into()];
     details.recent_steps = vec![RecentStep { sequences: 1, context_tokens: 2, prompt_tokens: 3, prompt_pairs: 4, elapsed_us: 5 }];
     let target = ProbeTarget { name: "decode-1".into(), role: Role::Decode, address: "h:7000".into() };
     let report = |path| Frame::Probed(ProbeReport { id: 7, wall_ms: 8, certificate_until_s: Some(9), path: Some(path) });
