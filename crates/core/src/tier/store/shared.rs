@@ -61,7 +61,7 @@ impl Shared {
         }
     }
 
-    /// An eviction begins. It may mean the blocks that were cached before it, so those are not written again.
+    /// An eviction begins. It may cover any block that was cached before it, so none of those is written again.
     pub fn on_eviction(&mut self) {
         self.cached_during_eviction.clear();
     }

@@ -10,7 +10,7 @@ use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::{Compute, Dtype, ModelEngine, Settings};
 
-/// The probe also turns off a path that needs one of vLLM's.
+/// The fast paths of these tests. `sparse-flash` needs vLLM's kernels, so the startup check would turn it off.
 const PATHS: FastPaths = FastPaths::ALL_ON_MOCK_DRIVER.without(FastPath::SparseFlash);
 /// The engine's dtype, and whether its KV is in FP8.
 const DTYPES: [(Dtype, bool); 3] = [(Dtype::F32, false), (Dtype::Bf16, false), (Dtype::Bf16, true)];
