@@ -31,6 +31,8 @@ from test_quantized import GPT_OSS_20B
 ONE_NODE = "--prefill=0 --decode=1 --device=cuda:0"
 # What CUDA reports of each card's memory. All pose as an L4 otherwise.
 CARDS_MIB = {"L4": MEMORY_BYTES["L4"] >> 20, "16GiB": 16_384}
+# The default of --gpu-memory-utilization, and a point for the allocator's rounding.
+UTILIZATION_MAX = 0.91
 SMALL_QWEN3 = QWEN3_8B | {"num_hidden_layers": 4, "vocab_size": 1024, "eos_token_id": 1}
 SMALL_QWEN3_5 = QWEN3_5_9B | {"num_hidden_layers": 4, "layer_types": QWEN3_5_9B["layer_types"][:4], "vocab_size": 1024}
 
@@ -94,6 +96,7 @@ class WholeModels(Models):
             self.assertEqual(of_kind(calls, "out-of-memory") + of_kind(calls, "refused"), [])
             peak_bytes = max(map(int, of_kind(calls, "used")))
             print(f"{idle_bytes >> 20} MiB after the warm-up, and {peak_bytes >> 20} at most")
+            self.assertLess(peak_bytes >> 20, UTILIZATION_MAX * CARDS_MIB[card])
 
     def test_qwen3_8b(self):
         with self.serving(self.model(published.qwen3, QWEN3_8B), "L4") as (running, context):

@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 
+use millrace_c10d::memory::release_cached;
 use millrace_checkpoint::gpu::{MARLIN_TILE_COLUMNS as TILE_COLUMNS, MARLIN_TILE_OUTPUTS as TILE_OUTPUTS};
 use millrace_checkpoint::{Code, QuantizedMatrix};
 use tch::{Kind, Tensor};
@@ -96,6 +97,8 @@ impl Bytes for Marlin {
 impl Marlin {
     /// The matrices of all experts, outputs after outputs, with their `bias`, `[experts, outputs]`.
     pub(super) fn of_stack(packed: &Packed, form: &MarlinForm, bias: Option<&Tensor>) -> Result<Vec<Self>, ModelError> {
+        // The allocator would put these weights into the larger segments of freed ones, and could not return the rest of those.
+        release_cached(packed.tensors().1.device)?;
         let mut bounds: Vec<i64> = form.tensor_scales.iter().map(|(row, _)| *row).collect();
         bounds.splice(..bounds.len().min(1), [0]);
         bounds.push(packed.outputs());

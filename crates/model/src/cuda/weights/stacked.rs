@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
+use millrace_c10d::memory::release_cached;
 use millrace_kernels::cuda::{ExpertMatvec, Ops};
 use tch::{Kind, Tensor};
 
@@ -137,9 +138,13 @@ impl Stacked {
         let (bias, mut first) = (self.bias.take(), 0);
         for part in self.parts.drain(..) {
             let Part::Packed(packed @ Packed { marlin: Some(form), .. }) = &part else { unreachable!("it suits Marlin") };
+            let device = packed.tensors().1.device;
             let bias = bias.as_ref().map(|bias| bias.f_narrow(1, first, packed.outputs())).transpose()?;
             self.marlin.extend(Marlin::of_stack(packed, form, bias.as_ref())?);
             first += packed.outputs();
+            drop(part);
+            // Otherwise the next small weight would keep the whole stack's segment allocated.
+            release_cached(device)?;
         }
         Ok(())
     }
