@@ -1,6 +1,6 @@
 """Qwen4 and GLM-5.3-Flash with the layers of their default configurations, as sparse files of zeros.
 
-Each has a recurrent layer and a sparse one. Experts are few, and GLM-5.3-Flash has the heads of one of eight ranks.
+Each has a recurrent layer and two sparse ones. Experts are few, and GLM-5.3-Flash has the heads of one of eight ranks.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from indexed_models import COMMON, indexed_mla, norms_and_experts, plain, quanti
 from sparse_quantized import Tensors
 
 LAYERS = {
-    "num_hidden_layers": 2,
-    "layer_types": ["linear_attention", "indexed_attention"],
+    "num_hidden_layers": 3,
+    "layer_types": ["linear_attention", "indexed_attention", "indexed_attention"],
     "max_position_embeddings": 163_840,
 }
 GLM: dict[str, Any] = COMMON | LAYERS
@@ -21,7 +21,7 @@ GLM |= {
     "model_type": "glm5_next_text",
     "pad_token_id": 0,
     "hidden_size": 4096,
-    "mlp_layer_types": ["sparse"] * 2,
+    "mlp_layer_types": ["sparse"] * 3,
     "hc_mult": 4,
 }
 GLM |= {
@@ -67,7 +67,8 @@ def write_glm(folder: Path) -> None:
     rest = norms_and_experts(GLM, ("gate_proj", "up_proj", "down_proj"))
     rest |= stream_mix("hc_attn_", GLM, [4, 4, 16]) | stream_mix("hc_ffn_", GLM, [4, 4, 16])
     tensors = weights({"model.embed_tokens": [512, hidden], "lm_head": [512, hidden], "model.norm": [hidden]})
-    for index, attention in enumerate([kimi, indexed_mla(GLM) | under("indexer", pool)]):
+    sparse = indexed_mla(GLM) | under("indexer", pool)
+    for index, attention in enumerate([kimi, sparse, sparse]):
         tensors |= under(f"model.layers.{index}", rest | under("self_attn", attention))
     save(folder, GLM, tensors)
 
@@ -96,6 +97,8 @@ def write_qwen(folder: Path) -> None:
         rest |= under(f"mlp.{name}", expert)
     tensors = weights({"model.embed_tokens": [512, hidden], "lm_head": [512, hidden]})
     tensors |= under("model.hyper_connection_mixer", gate)
-    for index, own in enumerate([under("linear_attn", delta) | under("ple", ngrams), under("self_attn", sparse)]):
+    recurrent_layer = under("linear_attn", delta) | under("ple", ngrams)
+    sparse_layer = under("self_attn", sparse)
+    for index, own in enumerate([recurrent_layer, sparse_layer, sparse_layer]):
         tensors |= under(f"model.layers.{index}", rest | own)
     save(folder, QWEN, tensors)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pooled_models
 from counts import engine
 from test_null_device import of_kind
-from test_sparse import SLACK_BYTES, TURN_TOKENS
+from test_sparse import LAUNCHES_MAX, SLACK_BYTES, TURN_TOKENS, layer_launches
 
 
 class Pooled(unittest.TestCase):
@@ -25,7 +25,9 @@ class Pooled(unittest.TestCase):
                 for history in (about // block_tokens * block_tokens for about in (20_000, 100_000)):
                     running.step((1, TURN_TOKENS, history))
                     turns.append(running.step((1, TURN_TOKENS, history)))
-                print(f"{write.__name__}: {[turn.launches for turn in turns]} launches")
+                sparse_launches = layer_launches(turns[1])[-1]
+                print(f"{write.__name__}: {turns[1].launches} launches, {sparse_launches} in a sparse layer")
+                self.assertLess(sparse_launches, LAUNCHES_MAX)
                 self.assertEqual(turns[0].launches, turns[1].launches)
                 for kernel in ("index_scores", "topKPerRowPrefill"):
                     self.assertTrue(any(kernel in name for name in of_kind(turns[1].calls, "launch")), kernel)
