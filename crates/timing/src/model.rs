@@ -119,9 +119,8 @@ impl Model {
     #[doc(hidden)]
     pub fn footprint(&self, parallel: Parallel, has_head: bool) -> Result<Footprint, TimingError> {
         let ranks = fullest_ranks(&self.spec, parallel).map_err(|error| TimingError(error.to_string()))?;
-        let is_fp8 = |weight: &Weight| self.weights == Precision::Fp8 && weight.name.starts_with("model.layers.");
         let dtype = if self.layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 };
-        let weights = GpuWeights::new(dtype, |weight| is_fp8(weight).then(|| weight.elements()));
+        let weights = GpuWeights::new(dtype, |weight| fp8_bytes(weight).filter(|_| self.weights == Precision::Fp8));
         let mut footprint = Footprint::new(&self.spec, &ranks, self.layout, &weights, Kernels::all(CAPABILITY));
         footprint.tower = self.tower;
         if has_head {
@@ -138,6 +137,14 @@ impl Model {
         let refused = |reason| TimingError(format!("--kv-offload does not support {}: {reason}", self.name));
         self.spec.kv_offload(parallel, self.layout, (blocks, gpu.host_gb_per_s * 1e9)).map_err(refused)
     }
+}
+
+/// The bytes of a weight that FP8 checkpoints quantise, as `millctl model show` counts them: each row has its own copy of the scales.
+fn fp8_bytes(weight: &Weight) -> Option<usize> {
+    const BLOCK_COLUMNS: usize = 128;
+    let [rows, columns] = weight.shape[..] else { return None };
+    let row_bytes = columns + columns.div_ceil(BLOCK_COLUMNS) * size_of::<f32>();
+    weight.name.contains("_proj").then_some(rows * row_bytes)
 }
 
 fn checkpoint(name: &str) -> Result<Checkpoint, Box<dyn std::error::Error>> {

@@ -47,9 +47,11 @@ mod slow {
     use super::*;
 
     #[test]
-    fn deepseek_v3_2_holds_an_agents_history_on_each_of_sixteen_data_parallel_ranks() {
+    fn deepseek_v3_2_on_sixteen_data_parallel_ranks_has_the_pool_and_limits_of_model_show() {
         let setup = on_h100s("deepseek-v3.2", Precision::Fp8, Parallel::new(1, 1, true).with_data(16));
         let tokens = setup.device_tokens(&setup.decode).unwrap();
-        assert!(tokens > 100_700 && step(&setup).0 < 8192, "{tokens}");
+        // `millctl model show` gives 99,648 for the published config.
+        assert!((99_000..100_500).contains(&tokens), "{tokens}");
+        assert_eq!(step(&setup), (1024, 128));
     }
 }
