@@ -57,7 +57,8 @@ def fill(binaries: Path, package: Path) -> None:
     libraries = copy_programs(binaries, package)
     # Symbols are a quarter of a program. The coordinator and the nodes keep theirs, for backtraces and profiles.
     subprocess.run(["strip", package / "bin/millctl", package / "bin/millproxy"], check=True)
-    labels = [f"--strip-symbol={pattern}" for pattern in ("GCC_except_table*", "anon.*", ".L*")]
+    # The names of the compiler's labels and of its drop glue would take the control image over 100 MB.
+    labels = [f"--strip-symbol={pattern}" for pattern in ("GCC_except_table*", "anon.*", ".L*", "*drop_in_place*")]
     subprocess.run(["strip", "--wildcard", *labels, package / "bin/coordinator"], check=True)
     if not (libraries / "libtorch_cpu.so").is_file():
         raise DistError(f"LibTorch is no longer in {libraries}: run `make setup`")
