@@ -51,10 +51,11 @@ affinity:
 {{- end -}}
 
 {{/*
-Places the pods of a LeaderWorkerSet. Takes the arguments of millrace.placement, and isWorker.
+Places the pods of a LeaderWorkerSet. Takes the arguments of millrace.placement.
 
-The pods of a replica exchange activations in every step, so they keep to one zone. Next, leaders spread over zones, and then pods over
-machines. All three are affinities, because the scheduler adds up their weights, but would score a spread constraint on its own scale.
+The pods of a replica exchange activations in every step, so they keep to one zone. Next, the pods of each index spread over zones, because
+any pod of a replica may be scheduled first. Last, pods spread over machines. All three are affinities, because the scheduler adds up
+their weights, but would score a spread constraint on its own scale.
 */}}
 {{- define "millrace.groupPlacement" -}}
 {{- $zone := "topology.kubernetes.io/zone" -}}
@@ -64,7 +65,8 @@ machines. All three are affinities, because the scheduler adds up their weights,
 
 {{- $group := dict "topologyKey" $zone "labelSelector" (dict "matchLabels" $pool) -}}
 {{- /* An older Kubernetes cannot select a pod's own replica, so there the whole pool keeps to one zone. */ -}}
-{{- if semverCompare ">=1.31.0-0" .root.Capabilities.KubeVersion.Version -}}
+{{- $hasLabelKeys := semverCompare ">=1.31.0-0" .root.Capabilities.KubeVersion.Version -}}
+{{- if $hasLabelKeys -}}
   {{- $_ := set $group "matchLabelKeys" (list "leaderworkerset.sigs.k8s.io/group-key") -}}
 {{- end -}}
 {{- $attraction := $affinity.podAffinity | default dict -}}
@@ -77,9 +79,9 @@ machines. All three are affinities, because the scheduler adds up their weights,
 {{- $_ := set $affinity "podAffinity" $attraction -}}
 
 {{- $repulsion := list -}}
-{{- if not (or .isWorker (hasKey .values "topologySpreadConstraints")) -}}
-  {{- $leaders := merge (dict "leaderworkerset.sigs.k8s.io/worker-index" "0") $pool -}}
-  {{- $term := dict "topologyKey" $zone "labelSelector" (dict "matchLabels" $leaders) -}}
+{{- if and $hasLabelKeys (not (hasKey .values "topologySpreadConstraints")) -}}
+  {{- $index := list "leaderworkerset.sigs.k8s.io/worker-index" -}}
+  {{- $term := dict "topologyKey" $zone "labelSelector" (dict "matchLabels" $pool) "matchLabelKeys" $index -}}
   {{- $repulsion = append $repulsion (dict "weight" 10 "podAffinityTerm" $term) -}}
 {{- end -}}
 {{- if not (hasKey .values "affinity") -}}

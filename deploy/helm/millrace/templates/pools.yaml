@@ -38,7 +38,7 @@ spec:
     # Only the leader reads and writes the storage tiers, unless the pods have data-parallel ranks.
     workerTemplate:
       {{- $worker := gt (int .data) 1 | ternary $this (set (omit $this "kvShared") "disk" dict) }}
-      {{- include "millrace.nodePod" (merge (dict "isWorker" true) $worker) | nindent 6 }}
+      {{- include "millrace.nodePod" $worker | nindent 6 }}
   {{- else }}
   {{- with .disk.claim }}
   serviceName: {{ $this.name }}
