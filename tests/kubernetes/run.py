@@ -55,6 +55,7 @@ SCENARIOS = {
     "forget": scenarios.forget,
     "kill": scenarios.kill,
     "restart": scenarios.restart,
+    "hung-start": scenarios.hung_start,
     "upgrade": scenarios.upgrade,
     "kv-disk": scenarios.kv_disk,
     "ranks": scenarios.ranks,
@@ -81,7 +82,8 @@ ON_THREE_MACHINES = {
 }
 SHORT = ("chart", "notes", "files", "metrics", "forget", "kill", "restart")
 # These use the container runtime, images, volumes or ports of the private cluster.
-PRIVATE_ONLY = {"release-size", "notes", "forget", "kill", "upgrade", "https", "errors", "memory", *ON_THREE_MACHINES}
+PRIVATE_ONLY = {"release-size", "notes", "forget", "kill", "hung-start", "upgrade", "https", "errors", "memory"}
+PRIVATE_ONLY |= set(ON_THREE_MACHINES)
 VALUES = Path(__file__).with_name("values.yaml")
 MOCK_VALUES = Path(__file__).with_name("mock-values.yaml")
 

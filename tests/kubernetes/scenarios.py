@@ -5,11 +5,14 @@ They run in any order. Each begins with what `prepare` establishes, and with wha
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import re
 import shlex
+import signal
 import urllib.request
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -99,6 +102,29 @@ def forget(release: Release) -> None:
     release.settle()
     wait_for(f"{name} to be forgotten", lambda: name not in json.dumps(release.millctl("nodes", "list")))
     wait_for("health", lambda: release.millctl("cluster", "status", "--check") and release.millctl("doctor"))
+    release.check_golden()
+
+
+def hung_start(release: Release) -> None:
+    """A node whose start hangs on its model's storage exits with the phase, and serves after its restart."""
+
+    def exits() -> list[Any]:
+        statuses = map(container, release.pods("decode").values())
+        states = [status.get(key, {}) for status in statuses for key in ("state", "lastState")]
+        return [state["terminated"] for state in states if "terminated" in state]
+
+    release.upgrade({"decode.extraArgs": ["--startup-timeout=10"]})
+    models = Path(release.get("persistentvolume/models")["spec"]["local"]["path"])
+    # A lease blocks other processes' open() for 45 s. Its holder gets SIGIO, which would end it.
+    signal.signal(signal.SIGIO, signal.SIG_IGN)
+    with (models / "smollm2-135m-instruct/config.json").open() as config:
+        fcntl.fcntl(config, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        release.kubectl("delete", "pod", min(release.pods("decode")))
+        ended = wait_for("the node to exit", exits)[0]
+    check(ended["exitCode"] == 1 and re.search("no progress .* while opening the model", ended["message"]), str(ended))
+    release.settle()
+    check(any(container(pod)["restartCount"] for pod in release.pods("decode").values()), "no container restarted")
+    check_serving(release)
     release.check_golden()
 
 
