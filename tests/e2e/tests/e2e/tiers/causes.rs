@@ -2,6 +2,7 @@
 
 use coordinator::ctl::ask::Asker;
 use coordinator::ctl::cluster_file::ClusterFile;
+use millrace_e2e::turns;
 
 use super::damage::second_run;
 use super::rig::{Rig, history};
@@ -169,6 +170,7 @@ async fn a_gateway_that_has_lost_its_history_says_that_it_cannot_know() {
 }
 
 /// The report of a new cluster whose one node has these flags, after 60 turns of eight histories. Its pool holds one of them.
+/// A node computes what its disk would read more slowly, so the hit rate depends on timing.
 async fn report_after_turns(flags: &str) -> Value {
     let mut rig = Rig::mock().await;
     rig.add(FIRST, &format!("--checksum-engine 100 --kv-blocks 70 --kv-write-delay 0 --kv-disk kv {flags}")).await;
@@ -188,6 +190,7 @@ fn assert_gain_as_advised(before: &Value, after: &Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_advised_disk_size_gains_what_was_predicted() {
+    let _turn = turns::alone().await;
     let before = report_after_turns("--kv-disk-size 1MiB").await;
     let action = &before["advice"][0];
     assert_eq!([&action["action"], &action["tier"]], ["grow", "disk"], "{before}");
@@ -196,6 +199,7 @@ async fn the_advised_disk_size_gains_what_was_predicted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_advised_read_rate_gains_what_was_predicted() {
+    let _turn = turns::alone().await;
     let before = report_after_turns("--kv-read-rate 2KB").await;
     let action = &before["advice"][0];
     assert_eq!(action["action"], "speed_up_reads", "{before}");
