@@ -98,8 +98,10 @@ impl Moe<Cuda> {
     /// [`route`] of [`Self::scores`] in one kernel.
     fn route_by_softplus(&self, logits: &Tensor, ids: &Tensor, ops: &Ops) -> Result<[Tensor; 2], ModelError> {
         let (tokens, router) = (logits.size()[0], &self.shape.router);
-        let empty = |kind| Tensor::f_empty([tokens, self.shape.chosen as i64], (kind, logits.device()));
-        let (taken, weights) = (empty(Kind::Int64)?, empty(Kind::Float)?);
+        let sides = [tokens, self.shape.chosen as i64];
+        // Later kernels index with these. If this one writes nothing, the startup check must see wrong numbers, not an illegal address.
+        let taken = Tensor::f_zeros(sides, (Kind::Int64, logits.device()))?;
+        let weights = Tensor::f_empty(sides, (Kind::Float, logits.device()))?;
         let ids = ids.f_to_kind(Kind::Int64)?.f_contiguous()?;
         ops.route_softplus(&SoftplusRouter {
             logits: on_device(logits),
