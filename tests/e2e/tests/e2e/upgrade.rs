@@ -89,6 +89,8 @@ async fn one_shared_store_rolls_from_the_previous_release() {
     if released_version().await < [0, 4] {
         return eprintln!("left out: releases before 0.4.0 read no runs on shared storage");
     }
+    // A node computes what it would read more slowly, and the release's programs are not optimised.
+    let _turn = millrace_e2e::turns::alone().await;
     let flags = |node| format!("--checksum-engine 100 --kv-blocks 2000 --kv-write-delay 30 --kv-disk {node} --kv-shared shared");
     let mut rig = Rig::mock_with(released).await;
     for node in NODES {
@@ -107,7 +109,8 @@ async fn one_shared_store_rolls_from_the_previous_release() {
         rig.stop(holder).await;
         std::fs::remove_dir_all(rig.path(holder)).unwrap();
         rig.start(holder).await;
-        assert_eq!(hits(&rig.ask_on(asker, &in_store).await, "shared"), TOKENS as u64, "written by {holder}");
+        let loaded = rig.ask_on(asker, &in_store).await;
+        assert_eq!(hits(&loaded, "shared"), TOKENS as u64, "written by {holder}: {}", loaded.timings);
 
         rig.ask_on(holder, &on_disk).await;
         rig.restart(holder).await;
