@@ -90,7 +90,7 @@ async fn one_shared_store_rolls_from_the_previous_release() {
         return eprintln!("left out: releases before 0.4.0 read no runs on shared storage");
     }
     // A node computes what it would read more slowly, and the release's programs are not optimised.
-    let _turn = millrace_e2e::turns::alone().await;
+    let _turn = turns::alone().await;
     let flags = |node| format!("--checksum-engine 100 --kv-blocks 2000 --kv-write-delay 30 --kv-disk {node} --kv-shared shared");
     let mut rig = Rig::mock_with(released).await;
     for node in NODES {
