@@ -99,7 +99,7 @@ impl Moe<Cuda> {
     fn route_by_softplus(&self, logits: &Tensor, ids: &Tensor, ops: &Ops) -> Result<[Tensor; 2], ModelError> {
         let (tokens, router) = (logits.size()[0], &self.shape.router);
         let sides = [tokens, self.shape.chosen as i64];
-        // Later kernels index with these. If this one writes nothing, the startup check must see wrong numbers, not an illegal address.
+        // Zeros are valid expert indices. A router that writes nothing then fails the startup check without an illegal address.
         let taken = Tensor::f_zeros(sides, (Kind::Int64, logits.device()))?;
         let weights = Tensor::f_empty(sides, (Kind::Float, logits.device()))?;
         let ids = ids.f_to_kind(Kind::Int64)?.f_contiguous()?;

@@ -97,7 +97,7 @@ impl Bytes for Marlin {
 impl Marlin {
     /// The matrices of all experts, outputs after outputs, with their `bias`, `[experts, outputs]`.
     pub(super) fn of_stack(packed: &Packed, form: &MarlinForm, bias: Option<&Tensor>) -> Result<Vec<Self>, ModelError> {
-        // The allocator would put these weights into the larger segments of freed ones, and could not return the rest of those.
+        // LibTorch's allocator would put the repacked weights into larger cached segments, whose unused rest it cannot free.
         release_cached(packed.tensors().1.device)?;
         let mut bounds: Vec<i64> = form.tensor_scales.iter().map(|(row, _)| *row).collect();
         bounds.splice(..bounds.len().min(1), [0]);
