@@ -164,14 +164,16 @@ fn likeliest(logits: &[f32], k: usize) -> Vec<Candidate> {
         true => *largest.select_nth_unstable_by(k - 1, |a, b| b.total_cmp(a)).1,
         false => f32::NEG_INFINITY,
     };
-    let mut kept = candidates(0, logits);
-    kept.retain(|candidate| candidate.logit >= bound);
+    let likely = (0..).zip(logits).filter(|(_, logit)| **logit >= bound);
+    let mut kept: Vec<Candidate> = likely.map(|(token, &logit)| Candidate { logit, token }).collect();
     let order = |a: &Candidate, b: &Candidate| b.logit.total_cmp(&a.logit).then(a.token.cmp(&b.token));
     if k < kept.len() {
         kept.select_nth_unstable_by(k, order);
         kept.truncate(k);
     }
     kept.sort_unstable_by(order);
+    // Callers keep this allocation for each position, and with ties it has held the whole vocabulary.
+    kept.shrink_to_fit();
     kept
 }
 
@@ -241,6 +243,15 @@ mod tests {
         assert_eq!(piece(&[0.0, 1.0, 2.0, 0.0], 3.0), (2, 2.0));
         let kept = candidates(7, &[0.0, 0.0, f32::NEG_INFINITY]);
         assert_eq!(pick(&kept, 2.0, |candidate| f64::from(candidate.logit).exp()), 8);
+    }
+
+    #[test]
+    fn alternatives_keep_no_memory_of_the_vocabulary() {
+        let distinct: Vec<f32> = (0..151_936).map(|token| token as f32 / 1e4).collect();
+        for logits in [distinct, vec![0.0; 151_936]] {
+            let scores = crate::sampling::edits::logprobs(&logits, 7, 5).unwrap();
+            assert_eq!((scores.top.len(), scores.top.capacity()), (5, 5));
+        }
     }
 
     #[test]
