@@ -269,7 +269,7 @@ fn quic_on(
         Some(sizers) => fragmenting(socket, &mut udp, Arc::clone(sizers)),
         None => socket,
     };
-    quinn::Endpoint::new_with_abstract_socket(udp, server, socket, Arc::new(quinn::TokioRuntime))
+    quinn::Endpoint::new_with_abstract_socket(udp, server, socket, Arc::new(crate::clock::StallAwareRuntime::new()))
 }
 
 /// The endpoint. Clones share it.

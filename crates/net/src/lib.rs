@@ -11,6 +11,7 @@
 pub mod address;
 pub mod args;
 pub mod cells;
+mod clock;
 mod congestion;
 pub mod dial;
 pub mod endpoint;
