@@ -20,6 +20,7 @@ use millrace_net::shutdown::Shutdown;
 use millrace_net::{negotiate, renew};
 use serde_json::json;
 use tokio::net::TcpListener;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{info, warn};
 
@@ -63,6 +64,27 @@ struct Opened {
     responses: Option<Arc<http::ResponseStore>>,
 }
 
+/// The threads that serve requests. A runtime takes its tasks in order of arrival, so on a shared one, heartbeats, keep-alives and Raft
+/// would wait behind the thousands of requests of a burst.
+struct RequestThreads(Option<Runtime>);
+
+impl RequestThreads {
+    fn start() -> Result<(Self, Handle)> {
+        let runtime = Builder::new_multi_thread().thread_name("requests").enable_all().build().context("starting threads")?;
+        let handle = runtime.handle().clone();
+        Ok((Self(Some(runtime)), handle))
+    }
+}
+
+impl Drop for RequestThreads {
+    /// Waits for nothing, since it runs on the other runtime.
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
 /// Runs a replica until shutdown.
 ///
 /// # Errors
@@ -90,7 +112,8 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
     let (app, admin, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
     let ui = Ui { admin, cluster: app.cluster.clone(), admin_keys, api_keys: keys.clone() };
     let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.flags.api.clone() };
-    let mut gateway = tokio::spawn(http::serve(app.clone(), checkpoints, port, &health));
+    let (_threads, requests) = RequestThreads::start()?;
+    let mut gateway = requests.spawn(http::serve(app.clone(), checkpoints, port, &health));
     let name = &app.config.flags.name;
     let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "health": health.address(), "pid": std::process::id()});
     // Whoever starts a replica without reading what it says gets one that serves all the same.

@@ -39,7 +39,6 @@ pub(super) struct Which {
 #[serde(default)]
 pub(super) struct Results {
     passed: HashSet<(String, String)>,
-    failed: Vec<(String, String)>,
 }
 
 /// The orders in flight.
@@ -74,23 +73,16 @@ impl Admin {
         Ok(json!({"nodes": nodes, "paths": paths}))
     }
 
-    /// Tells the router which pairs cannot connect, and which can again. A probe is too short to clear a pair that was slow for KV.
+    /// Tells the router which pairs can connect again. A probe is too short to clear a pair that was slow for KV, or to close one.
     pub(super) fn note_probes(&self, results: &Results) -> Value {
         let gateway = self.dispatcher.gateway();
-        let now = Instant::now();
-        let note = |(sender, receiver): &(String, String), fault| {
-            let id = |name: &str| self.proposer.cluster.read().node_named(name).map(|node| node.node);
-            if let (Some(sender), Some(receiver)) = (id(sender), id(receiver)) {
-                gateway.note_probe(now, sender, receiver, fault);
+        let id = |name: &str| self.proposer.cluster.read().node_named(name).map(|node| node.node);
+        for listed in gateway.failed_pairs(Instant::now()).into_iter().filter(|listed| listed.fault == PairFault::Unreachable) {
+            if let Some((sender, receiver)) = results.passed.get(&(listed.from, listed.to))
+                && let Some((sender, receiver)) = id(sender).zip(id(receiver))
+            {
+                gateway.note_passed_probe(sender, receiver);
             }
-        };
-        for listed in gateway.failed_pairs(now).into_iter().filter(|listed| listed.fault == PairFault::Unreachable) {
-            if let Some(pair) = results.passed.get(&(listed.from, listed.to)) {
-                note(pair, None);
-            }
-        }
-        for pair in results.failed.iter().take(ORDERS_MAX) {
-            note(pair, Some(PairFault::Unreachable));
         }
         Value::Null
     }
@@ -111,8 +103,17 @@ impl Admin {
     }
 
     async fn probe_path(&self, sender: &str, receiver: &str) -> Option<Value> {
-        let Node { name, role, address, .. } = self.probing_member(receiver).filter(|_| sender != receiver)?;
+        let began = Instant::now();
+        let Node { name, role, address, epoch, .. } = self.probing_member(receiver).filter(|_| sender != receiver)?;
         let report = self.order_probe(&self.probing_member(sender)?, Some(ProbeTarget { name, role, address })).await?;
+        // A target that fell silent here too has stalled, whatever its path is like.
+        let now = Instant::now();
+        let seen = self.dispatcher.gateway().nodes.seen(now, receiver, epoch);
+        let has_stalled = seen.is_none_or(|seen| !seen.usable() || seen.link_age < now - began);
+        if has_stalled && !matches!(report.path, Some(PathProbe::Passed { .. })) {
+            return None;
+        }
+
         let shown = |reason: String| reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect::<String>();
         Some(match report.path? {
             PathProbe::ControlFailed(reason) => json!({"result": "control_failed", "reason": shown(reason)}),

@@ -66,6 +66,15 @@ pub(super) struct Wanted {
     priority_grant: Option<u64>,
     /// See [`TenantSetting::WEIGHT`].
     weight: Option<u64>,
+    service_tier: Option<ServiceTier>,
+}
+
+/// See [`TenantSetting::FLEX`].
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+enum ServiceTier {
+    Default,
+    Flex,
 }
 
 impl Wanted {
@@ -162,11 +171,16 @@ impl Admin {
             let entry = Entry::SetTenantSettings { tenant: name.to_owned(), values: vec![(TenantSetting::WEIGHT, weight)] };
             ("a weight, for which every coordinator must be reachable", entry)
         });
+        let is_flex = wanted.service_tier.map(|tier| tier == ServiceTier::Flex);
+        let tier = is_flex.filter(|is_flex| *is_flex || has_settings).map(|is_flex| {
+            let entry = Entry::SetTenantSettings { tenant: name.to_owned(), values: vec![(TenantSetting::FLEX, is_flex.into())] };
+            ("a service tier, for which every coordinator must be reachable", entry)
+        });
         let checked = |(what, entry): (&str, Entry)| match self.proposer.encode(&entry) {
             Ok(_) => Ok(entry),
             Err(error) => Err(format!("conflict: {what}: {error}")),
         };
-        quota.into_iter().chain(grant).chain(weight).map(checked).collect()
+        quota.into_iter().chain(grant).chain(weight).chain(tier).map(checked).collect()
     }
 
     /// Commits `entries`, and shows the tenant. This replica may not have applied them yet, so `wanted` counts over its state.
@@ -186,6 +200,8 @@ impl Admin {
 fn tenant_json(cluster: &Cluster, name: &str, tenant: &Tenant, wanted: &Wanted) -> Value {
     let keys: Vec<String> = tenant.api_keys.iter().map(ApiKeyDigest::short).collect();
     let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max } = tenant.limits;
+    let is_flex =
+        wanted.service_tier.map_or(cluster.tenant_setting(name, TenantSetting::FLEX) != 0, |tier| tier == ServiceTier::Flex);
     json!({
         "name": name,
         "api_keys": keys,
@@ -195,6 +211,7 @@ fn tenant_json(cluster: &Cluster, name: &str, tenant: &Tenant, wanted: &Wanted) 
         "kv_quota_bytes": wanted.kv_quota_bytes.or(cluster.storage_quota(tenant.key.owner())).unwrap_or(0),
         "priority_grant": wanted.priority_grant.unwrap_or(cluster.tenant_setting(name, TenantSetting::PRIORITY_GRANT)),
         "weight": wanted.weight.unwrap_or(cluster.tenant_weight(name).into()),
+        "service_tier": if is_flex { "flex" } else { "default" },
     })
 }
 

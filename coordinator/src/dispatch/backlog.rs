@@ -1,5 +1,5 @@
 //! Paces large assignments. All tenants share the link to a node, which ends when too much waits on it, and one request can have
-//! 128 assignments of a megabyte each.
+//! hundreds of assignments of a megabyte each.
 
 use std::time::{Duration, Instant};
 

@@ -7,7 +7,7 @@ use millrace_core::ids::{NodeId, RequestId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-/// Events that wait for the task of one request; at more the request ends, because its client does not read.
+/// Events that wait for the task of one request; at more its inbox closes.
 pub(crate) const INPUTS_MAX: usize = 8192;
 
 /// What nodes say about one request, each event with its sender.
@@ -24,7 +24,7 @@ impl Inboxes {
         inbox
     }
 
-    /// Drops the event if its request has ended; ends the request if its inbox is full.
+    /// Drops the event if its request has ended; closes its inbox if that is full.
     pub(super) fn deliver(&self, from: NodeId, event: NodeEvent) {
         let (mut senders, id) = (self.0.lock(), event.attempt().request);
         if senders.get(&id).is_some_and(|sender| sender.try_send((from, event)).is_err()) {

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use millrace_api::timeout::while_running;
 use millrace_control::drive::{Cause, Observer, Request, RequestInput};
 use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
 use millrace_control::types::{FailureKind, NodeEvent, Output, RequestStats};
 use millrace_core::ids::{AttemptId, NodeId, RequestId};
-use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep_until;
 
@@ -70,13 +70,15 @@ impl Task {
                 return;
             }
             let input = tokio::select! {
+                // What has arrived is read before any timeout counts.
+                biased;
+                () = self.outputs.closed() => CLIENT_GONE,
                 event = self.inbox.recv() => match event {
                     Some((from, event)) => RequestInput::Event(from, event),
                     None if self.inner.gateway.registry.stopping() => RequestInput::Cancel(FailureKind::Stopping, "the replica is stopping"),
-                    None => self.slow_client(),
+                    None => self.overrun(),
                 },
-                () = self.outputs.closed() => CLIENT_GONE,
-                _ = self.links_changed.changed() => RequestInput::Tick,
+                _ = self.links_changed.changed(), if !self.request.state().is_queued() => RequestInput::Tick,
                 () = self.turn.notified(), if self.request.state().is_queued() => RequestInput::Tick,
                 () = sleep_until(self.request.deadline().into()) => RequestInput::Tick,
             };
@@ -110,14 +112,20 @@ impl Task {
             return;
         }
         self.inner.record(|call| call.delivered(Instant::now(), self.request.state().id(), &output));
-        match self.outputs.send_timeout(output, CLIENT_WAIT_MAX).await {
-            Ok(()) => {}
-            Err(SendTimeoutError::Closed(_)) => self.feed(CLIENT_GONE),
-            Err(SendTimeoutError::Timeout(_)) => {
+        match while_running(CLIENT_WAIT_MAX, self.outputs.send(output)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => self.feed(CLIENT_GONE),
+            Err(_) => {
                 let cancel = self.slow_client();
                 self.feed(cancel);
             }
         }
+    }
+
+    /// The inbox has overflowed, although the client still reads. A new attempt goes on from the tokens that it has.
+    fn overrun(&mut self) -> RequestInput {
+        self.inbox = self.inner.inboxes.open(self.request.state().id());
+        RequestInput::Overrun
     }
 
     /// Ends the client's outputs with the reason, and returns the input that cancels the request. The request itself may have

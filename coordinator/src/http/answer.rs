@@ -19,7 +19,7 @@ pub enum Piece {
 /// Where a choice's request stands.
 pub(super) enum Run {
     /// It waits until an earlier choice has ended.
-    Waiting(Box<RequestSpec>, Places),
+    Waiting(Box<dyn Fn() -> RequestSpec + Send + Sync>, Places),
     Running {
         request: RequestHandle,
         _place: Place,
@@ -41,10 +41,9 @@ pub struct Choice {
 impl Run {
     /// Submits a request that waits, when its turn has come. Cancel-safe.
     async fn start(&mut self) -> Result<(), ApiError> {
-        let Self::Waiting(_, places) = self else { return Ok(()) };
-        let place = places.take().await;
-        if let Self::Waiting(spec, places) = std::mem::replace(self, Self::Over) {
-            *self = Self::Running { request: places.dispatcher.submit(*spec)?, _place: place };
+        if let Self::Waiting(spec, places) = self {
+            let (request, place) = places.submit(&**spec).await?;
+            *self = Self::Running { request, _place: place };
         }
         Ok(())
     }

@@ -35,6 +35,7 @@ pub(super) struct Batch<'a> {
     pub(super) inputs: &'a [Vec<TokenId>],
     pub(super) cache_salt: &'a [u8],
     pub(super) priority: i32,
+    pub(super) is_flex: bool,
     pub(super) turns: &'a Arc<Turns>,
     pub(super) call: &'a Arc<Call>,
 }
@@ -94,14 +95,15 @@ impl Gateway {
         let own_max = Some(caller.limits.running_max as usize).filter(|running| *running > 0).unwrap_or(usize::MAX);
         let wait = Wait { ttft_max: None, turns: batch.turns, bytes: batch.tokens() * size_of::<TokenId>() };
         self.await_node(caller, &target.served, wait).await.inspect_err(|error| meter.refused(error.code))?;
-        let places = Places::new(&self.app.dispatcher.bind(&target.served, None)?.recording(batch.call));
-        let running = batch.inputs.len().min(RUNNING_MAX).min(own_max).min(places.free());
+        let places = Places::new(&self.app.dispatcher.bind(&target.served, None)?.recording(batch.call), RUNNING_MAX.min(own_max));
+        let running = batch.inputs.len().min(places.parts_max());
         let permit =
             self.limiter.admit(caller, running as u32, batch.tokens() as u64).inspect_err(|error| meter.refused(error.code))?;
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 1, eos: Vec::new(), ignore_eos: true };
         let mut shared = caller.request(Vec::new(), sampling);
         (shared.priority, shared.cache_salt) = (batch.priority, batch.cache_salt.to_vec());
         (shared.admission, shared.trace) = (Some(Admission::default()), batch.call.trace.to_bytes());
+        shared.is_flex = batch.is_flex;
         target.apply(&mut shared.options, &mut shared.cache_salt);
         Ok(Runner { shared, places, running, meter, permit, call: batch.call.clone() })
     }
@@ -125,16 +127,7 @@ impl Runner {
         inputs: std::ops::Range<usize>,
         one: impl Fn(usize) -> F + Sync,
     ) -> Result<Vec<T>, ApiError> {
-        let in_turn = |index: usize| {
-            let run = one(index);
-            async move {
-                if index >= self.running {
-                    self.places.room().await;
-                }
-                run.await
-            }
-        };
-        stream::iter(inputs).map(in_turn).buffered(self.running).boxed().try_collect().await
+        stream::iter(inputs).map(&one).buffered(self.running).boxed().try_collect().await
     }
 
     /// Runs one request, and gives what `take` finds in the scores of its token, and its cached tokens.
@@ -143,8 +136,8 @@ impl Runner {
         spec: RequestSpec,
         take: impl Fn(Scores) -> Result<T, ApiError>,
     ) -> Result<(T, u32), ApiError> {
-        let submitted = self.places.dispatcher.submit(spec).map_err(ApiError::from);
-        let mut request = submitted.inspect_err(|error| self.meter.refused(error.code))?;
+        let submitted = self.places.submit(|| spec.clone()).await.map_err(ApiError::from);
+        let (mut request, _place) = submitted.inspect_err(|error| self.meter.refused(error.code))?;
         let (mut watch, mut last) = (Watch::start(&self.meter), Scores::default());
         let error = loop {
             match request.next().await {

@@ -16,16 +16,17 @@ use super::error::ApiError;
 use super::front::{Given, Order, Resume};
 use super::metrics::Watch;
 use super::pause::Pause;
-use super::places::Places;
+use super::places::{PACING_MAX, Places};
 use super::respond::{Count, Reply};
 use super::stored::Keeper;
 use crate::dispatch::Dispatcher;
 use crate::journal::Call;
 use crate::tenant::Client;
 
-/// Once the assignments of a request come to this many bytes, each waits for room on the links, but all together no longer than this.
+/// Once the assignments of a request come to this many bytes, each waits for room on the links.
 const UNPACED_BYTES_MAX: usize = 256 << 10;
-const PACING_MAX: Duration = Duration::from_secs(10);
+/// The bytes of prompts and options of the choices that run at a time.
+const RUNNING_BYTES_MAX: usize = 64 << 20;
 
 /// A request that is about to run.
 pub(super) struct Begin {
@@ -110,7 +111,8 @@ impl Begin {
     /// About the memory that its choices keep while they run. Each has its prompt and options, and their copy in an assignment.
     pub(super) fn held_bytes(&self) -> usize {
         let Generation { prompts, n, .. } = &self.generation;
-        2 * n * prompts.iter().map(|prompt| size_of_val(prompt.as_slice()) + self.generation.option_bytes()).sum::<usize>()
+        let bytes: usize = prompts.iter().map(|prompt| size_of_val(prompt.as_slice()) + self.generation.option_bytes()).sum();
+        2 * (n * bytes).min(bytes + RUNNING_BYTES_MAX)
     }
 
     /// Submits what is not over yet. Choices beyond the request's [`Places`] start as others end.
@@ -125,10 +127,14 @@ impl Begin {
         // The first token of what is resumed came long ago.
         let ttft_max = ttft_max.filter(|_| !resumed);
         let (mut open, mut total, mut beside) = (Vec::new(), Counts::default(), Vec::new());
-        let (mut answer, places) = (carried.then_some(head.id), Places::new(dispatcher));
+        let mut answer = carried.then_some(head.id);
+        let places = Places::new(dispatcher, running_choices_max(&generation));
         let (mut sent_bytes, paced_until) = (0, Instant::now() + PACING_MAX);
         let admission = (parts.len() > 1).then(Admission::default);
         let hold = SessionHold::default();
+        let generation = Arc::new(generation);
+        let mut is_full = false;
+
         for (index, (mut transcript, given)) in parts.into_iter().enumerate() {
             let first = index % generation.n == 0;
             if first {
@@ -143,19 +149,28 @@ impl Begin {
                 let tokens = generation.prompts[index / generation.n].len() + given.tokens.len();
                 sent_bytes += generation.option_bytes() + tokens * size_of::<u32>();
                 let mut spec = spec(&generation, index, client, given);
-                (spec.answer, spec.trace, spec.beside, spec.session) = (answer, call.trace.to_bytes(), beside.clone(), session);
+                (spec.answer, spec.trace, spec.session) = (answer, call.trace.to_bytes(), session);
                 spec.parent_session = parent_session;
                 spec.admission.clone_from(&admission);
                 spec.session_hold = (index == 0).then(|| hold.clone());
-                let Some(place) = places.try_take() else {
-                    open.push((index, Run::Waiting(Box::new(spec), places.clone()), transcript));
-                    continue;
-                };
-                if sent_bytes > UNPACED_BYTES_MAX {
+
+                if sent_bytes > UNPACED_BYTES_MAX && !is_full {
                     dispatcher.backlog().room(paced_until).await;
                 }
-                spec.ttft_max = ttft_max;
-                let request = dispatcher.submit(spec)?;
+                let at_once = || {
+                    let mut spec = with_prompt(&spec, &generation, index);
+                    spec.ttft_max = ttft_max;
+                    spec.beside.clone_from(&beside);
+                    spec
+                };
+                let submitted = if is_full { None } else { places.try_submit(at_once)? };
+                let Some((request, place)) = submitted else {
+                    is_full = true;
+                    let generation = generation.clone();
+                    let later = Box::new(move || with_prompt(&spec, &generation, index));
+                    open.push((index, Run::Waiting(later, places.clone()), transcript));
+                    continue;
+                };
                 head.id = *answer.get_or_insert(request.id.0);
                 beside = request.nodes.clone();
                 running = Run::Running { request, _place: place };
@@ -165,7 +180,7 @@ impl Begin {
         count.permit.spend();
         let choice = |(index, running, transcript)| (index, Choice::new(running, transcript, Watch::start(&count.meter)));
         let open = open.into_iter().map(choice).collect();
-        let Generation { n, stream, timings, .. } = generation;
+        let Generation { n, stream, timings, .. } = *generation;
         let call = (timings || generation.extras.compared.is_some()).then(|| call.clone());
         Ok((
             Reply { api, head, writer, count, total, n, stream, timings, noted: carried, resumed, hold, keeper, call, pause },
@@ -174,10 +189,24 @@ impl Begin {
     }
 }
 
-/// What the body asks of one choice, and what the client has of it.
+fn running_choices_max(generation: &Generation) -> usize {
+    let prompt_bytes = generation.prompts.iter().map(|prompt| size_of_val(prompt.as_slice())).max().unwrap_or(1);
+    RUNNING_BYTES_MAX.div_ceil(prompt_bytes + generation.option_bytes())
+}
+
+/// Completes a choice's [`spec`]. A choice that waits has no copy of these large fields.
+fn with_prompt(spec: &RequestSpec, generation: &Generation, choice: usize) -> RequestSpec {
+    let mut spec = spec.clone();
+    spec.tokens.clone_from(&generation.prompts[choice / generation.n]);
+    spec.options.clone_from(&generation.extras.options);
+    spec
+}
+
+/// What the body asks of one choice beside its prompt and options, and what the client has of it.
 fn spec(generation: &Generation, choice: usize, client: &Client, given: Given) -> RequestSpec {
-    let mut spec = client.request(generation.prompts[choice / generation.n].clone(), generation.sampling_of(choice));
-    (spec.options, spec.priority) = (generation.extras.options.clone(), generation.extras.priority);
+    let mut spec = client.request(Vec::new(), generation.sampling_of(choice));
+    spec.priority = generation.extras.priority;
+    spec.is_flex = generation.extras.is_flex;
     (spec.cache_salt, spec.timings, spec.sample) = (generation.cache_salt.clone(), generation.timings, choice % generation.n);
     (spec.delivered, spec.cached_tokens) = (given.tokens, given.cached_tokens);
     spec.outline.clone_from(&generation.extras.outline);

@@ -51,8 +51,14 @@ impl Gateway {
             Ok(((Embeddings::read(&gateway.context(caller, &target.served), config, body)?, config), target))
         };
         let (caller, turns, ((request, config), target)) = self.read_batch(headers, body, call, read).await?;
-        let batch =
-            Batch { inputs: &request.inputs, cache_salt: &request.cache_salt, priority: request.priority, turns: &turns, call };
+        let batch = Batch {
+            inputs: &request.inputs,
+            cache_salt: &request.cache_salt,
+            priority: request.priority,
+            is_flex: request.is_flex,
+            turns: &turns,
+            call,
+        };
         let (mut runner, inputs) = (self.admit_batch(&caller, &target, batch, "embeddings").await?, batch.inputs);
         let (memory, numbers) = (turns.hold(), inputs.len() * self.checkpoints[target.served.name()].config.hidden_size);
         memory.grow((request.tokens() + numbers) * size_of::<f32>())?;

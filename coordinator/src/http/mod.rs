@@ -83,6 +83,8 @@ const ID_HEADER: &str = "x-request-id";
 
 /// How long a request waits for a stale replica to catch up, as after a pause or a start.
 const STALE_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The same while the replica itself keeps stalling.
+const RECOVERY_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// What handlers share.
 #[derive(Clone)]
@@ -94,7 +96,6 @@ struct Gateway {
     scorers: scores::Scorers,
     responses: Option<Arc<ResponseStore>>,
     limiter: Arc<Limiter>,
-    backoffs: Arc<parking_lot::Mutex<retry::Backoffs>>,
     parsing: Parsing,
     renderer: Arc<pause::Renderer>,
     overrides: Overrides,
@@ -143,7 +144,6 @@ pub(crate) fn serve(
         checkpoints,
         metrics,
         limiter: Arc::default(),
-        backoffs: Arc::default(),
         parsing: Parsing::new(processors, millrace_memory::Budget::default()),
         renderer: Arc::new(pause::Renderer::new(processors)),
         overrides: port.api.overrides(),
@@ -154,8 +154,18 @@ pub(crate) fn serve(
         admin: port.ui.admin.clone(),
     };
     health.attach(Arc::new(gateway.clone()));
+    let rules = gateway.app.dispatcher.gateway().clone();
     let router = port.api.cors().into_iter().fold(router(gateway), Router::layer).merge(port.ui.router());
-    listen::serve_as(port.server, port.listener, router, async move { drop(shutdown.wait().await) })
+    async move {
+        // On the threads of the requests, so that the ticks show how far those are behind.
+        tokio::spawn(async move {
+            loop {
+                rules.tick(Instant::now());
+                tokio::time::sleep(millrace_control::stall::TICK_INTERVAL).await;
+            }
+        });
+        listen::serve_as(port.server, port.listener, router, async move { drop(shutdown.wait().await) }).await;
+    }
 }
 
 fn router(gateway: Gateway) -> Router {
@@ -251,8 +261,12 @@ fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value
 impl Gateway {
     /// [`Self::caller`], after a moment's wait if this replica is stale.
     async fn await_caller(&self, headers: &HeaderMap) -> Result<Client, ApiError> {
-        let deadline = Instant::now() + STALE_WAIT_MAX;
-        while self.app.dispatcher.fresh().is_err() && Instant::now() < deadline {
+        let arrived = Instant::now();
+        let may_wait = |now| {
+            let is_recovering = self.app.dispatcher.gateway().is_recovering(now);
+            now < arrived + if is_recovering { RECOVERY_WAIT_MAX } else { STALE_WAIT_MAX }
+        };
+        while self.app.dispatcher.fresh().is_err() && may_wait(Instant::now()) {
             tokio::time::sleep(STALE_WAIT_MAX / 50).await;
         }
         self.caller(headers)
@@ -286,9 +300,6 @@ impl Gateway {
     ) -> Response {
         let respond = async {
             let answered = handler.await.map_err(|error| self.advise_retry(headers, error));
-            if answered.as_ref().is_ok_and(|response| response.status().is_success()) {
-                self.reset_backoff(headers);
-            }
             call.responded(answered.as_ref().err().map(|error| error.code));
             if answered.as_ref().is_err_and(|error| front::is_counted_elsewhere(headers, error)) {
                 call.unlist();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use axum::Json;
+use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use millrace_api::adapters::{Answer, Api, Head, Writer};
 use millrace_api::generation::RESPONSE_SCORES_MAX;
@@ -31,6 +31,8 @@ pub(super) const INLINE_ITEMS_MAX: usize = 4096;
 const KEPT_BYTES: [usize; 2] = [size_of::<Token>() + 128, 16];
 /// Memory of a token while its response is written.
 const WRITTEN_TOKEN_BYTES: u64 = 256;
+/// The text of so many log probabilities takes the memory that one takes as a JSON object.
+const TEXTS_PER_OBJECT: usize = 8;
 
 /// A response that is being written.
 pub struct Reply {
@@ -93,13 +95,20 @@ impl Reply {
             ..answer
         };
         let answers: Vec<Answer> = collected.into_iter().enumerate().map(answer).collect();
-        // Each sample may repeat its prompt.
-        let (scores, tokens) = (scores.into_inner(), self.total.output as usize + self.total.prompt as usize * (self.n - 1));
-        let (items, work) = (scores + tokens, self.writing(scores, tokens));
+        // Each sample may repeat its prompt. Only one choice at a time is made of JSON objects, and the others are text.
+        let scores = scores.into_inner();
+        let tokens = self.total.output as usize + self.total.prompt as usize * (self.n - 1);
+        let largest = answers.iter().map(|answer| answer.tokens.iter().map(scores_of).sum()).max().unwrap_or(0);
+        let items = scores + tokens;
+        let work = self.writing(largest + (scores - largest) / TEXTS_PER_OBJECT, tokens / answers.len().clamp(1, TEXTS_PER_OBJECT));
+
         let turns = self.count.turns.clone();
-        let (id, keeper) = (self.head.id, self.keeper.take());
+        let id = self.head.id;
+        let Some(keeper) = self.keeper.take() else {
+            let text = write(&turns, (items, work), move || self.writer.whole_text(&self.head, answers, self.total)).await?;
+            return Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response());
+        };
         let whole = move || self.writer.whole(&self.head, answers, self.total);
-        let Some(keeper) = keeper else { return write(&turns, (items, work), move || Json(whole()).into_response()).await };
         let finished = write(&turns, (items, work), move || keeper.with_body(whole())).await?;
         Ok(finished.keep(id).await)
     }

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
-use millrace_api::adapters::{self, Api, ScoreRequest, ScoreRoute, Scorer};
+use millrace_api::adapters::{Api, ScoreRequest, ScoreRoute, Scorer};
 use millrace_api::fields::Object;
 use millrace_checkpoint::Checkpoint;
 use millrace_core::ids::TokenId;
@@ -48,14 +48,20 @@ pub(super) fn route(route: ScoreRoute) -> MethodRouter<Gateway> {
 impl Gateway {
     async fn score(&self, route: ScoreRoute, headers: &HeaderMap, body: Body, call: &Arc<Call>) -> Result<Response, ApiError> {
         let read = move |gateway: &Self, caller: &Client, body: &Object| {
-            let target = gateway.target(caller, adapters::model(body)?.unwrap_or(gateway.models().first().name()))?;
+            let target = gateway.target(caller, gateway.model_name(body)?)?;
             let refuse = |reason: String| ApiError::invalid("model", format!("this model gives no scores: {reason}"));
             let scorer = gateway.scorers[target.served.name()].clone().map_err(refuse)?;
             Ok((ScoreRequest::read(&gateway.context(caller, &target.served), scorer, route, body)?, target))
         };
         let (caller, turns, (request, target)) = self.read_batch(headers, body, call, read).await?;
-        let batch =
-            Batch { inputs: &request.inputs, cache_salt: &request.cache_salt, priority: request.priority, turns: &turns, call };
+        let batch = Batch {
+            inputs: &request.inputs,
+            cache_salt: &request.cache_salt,
+            priority: request.priority,
+            is_flex: request.is_flex,
+            turns: &turns,
+            call,
+        };
         let (mut runner, inputs) = (self.admit_batch(&caller, &target, batch, "rerank").await?, batch.inputs);
         let is_cosine = matches!(request.scorer, Scorer::Cosine(_));
         let numbers = if is_cosine { inputs.len() * self.checkpoints[target.served.name()].config.hidden_size } else { 0 };

@@ -202,6 +202,11 @@ pub trait Writer: Send {
     /// The body of a response that is not streamed.
     fn whole(&mut self, head: &Head, answers: Vec<Answer>, total: Counts) -> Value;
 
+    /// The same body as text. A format with several choices writes them one at a time, since a [`Value`] is ten times as large.
+    fn whole_text(&mut self, head: &Head, answers: Vec<Answer>, total: Counts) -> String {
+        self.whole(head, answers, total).to_string()
+    }
+
     /// Says whether the response will be stored, and which one it continues. Comes before all other calls.
     fn set_state(&mut self, _is_stored: bool, _previous: Option<stored::ResponseId>) {}
 

@@ -31,7 +31,7 @@ pub async fn read(headers: &HeaderMap, body: Body, more_bytes: usize) -> Result<
         true => too_large(),
         false => ApiError::new(StatusCode::REQUEST_TIMEOUT, "slow_body", "the body did not come in time"),
     };
-    tokio::time::timeout(BODY_WAIT_MAX, collect(body, bytes_max)).await.map_err(slow)?
+    crate::timeout::while_running(BODY_WAIT_MAX, collect(body, bytes_max)).await.map_err(slow)?
 }
 
 async fn collect(mut body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {

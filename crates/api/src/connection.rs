@@ -111,7 +111,7 @@ pub(crate) async fn idle_in_a_crowd(mut crowded: watch::Receiver<bool>, in_fligh
     loop {
         in_flight.closed().await;
         let before = requests.load(Relaxed);
-        tokio::time::sleep(CROWDED_IDLE_MAX).await;
+        let _ = crate::timeout::while_running(CROWDED_IDLE_MAX, std::future::pending::<()>()).await;
         if crowded.wait_for(|crowded| *crowded).await.is_err() {
             return std::future::pending().await;
         }

@@ -31,7 +31,7 @@ pub use grammar::GrammarCheck;
 pub(crate) use rendered::common_length;
 
 /// Choices of one request: prompts times `n`.
-pub const CHOICES_MAX: usize = 128;
+pub const CHOICES_MAX: usize = crate::request::PROMPTS_MAX;
 /// Log probabilities that a gateway holds for one response: for each position, two more than its alternatives. As JSON, each takes
 /// some hundred bytes of memory.
 pub const RESPONSE_SCORES_MAX: usize = 1 << 21;

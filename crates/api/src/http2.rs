@@ -28,10 +28,12 @@ use tokio::time::{Instant, sleep};
 use crate::adapters::Api;
 use crate::connection::{Connection, idle_for, idle_in_a_crowd};
 use crate::error::ApiError;
-use crate::listen::Peer;
+use crate::listen::{CONNECTIONS_MAX, Peer};
 
-/// Clients assume this many until they have the server's settings (RFC 9113, 6.5.2).
-const STREAMS_MAX: u32 = 100;
+/// More than the proxy has places, so that a stream too many is refused and does not wait unseen in its client.
+const STREAMS_MAX: u32 = CONNECTIONS_MAX as u32 + 100;
+/// The unread bytes of all bodies of a connection. Handlers read a body as it arrives.
+const CONNECTION_BUFFER_BYTES: u32 = 100 * STREAM_BUFFER_BYTES;
 /// The bytes of a request's headers, and of its unread body. It is the size of hyper's read buffer for HTTP/1.1.
 const STREAM_BUFFER_BYTES: u32 = 408 << 10;
 /// The bytes of a response that are handed to the connection at a time, and that it buffers.
@@ -98,8 +100,7 @@ fn builder(unread_max: Duration) -> Builder<Streams> {
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(STREAM_BUFFER_BYTES)
         .initial_stream_window_size(STREAM_BUFFER_BYTES)
-        // Unread bodies must not use up the window of the other streams.
-        .initial_connection_window_size(STREAMS_MAX * STREAM_BUFFER_BYTES)
+        .initial_connection_window_size(CONNECTION_BUFFER_BYTES)
         .max_send_buf_size(FRAME_BYTES_MAX);
     builder
 }
@@ -263,6 +264,16 @@ mod tests {
         let mut pair = Pair::new(|_| {}).await;
         assert_eq!(read(pair.get("/host").await).await.unwrap(), "llm.example.com");
         assert_eq!(read(pair.get("/large").await).await.unwrap(), vec![7_u8; LARGE_BYTES]);
+    }
+
+    #[tokio::test]
+    async fn one_connection_may_take_every_place() {
+        let mut pair = Pair::new(|connection| connection.places = Places::new(499)).await;
+        let mut open = Vec::new();
+        for _ in 0..501 {
+            open.push(timeout(HANG, pair.get("/silent")).await.unwrap());
+        }
+        assert_eq!(open.iter().position(|response| response.status() != 200), Some(500));
     }
 
     #[tokio::test]

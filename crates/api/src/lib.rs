@@ -46,8 +46,13 @@ pub mod seeds;
 #[doc(hidden)]
 pub mod server;
 pub mod stop;
+#[doc(hidden)]
+pub mod timeout;
 mod tls;
 #[doc(hidden)]
 pub mod traffic;
 #[doc(hidden)]
 pub mod transcript;
+
+#[doc(hidden)]
+pub use millrace_control::rotation::Rotation;

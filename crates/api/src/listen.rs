@@ -20,7 +20,7 @@ use crate::server::Server;
 pub use crate::compat::serve;
 
 /// Connections at a time, where the process may have files enough.
-const CONNECTIONS_MAX: u64 = 8192;
+pub(crate) const CONNECTIONS_MAX: u64 = 8192;
 /// Time in which the head of a request must have come, also of the next one on an open connection: longer than fronts and balancers keep
 /// idle connections (Google's 600 s), or they would ask on one that is just being closed.
 const HEAD_WAIT_MAX: Duration = Duration::from_secs(620);
@@ -86,6 +86,10 @@ async fn serve_within(
     router: Router,
     stop: impl Future<Output = ()>,
 ) {
+    // The default backlog of 128 would drop most connections of a burst. The kernel caps this one at `net.core.somaxconn`.
+    if let Err(error) = SockRef::from(&listener).listen(CONNECTIONS_MAX as i32) {
+        tracing::warn!(%error, "cannot raise the listen backlog");
+    }
     let places = Places::new(connections_max);
     let (stopping, stopped) = watch::channel(());
     let connection = Connection::new(router, server, places.clone(), head_wait_max, stopped);

@@ -425,6 +425,7 @@ components:
             grammar: {type: string}
         thinking_token_budget: {type: integer, minimum: -1, description: Most tokens of reasoning; -1 is no limit}
         priority: {type: integer, minimum: -1000, maximum: 1000}
+        service_tier: {description: "With `flex`, the request yields to all other work, and no SLO refuses it."}
         cache_salt: {type: string, maxLength: 256}
         cache_control: {$ref: "#/components/schemas/CacheControl"}
         prompt_cache_key: {type: string}
@@ -441,8 +442,8 @@ components:
       description: Fields of completions and chat completions
       type: object
       properties:
-        n: {type: integer, minimum: 1, maximum: 128}
-        stop: {anyOf: [{type: string, minLength: 1}, {type: array, maxItems: 4, items: {type: string, minLength: 1}}]}
+        n: {type: integer, minimum: 1, maximum: 1024}
+        stop: {anyOf: [{type: string, minLength: 1}, {type: array, maxItems: 32, items: {type: string, minLength: 1}}]}
         echo: {type: boolean}
         prompt_logprobs: {$ref: "#/components/schemas/Top"}
         return_token_ids: {type: boolean}
@@ -503,7 +504,7 @@ components:
               anyOf:
                 - {type: string, minLength: 1}
                 - $ref: "#/components/schemas/TokenIds"
-                - {type: array, maxItems: 32, items: {anyOf: [{type: string, minLength: 1}, {$ref: "#/components/schemas/TokenIds"}]}}
+                - {type: array, maxItems: 1024, items: {anyOf: [{type: string, minLength: 1}, {$ref: "#/components/schemas/TokenIds"}]}}
             max_tokens: {type: integer, minimum: 0, default: 16, description: 0 only with `echo`}
             logprobs: {$ref: "#/components/schemas/Top"}
     Completion:

@@ -6,9 +6,9 @@ use millrace_checkpoint::Checkpoint;
 pub use crate::compat::{ChatBody, Common, CompletionBody, Shape, Wanted};
 
 /// Prompts in one completions request.
-pub const PROMPTS_MAX: usize = 32;
-/// Stop strings of one request, as OpenAI allows.
-pub const STOPS_MAX: usize = 4;
+pub const PROMPTS_MAX: usize = 1024;
+/// Stop strings of one request.
+pub const STOPS_MAX: usize = 32;
 /// Bytes of one stop string.
 pub const STOP_BYTES_MAX: usize = 512;
 /// Tokens of an answer when a completions request names none, as OpenAI has it.

@@ -51,7 +51,7 @@ impl Tls {
             let is_http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
             Ok(if is_http2 { Accepted::Http2(stream) } else { Accepted::Tls(stream) })
         };
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await?
+        crate::timeout::while_running(HANDSHAKE_TIMEOUT, handshake).await?
     }
 }
 

@@ -29,6 +29,9 @@ const LEXER_STATES_MAX: usize = 250_000;
 /// llguidance recurses once for each rule of a chain, so it compiles on a stack that the longest grammar cannot fill. Only the pages
 /// that it touches take memory.
 const COMPILE_STACK_BYTES: usize = 512 << 20;
+/// A resource limit counts the whole stack, so under one it has a base and a part for each byte of the grammar.
+const BASE_STACK_BYTES: usize = 32 << 20;
+const STACK_BYTES_PER_BYTE: usize = 4 << 10;
 /// Longest error message in bytes; llguidance quotes the grammar.
 const MESSAGE_BYTES_MAX: usize = 600;
 
@@ -118,8 +121,12 @@ impl Shared {
     fn compile_and_cache(&self, lark: &str) -> Result<llguidance::Matcher, GrammarError> {
         check_schemas(lark)?;
         let factory = self.factory.get_or_init(|| self.build_factory()).as_ref().map_err(GrammarError::clone)?;
+        let stack_bytes = match millrace_memory::Limit::resource() {
+            Some(_) => (BASE_STACK_BYTES + STACK_BYTES_PER_BYTE * lark.len()).min(COMPILE_STACK_BYTES),
+            None => COMPILE_STACK_BYTES,
+        };
         let matcher = std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().name("grammar".into()).stack_size(COMPILE_STACK_BYTES);
+            let thread = std::thread::Builder::new().name("grammar".into()).stack_size(stack_bytes);
             let thread = thread.spawn_scoped(scope, || start(factory, lark));
             let thread =
                 thread.map_err(|error| GrammarError::new(format!("{SHORTAGE_PREFIX} for the compiler's stack: {error}")))?;

@@ -20,6 +20,10 @@ pub const CHAT_FUEL: u64 = 4_000_000;
 /// Some templates, such as Gemma 4's, scan the chat for each message. A long chat gets so many steps a message, up to a limit.
 const MESSAGE_FUEL: u64 = 32_000;
 const LONG_CHAT_FUEL_MAX: u64 = 8 * CHAT_FUEL;
+/// A template that appends to one string copies the chat several times for each message, and a step pays for 64 copied bytes.
+/// A chat gets a further step for so many of its bytes times its messages, up to a limit.
+const COPIED_BYTES_PER_FUEL: u64 = 8;
+const COPY_FUEL_MAX: u64 = 128 * CHAT_FUEL;
 /// Longest rendered prompt, in bytes.
 pub const CHAT_TEXT_BYTES_MAX: usize = crate::TEXT_BYTES_MAX;
 const NAME: &str = "chat_template";
@@ -221,6 +225,8 @@ impl ChatTemplate {
     fn run(&self, mut messages: Vec<Json>, shape: CallShape, options: &ChatOptions<'_>) -> Result<String, TextError> {
         messages.iter_mut().for_each(|message| shape.apply(message));
         let fuel = (messages.len() as u64 * MESSAGE_FUEL).clamp(CHAT_FUEL, LONG_CHAT_FUEL_MAX);
+        let copied_bytes = messages.len() as u64 * messages.iter().map(string_bytes).sum::<u64>();
+        let fuel = fuel + (copied_bytes / COPIED_BYTES_PER_FUEL).min(COPY_FUEL_MAX);
         // A copy shares the compiled template and the filters.
         let mut environment = self.environment.clone();
         environment.set_fuel(Some(fuel));
@@ -237,6 +243,15 @@ impl ChatTemplate {
         let mut out = Bounded(Vec::new());
         template.render_captured_to(Value::from_pairs(values), &mut out).map_err(|e| failed(&e))?;
         String::from_utf8(out.0).map_err(|e| TextError::Template { reason: e.to_string() })
+    }
+}
+
+fn string_bytes(value: &Json) -> u64 {
+    match value {
+        Json::String(text) => text.len() as u64,
+        Json::Array(items) => items.iter().map(string_bytes).sum(),
+        Json::Object(fields) => fields.values().map(string_bytes).sum(),
+        _ => 0,
     }
 }
 
@@ -324,6 +339,16 @@ mod tests {
 
     fn hello() -> Json {
         json!([{"role": "user", "content": "<hi> & 'you'"}])
+    }
+
+    #[test]
+    fn a_template_that_appends_to_one_string_renders_a_long_chat() {
+        let source = "{% set ns = namespace(out='') %}{% for m in messages %}\
+            {% set ns.out = ns.out + '<' + m.role + '\n' + m.content + '>' + '\n' %}{% endfor %}{{ ns.out }}";
+        for (count, bytes) in [(201, 3500), (1000, 700)] {
+            let chat = vec![json!({"role": "user", "content": "x".repeat(bytes)}); count];
+            assert_eq!(render(source, &chat.into()).unwrap().len(), count * (bytes + "<user\n>\n".len()));
+        }
     }
 
     #[test]

@@ -221,6 +221,12 @@ impl TextCodec {
         self.tokenizer.id_to_token(id)
     }
 
+    /// The text of the special token with this role, such as `bos_token`.
+    #[doc(hidden)]
+    pub fn named_token(&self, role: &str) -> Option<&str> {
+        self.chat.tokens.get(role).map(String::as_str)
+    }
+
     /// The class that transformers would read the tokenizer with.
     #[doc(hidden)]
     pub fn class(&self) -> &str {

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use millrace_core::cluster::Node;
+use millrace_core::cluster::{Node, TenantSetting};
 use millrace_core::message::{Role, TOKENS_MAX};
 use millrace_core::route::NoPlace;
 use millrace_core::version::Version;
@@ -10,11 +10,13 @@ use millrace_core::version::Version;
 use crate::gateway::Gateway;
 use crate::models::Unbound;
 use crate::place::NotPlaced;
-use crate::request::{NODES_WAIT_MAX, RequestState};
+use crate::request::{NODES_WAIT_MAX, Prospects, RequestState};
 use crate::types::{CACHE_SALT_BYTES_MAX, RequestSpec, SubmitError};
 
 /// `Retry-After` when the cluster does not say how long, seconds.
 const RETRY_AFTER_S: u32 = 1;
+/// The flex tier, and each of several models, leaves one in so many of a gateway's requests to the others.
+const RESERVED_ONE_IN: usize = 8;
 
 impl Gateway {
     /// Tokens of prompt and answer that a request may have, by the cluster's settings.
@@ -26,13 +28,51 @@ impl Gateway {
     /// Whether a request may be submitted at all, by the cluster's settings and its nodes' protocol versions.
     pub fn validate(&self, spec: &RequestSpec) -> Result<(), SubmitError> {
         check(spec, self.tokens_max())?;
-        if self.registry.running() >= self.cluster.read().config().running_max() {
+        if !self.has_capacity(spec.is_flex) {
             return Err(SubmitError::NoCapacity);
         }
         if spec.delivered.len() >= spec.sampling.max_new as usize {
             return Err(SubmitError::Invalid("every token is delivered already".into()));
         }
         self.check_protocol(spec)
+    }
+
+    /// Whether `request.running_max` allows another request of this model and tier.
+    fn has_capacity(&self, is_flex: bool) -> bool {
+        let running_max = self.cluster.read().config().running_max();
+        let running = self.registry.running();
+        let free = running_max.saturating_sub(running);
+        if free > running_max.div_ceil(RESERVED_ONE_IN) {
+            return true;
+        }
+
+        let has_rivals = self.models.iter().nth(1).is_some();
+        let taken = match (is_flex, has_rivals) {
+            (true, _) => running,
+            (false, true) => self.routing.queues.requests_without_flex(self.served.name()),
+            (false, false) => 0,
+        };
+        taken < free
+    }
+
+    /// Gives a request its tenant's tier. The flex tier has no TTFT SLO of its own.
+    pub(crate) fn apply_tier(&self, spec: &mut RequestSpec) {
+        spec.is_flex |= self.cluster.read().tenant_setting(&spec.tenant, TenantSetting::FLEX) != 0;
+        if spec.is_flex {
+            spec.ttft_max = None;
+        }
+    }
+
+    /// Tells a request without a place whether its nodes are only late or busy. It then waits for them without a timeout. O(nodes).
+    pub(crate) fn note_prospects(&self, now: Instant, request: &mut RequestState) {
+        let is_recovering = self.is_recovering(now);
+        let cluster = self.cluster.read();
+        request.prospects = Prospects::default();
+        for node in self.pool(&cluster).filter(|node| node.state.usable()) {
+            let Some((seen, is_usable)) = self.nodes.look(now, node) else { continue };
+            request.prospects.has_late_node |= !is_usable && (seen.silent < NODES_WAIT_MAX || is_recovering);
+            request.prospects.has_busy_node |= seen.load.running > 0 || seen.load.queued_tokens > 0;
+        }
     }
 
     /// Refuses a request whose options the model's nodes do not understand yet.
@@ -72,7 +112,7 @@ impl Gateway {
             Err(_) if request.ended() => Err(SubmitError::NoCapacity),
             Err(error @ NotPlaced::NoTenant(_)) => Err(SubmitError::NotReady(error.to_string())),
             Err(error @ (NotPlaced::NoPlace(NoPlace::NoNodes) | NotPlaced::Unsent))
-                if self.any_heard(now) || request.hold_max.is_some() =>
+                if self.any_heard(now) || request.prospects.has_late_node || request.hold_max.is_some() =>
             {
                 request.unplaced(now, false, error.to_string());
                 Ok(())

@@ -61,10 +61,14 @@ pub mod request;
 #[doc(hidden)]
 pub mod roles;
 #[doc(hidden)]
+pub mod rotation;
+#[doc(hidden)]
 pub mod routing;
 mod sessions;
 #[doc(hidden)]
 pub mod settings;
+#[doc(hidden)]
+pub mod stall;
 #[doc(hidden)]
 pub mod standby;
 pub mod types;

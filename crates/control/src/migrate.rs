@@ -146,7 +146,9 @@ impl Gateway {
 
     fn is_lost(&self, now: Instant, attempt: &Running, peer: &Peer) -> bool {
         let placed = now.saturating_duration_since(attempt.placed());
-        let silent = self.nodes.seen(now, &peer.name, peer.epoch).is_none_or(|seen| seen.lost_since(placed));
+        let has_link = |seen: &Seen| seen.linked && seen.link_age >= placed;
+        let is_gone = |seen: Seen| !has_link(&seen) || seen.lost() && !self.is_recovering(now);
+        let silent = self.nodes.seen(now, &peer.name, peer.epoch).is_none_or(is_gone);
         silent || self.cluster.read().current(peer.node, peer.epoch).is_none()
     }
 

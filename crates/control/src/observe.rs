@@ -48,6 +48,11 @@ pub struct Watch {
     pub(crate) has_adapter: bool,
     /// The node that its prefill node may fetch from.
     pub(crate) holder: Option<NodeId>,
+    /// The last block of its prompt, if other samples can share that.
+    pub(crate) prompt: Option<millrace_core::ids::BlockHash>,
+    /// Another sample has its prompt's blocks on the same nodes.
+    pub(crate) shares_prompt: bool,
+    pub(crate) is_flex: bool,
     observed: Observed,
     /// The prompt's tokens and pairs that were believed uncached. Every placement reads them.
     uncached: (u64, u64),
@@ -61,7 +66,19 @@ impl Watch {
         let (tokens, cached) =
             (u64::from(plan.tokens), u64::from(plan.decision.prefill_cached_blocks) * u64::from(plan.block_tokens));
         let uncached = (tokens.saturating_sub(cached), pairs(cached, tokens));
-        Self { plan, placed, has_adapter: false, holder: None, observed: Observed::default(), uncached, steady: None, newest: None }
+        Self {
+            plan,
+            placed,
+            has_adapter: false,
+            holder: None,
+            prompt: None,
+            shares_prompt: false,
+            is_flex: false,
+            observed: Observed::default(),
+            uncached,
+            steady: None,
+            newest: None,
+        }
     }
 
     /// Prompt tokens that are still to be computed, as far as is known, and their [`pairs`].

@@ -5,6 +5,9 @@ mod explain;
 pub(crate) mod filters;
 pub(crate) mod holder;
 #[cfg(test)]
+mod pressure_tests;
+pub(crate) mod samples;
+#[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod world;
@@ -44,6 +47,8 @@ use filters::{Shortlist, Subject};
 
 /// The log target that operators filter by.
 pub(crate) const LOG: &str = "coordinator::dispatch::place";
+/// No other granted priority is positive, so nodes put the flex tier behind the work of every tenant.
+const FLEX_GRANTED_PRIORITY: i32 = 1;
 
 /// The router's answer for one attempt.
 #[derive(Clone, Debug)]
@@ -162,14 +167,20 @@ impl Gateway {
         });
         let mut watch = self.watch(now, no, &question, &chosen);
         watch.has_adapter = request.spec().options.adapter.is_some();
+        watch.prompt = samples::prompt_hash(request.spec(), &names);
+        watch.shares_prompt = chosen.shares_prompt;
+        watch.is_flex = request.spec().is_flex;
         self.routing.learn(now, self.registry.placed(attempt.request, watch));
         drop(placing);
-        let Chosen { route, prefill, decode, advice, split, holdings, .. } = chosen;
+        let Chosen { route, prefill, decode, advice, split, holdings, shares_prompt, .. } = chosen;
         let mut assignment = self.assignment(now, request, tokens, key);
         assignment.ticket.decode = decode;
         assignment.options.reads = advice;
         self.add_limits(now, request, &mut assignment, split);
         self.accept_offer(now, request);
+        if shares_prompt {
+            self.routing.queues.shares_prompt(now, request.id());
+        }
         let survey = Survey { names, holdings, plan: route.reads.sources() };
         Ok(Placement { prefill, assignment, route, survey })
     }
@@ -236,7 +247,8 @@ impl Gateway {
         let (prefill, decode) = peers(&cluster, decision).ok_or(NoPlace::NoNodes)?;
         let mut advice = reads.advice(&cluster);
         advice.may_return = self.wants_return(request, &nodes, &route);
-        Ok(Chosen { advice, route, prefill, decode, held_blocks, context_max, split, holdings })
+        let shares_prompt = nodes.iter().any(|node| node.view.node == decision.prefill && node.has_prompt);
+        Ok(Chosen { advice, route, shares_prompt, prefill, decode, held_blocks, context_max, split, holdings })
     }
 
     /// Asks the router for the best place among the nodes of `list`. `turn` is the request's number under round-robin routing.
@@ -254,6 +266,12 @@ impl Gateway {
         let seed = Some(spec.options.cache_key).filter(|key| *key != 0 && request.is_new()).unwrap_or(seed(attempt));
         let split_used = split.filter(|_| policy == Policy::Auto);
         let mut goal = self.goal(split_used, objective, Some(request));
+        if list.charges_copies {
+            samples::charge_copies(&mut goal);
+        }
+        if slo.is_some() && !spec.is_flex {
+            self.registry.leave_out_flex(&mut list.nodes);
+        }
         goal.left_us = slo.filter(|_| split_used.is_some()).map(|slo| slo.ttft_us.saturating_sub(request.elapsed_us(now)));
         let ask = Ask { seed, slo: slo.filter(|_| split_used.is_some() || !spec.is_admitted()), ..ask };
         let question = Placing { names, ask, goal, policy, turn };
@@ -301,7 +319,8 @@ impl Gateway {
             trace: spec.trace,
         });
         (assignment.options, assignment.priority) = (spec.options.clone(), spec.priority.clamp(-PRIORITY_MAX, PRIORITY_MAX));
-        assignment.granted_priority = self.cluster.read().granted_priority(&spec.tenant, assignment.priority);
+        let granted_priority = self.cluster.read().granted_priority(&spec.tenant, assignment.priority);
+        assignment.granted_priority = if spec.is_flex { FLEX_GRANTED_PRIORITY } else { granted_priority };
         assignment.session = request.session().cloned();
         assignment.session_rank = request.session_rank();
         (assignment.light, assignment.suspicion) = (request.is_light(), request.deaths.suspicion());
@@ -479,6 +498,8 @@ struct Chosen {
     decode: Option<Peer>,
     /// Leading blocks that the prefill node has or will load.
     held_blocks: u32,
+    /// The prefill node has the prompt for another sample.
+    shares_prompt: bool,
     advice: Reads,
     /// See [`Shortlist::context_max`].
     context_max: u32,

@@ -23,19 +23,17 @@ use millrace_core::route::NoPlace;
 use parking_lot::Mutex;
 
 use crate::gateway::Gateway;
-use crate::nodes::Seen;
 use crate::place::objective;
 use crate::request::RequestState;
 pub use crate::sessions::SessionStats;
 use crate::settings::{SESSION_ADMISSION, SESSION_WAIT_MAX};
-use crate::types::REQUEST_BUDGET;
 use fair::{Arrival, FairQueue, Limit, Verdict};
 pub(crate) use fair::{Grant, Offer, Reports};
 pub use fair::{QueueStats, TenantStats};
 pub(crate) use window::Capacity;
 
-/// How long a request without a TTFT SLO may wait at the gateway. It then gets 429.
-pub const QUEUE_WAIT_MAX: Duration = REQUEST_BUDGET;
+/// How long a request without a TTFT SLO may wait at the gateway. It then gets 429, but its client will have left long before.
+pub const QUEUE_WAIT_MAX: Duration = Duration::from_secs(12 * 3600);
 
 type Wake = Box<dyn Fn(RequestId) + Send + Sync>;
 
@@ -80,6 +78,15 @@ impl Queues {
 
     pub(crate) fn token(&self, now: Instant, token: &TokenOut) {
         self.change_of(token.attempt.request, |queue| queue.token(now, token));
+    }
+
+    /// A request was placed where another sample computes its prompt.
+    pub(crate) fn shares_prompt(&self, now: Instant, id: RequestId) {
+        self.change_of(id, |queue| queue.shares_prompt(now, id));
+    }
+
+    pub(crate) fn requests_without_flex(&self, model: &str) -> usize {
+        self.by_model.lock().get(model).map_or(0, FairQueue::requests_without_flex)
     }
 
     /// The nodes' work has changed.
@@ -140,7 +147,7 @@ impl Gateway {
         }
         match (verdict, last_try) {
             (Verdict::Go(grant), _) => request.granted(grant),
-            (Verdict::Wait, Some(last_try)) => request.wait(QUEUE_WAIT_MAX.max(2 * slo.unwrap_or_default()), last_try),
+            (Verdict::Wait, Some(last_try)) => request.wait(QUEUE_WAIT_MAX, last_try),
             // The other half of an SLO is for the nodes.
             (Verdict::Wait, None) => {
                 request.wait(slo.filter(|_| !self.serves_late(request)).map_or(QUEUE_WAIT_MAX, |slo| slo / 2), None)
@@ -157,7 +164,7 @@ impl Gateway {
     pub(crate) fn defer(&self, now: Instant, request: &mut RequestState, alone: Duration) {
         let last_try = self.routing.queues.change(self.served.name(), |queue| queue.defer(now, request.id(), alone));
         request.take_offer();
-        request.wait(QUEUE_WAIT_MAX.max(2 * last_try.unwrap_or_default()), last_try);
+        request.wait(QUEUE_WAIT_MAX, last_try);
     }
 
     /// A request that was offered its turn has a place.
@@ -221,6 +228,7 @@ impl Gateway {
 
     /// A node has reported turns of its model's sessions.
     pub(crate) fn hear_sessions(&self, now: Instant, node: NodeId, reports: Reports) {
+        self.routing.reported_prompts.lock().hear(now, node, &reports.running);
         let served = self.cluster.read().node(node).and_then(|node| self.models.of_node(&node.model)).cloned();
         let Some(served) = served.filter(|_| self.routing.queues.wake.get().is_some()) else { return };
         let is_due = self.routing.queues.change(served.name(), |queue| {
@@ -260,7 +268,8 @@ impl Gateway {
             delivered: request.delivered(),
             max_new: spec.sampling.max_new,
             priority: spec.priority,
-            is_granted: cluster.granted_priority(&spec.tenant, spec.priority) < 0,
+            is_granted: !spec.is_flex && cluster.granted_priority(&spec.tenant, spec.priority) < 0,
+            is_flex: spec.is_flex,
             limit: objective.map(|_| Limit {
                 ttft: slo,
                 serves_late: self.serves_late(request),
@@ -274,6 +283,16 @@ impl Gateway {
             held_max: cluster.config().running_max().div_ceil(2),
         };
         (arrival, slo)
+    }
+
+    /// Updates each queue that has requests and is due.
+    pub(crate) fn update_queues(&self, now: Instant) {
+        for served in self.models.iter() {
+            let has_requests = self.routing.queues.by_model.lock().get(served.name()).is_some_and(|queue| !queue.is_empty());
+            if has_requests && let Ok(bound) = self.bind(served, None) {
+                bound.update_capacity(now);
+            }
+        }
     }
 
     /// O(nodes) a few times a second, else O(1).
@@ -308,11 +327,18 @@ impl Gateway {
         let mut capacity = Capacity { gateways: cluster.replicas().count(), ..Capacity::default() };
         capacity.split = self.candidates(now, cluster, &[]).1;
         capacity.block_tokens = self.block_tokens() as u32;
+        // While all nodes that hold a lease are late, their last heartbeats count.
+        let leased = self.pool(cluster).filter(|node| node.state.usable());
+        let mut counted: Vec<_> = leased.filter_map(|node| Some((node, self.nodes.look(now, node)?))).collect();
+        let is_late = !counted.is_empty() && counted.iter().all(|(_, (_, is_usable))| !is_usable);
+        counted.retain(|(_, (_, is_usable))| *is_usable || is_late);
+        capacity.is_stale = is_late || self.is_recovering(now);
+
         let mut waiting = [Vec::new(), Vec::new()];
         let mut usable = Vec::new();
         let mut read_rates = Vec::new();
-        for node in self.pool(cluster) {
-            let Some((Seen { load, .. }, true)) = self.nodes.look(now, node) else { continue };
+        for (node, (seen, _)) in counted {
+            let load = seen.load;
             usable.push(node);
             capacity.add(&load, self.block_tokens() as u64);
             waiting[usize::from(self.role_of(node) == Role::Prefill)].push(load.waiting);

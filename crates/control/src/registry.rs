@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{AttemptId, NodeId, RequestId};
+use millrace_core::ids::{AttemptId, BlockHash, NodeId, RequestId};
 use millrace_core::route::{Candidate, NodeView};
 use parking_lot::Mutex;
 
@@ -140,6 +140,28 @@ impl Registry {
         Some((watch.plan.prefill.0, watch.holder?))
     }
 
+    /// For each running attempt with this prompt: the node that has or computes it, and the node that decodes. O(requests).
+    pub(crate) fn nodes_of_prompt(&self, hash: BlockHash) -> Vec<[NodeId; 2]> {
+        let nodes = |entry: &Entry| {
+            let plan = &entry.running().filter(|watch| watch.prompt == Some(hash))?.plan;
+            let holder = if entry.stage == Stage::Decodes { plan.decode.0 } else { plan.prefill.0 };
+            Some([holder, plan.decode.0])
+        };
+        self.entries.lock().values().filter_map(nodes).collect()
+    }
+
+    /// Takes this gateway's flex sequences out of the nodes' work, since they give way. The nodes must be sorted. O(requests).
+    pub(crate) fn leave_out_flex(&self, nodes: &mut [Candidate]) {
+        for watch in self.entries.lock().values().filter_map(Entry::running).filter(|watch| watch.is_flex) {
+            let at = nodes.binary_search_by_key(&watch.plan.decode.0, |node| node.view.node).ok();
+            if let Some(work) = at.and_then(|at| nodes[at].work.as_mut()) {
+                work.sequences = work.sequences.saturating_sub(1);
+                work.context_tokens = work.context_tokens.saturating_sub(watch.plan.tokens.into());
+                work.used_blocks = work.used_blocks.saturating_sub(watch.blocks() as u32);
+            }
+        }
+    }
+
     /// How many events with evidence the links have passed on to a request.
     pub(crate) fn evidence(&self, id: RequestId) -> u32 {
         self.entries.lock().get(&id).map_or(0, |entry| entry.evidence)
@@ -210,12 +232,13 @@ impl Registry {
             else {
                 continue;
             };
-            let blocks = watch.blocks() as u32;
+            let blocks = if watch.shares_prompt { 1 } else { watch.blocks() as u32 };
             let prefill_node = ids.binary_search(&prefill.0).ok().map(|at| &mut nodes[at]);
             let is_new = prefill_node.as_ref().is_some_and(|node| watch.placed + Duration::from_micros(node.work_age_us) >= now);
             if let Some(work) = prefill_node.and_then(|node| node.work.as_mut()).filter(|_| is_new) {
                 let cached = u64::from(decision.prefill_cached_blocks) * u64::from(*block_tokens);
-                work.backlog_us = work.backlog_us.saturating_add(work.times.prompt_us(cached, (*tokens).into()));
+                let backlog_us = if watch.is_flex { &mut work.late_backlog_us } else { &mut work.backlog_us };
+                *backlog_us = backlog_us.saturating_add(work.times.prompt_us(cached, (*tokens).into()));
                 work.used_blocks = work.used_blocks.saturating_add(blocks);
             }
             let comes = if prefill == decode { is_new } else { !entry.is_expected };

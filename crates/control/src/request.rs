@@ -47,12 +47,17 @@ pub const ANSWER_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
 pub const GAP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Tokens that may overtake a missing one.
 pub const EARLY_TOKENS_MAX: usize = 256;
-/// How long a request without a usable node waits for one.
+/// How long a request without a usable node waits for one, unless a node that holds its lease is only late.
 pub const NODES_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long a request that finds every pool full waits for room.
+/// How long a request that finds every pool full waits for room, unless a node has work whose end will make some.
 pub const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
 /// First and longest pause before the next try to place; it doubles in between.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+
+/// Attempts without progress in between that may be interrupted, by a lost connection or a timeout, before they count as failed.
+const INTERRUPTIONS_MAX: u16 = 64;
+/// Each timeout doubles the next, up to so many times.
+const DOUBLINGS_MAX: u32 = 8;
 
 /// Predictions may be wrong by this factor.
 const PREDICTION_ERROR: u32 = 4;
@@ -95,6 +100,13 @@ struct Pause {
     no_room_since: Option<Instant>,
 }
 
+/// Why a request without a place may expect one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Prospects {
+    pub has_late_node: bool,
+    pub has_busy_node: bool,
+}
+
 /// A request.
 #[derive(Debug)]
 pub struct RequestState {
@@ -110,6 +122,11 @@ pub struct RequestState {
     queued: queued::Queued,
     tickets: u16,
     failures: u16,
+    interruptions: u16,
+    timeouts: u32,
+    /// When it last left the queue, or had an attempt.
+    last_served: Instant,
+    pub(crate) prospects: Prospects,
     avoid: BTreeSet<NodeId>,
     pub(crate) deaths: deaths::Deaths,
     holders: holder::Holders,
@@ -156,6 +173,10 @@ impl RequestState {
             queued: queued::Queued::default(),
             tickets: cached_before.is_some().into(),
             failures: 0,
+            interruptions: 0,
+            timeouts: 0,
+            last_served: now,
+            prospects: Prospects::default(),
             avoid: BTreeSet::new(),
             deaths: deaths::Deaths::default(),
             holders: holder::Holders::default(),
@@ -256,8 +277,8 @@ impl RequestState {
 
     /// When its time is used up.
     fn until(&self) -> Instant {
-        let first_token = at_least(REQUEST_BUDGET, self.expected.first_token).min(ANSWER_WAIT_MAX);
-        self.started + if self.delivered() == 0 { self.queued.waited.unwrap_or_default() + first_token } else { ANSWER_WAIT_MAX }
+        let end = self.started + ANSWER_WAIT_MAX;
+        if self.delivered() == 0 && self.running.is_none() { end.min(self.last_served + REQUEST_BUDGET) } else { end }
     }
 
     /// The next thing to do.
@@ -275,6 +296,10 @@ impl RequestState {
     }
 
     fn patience(&self, running: &Running) -> Duration {
+        self.first_patience(running).min(ANSWER_WAIT_MAX) * 2u32.pow(self.timeouts.min(DOUBLINGS_MAX))
+    }
+
+    fn first_patience(&self, running: &Running) -> Duration {
         if !self.early.is_empty() {
             GAP_WAIT_MAX
         } else if self.delivered() == running.first {
@@ -304,9 +329,17 @@ impl RequestState {
             None if now >= self.pause.retry => self.ask_for_place(now),
             Some(running) if now >= running.progress + self.patience(running) => {
                 let slow = self.awaited().map(|peer| peer.node);
-                self.broken(now, slow, "no token in time");
+                self.timeouts += 1;
+                self.interrupted(now, slow, "no token in time");
             }
             _ => {}
+        }
+    }
+
+    /// Counts the wait for the next token from now.
+    pub(crate) const fn restart_timeout(&mut self, now: Instant) {
+        if let Some(running) = &mut self.running {
+            running.progress = now;
         }
     }
 
@@ -356,7 +389,8 @@ impl RequestState {
             (false, Some(hold_max)) => (&mut self.pause.no_nodes_since, hold_max, FailureKind::Deadline),
             (false, None) => (&mut self.pause.no_nodes_since, NODES_WAIT_MAX, FailureKind::NoNodes),
         };
-        if now.saturating_duration_since(*since.get_or_insert(now)) >= wait_max {
+        let may_wait = if full { self.prospects.has_busy_node } else { self.prospects.has_late_node };
+        if now.saturating_duration_since(*since.get_or_insert(now)) >= wait_max && !may_wait {
             return self.fail(kind, detail);
         }
         // A node that failed before may be the only one left, or may have come back.
@@ -406,7 +440,7 @@ impl RequestState {
         }
         if self.early.len() > EARLY_TOKENS_MAX {
             let slow = self.awaited().map(|peer| peer.node);
-            self.broken(now, slow, "a token is missing");
+            self.interrupted(now, slow, "a token is missing");
         }
     }
 
@@ -491,12 +525,13 @@ impl RequestState {
             FailKind::BadTicket => self.fail(FailureKind::Rejected, detail),
             FailKind::NoRoom => {
                 self.interrupt_trial();
+                self.last_served = now;
                 self.stop_attempt();
                 self.unplaced(now, true, detail);
             }
             FailKind::TooLarge => self.outgrown(now, detail),
             // The node is sound. The gateway has noted the pair, or waits for the holder.
-            FailKind::PeerLost if detail.starts_with(FETCH_FAILED_PREFIX) => self.broken(now, None, &detail),
+            FailKind::PeerLost if detail.starts_with(FETCH_FAILED_PREFIX) => self.interrupted(now, None, &detail),
             _ => {
                 let suspect = running.suspect(from, kind);
                 let is_reported = kind == FailKind::Stopping && detail == ENGINE_FAILED;
@@ -506,7 +541,11 @@ impl RequestState {
                 if let Some(node) = suspect.filter(|_| kind == FailKind::PeerLost) {
                     self.holders.lose_contact(node, Cause::TransferFailed, &self.avoid);
                 }
-                self.broken(now, suspect, &detail);
+                if kind == FailKind::PeerLost {
+                    self.interrupted(now, suspect, &detail);
+                } else {
+                    self.broken(now, suspect, &detail);
+                }
                 if let Some(node) = suspect.filter(|_| matches!(kind, FailKind::PeerLost | FailKind::Integrity)) {
                     self.holders.note_loss(Cause::TransferFailed, node);
                 }
@@ -540,7 +579,7 @@ impl RequestState {
         if self.running.as_ref().is_some_and(|r| r.needs().any(|peer| peer.node == node)) {
             self.note_death(now, node, false);
             self.holders.lose_contact(node, Cause::NodeLost, &self.avoid);
-            self.broken(now, Some(node), "the node is lost");
+            self.interrupted(now, Some(node), "the node is lost");
         }
         self.unreported.take_if(|attempt| attempt.prefill.node == node);
     }
@@ -562,6 +601,16 @@ impl RequestState {
         }
     }
 
+    /// As [`Self::broken`] for a node that may only be late, so the request keeps its last attempt. Nodes that prove dead count in
+    /// `deaths`.
+    pub(crate) fn interrupted(&mut self, now: Instant, suspect: Option<NodeId>, detail: &str) {
+        self.interruptions += 1;
+        if self.interruptions < INTERRUPTIONS_MAX {
+            self.failures = self.failures.min(ATTEMPTS_MAX - 2);
+        }
+        self.broken(now, suspect, detail);
+    }
+
     /// Gives the attempt up and asks for a new place, while that makes sense.
     fn broken(&mut self, now: Instant, suspect: Option<NodeId>, detail: &str) {
         self.stop_attempt();
@@ -569,6 +618,7 @@ impl RequestState {
             self.avoid.insert(node);
             self.holders.note_loss(Cause::NodeLost, node);
         }
+        self.last_served = now;
         self.failures += 1;
         if self.failures >= ATTEMPTS_MAX && !self.deaths.is_guilty() {
             return self.fail(FailureKind::Attempts, format!("{} attempts failed; the last: {detail}", self.failures));

@@ -198,7 +198,7 @@ fn one_that_comes_back_to_a_drained_node_stays() {
 #[test]
 fn attempts_are_bounded() {
     let (mut request, t) = started();
-    for _ in 1..ATTEMPTS_MAX {
+    for _ in 1..INTERRUPTIONS_MAX {
         request.lost(t, P);
         assert_eq!(drain(&mut request).last(), Some(&Effect::Place));
         request.placed(t, peer(P), None);
@@ -263,14 +263,18 @@ fn without_nodes_it_waits_and_then_fails() {
 }
 
 #[test]
-fn silence_breaks_an_attempt_and_the_budget_ends_a_request_without_a_token() {
+fn silence_breaks_an_attempt_later_each_time_and_the_budget_ends_a_request_without_one() {
     let (mut request, t) = started();
     request.on_time(t + FIRST_TOKEN_WAIT_MAX / 2);
     assert_eq!(drain(&mut request), []);
     request.on_time(request.deadline());
     assert_eq!(drain(&mut request).last(), Some(&Effect::Place));
     request.placed(t + FIRST_TOKEN_WAIT_MAX, peer(P), None);
-    request.on_time(t + REQUEST_BUDGET);
+    let second_timeout = t + 3 * FIRST_TOKEN_WAIT_MAX;
+    assert_eq!(request.deadline(), second_timeout);
+    request.on_time(second_timeout);
+    assert_eq!(drain(&mut request).last(), Some(&Effect::Place));
+    request.on_time(second_timeout + REQUEST_BUDGET);
     assert_eq!(failure(&drain(&mut request)), Some(FailureKind::Deadline));
 }
 

@@ -55,6 +55,8 @@ pub struct Routing {
     pub zones: super::zones::Zones,
     pub pauses: super::pause::Pauses,
     pub(crate) pairs: super::pairs::Pairs,
+    pub(crate) stalls: Mutex<super::stall::Stalls>,
+    pub(crate) reported_prompts: Mutex<super::place::samples::ReportedPrompts>,
 }
 
 /// The hot prefix of a prompt, and where it is being computed.
@@ -80,6 +82,8 @@ impl Routing {
             zones: super::zones::Zones::default(),
             pauses: super::pause::Pauses::default(),
             pairs: super::pairs::Pairs::default(),
+            stalls: Mutex::default(),
+            reported_prompts: Mutex::default(),
             policy: OnceLock::new(),
             serves_late: AtomicBool::new(false),
             scale_to_zero: OnceLock::new(),

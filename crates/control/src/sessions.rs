@@ -17,7 +17,9 @@ use millrace_core::message::{QueuedTurn, SessionRank, SessionReport, SessionTurn
 use millrace_core::sampling::mix;
 
 use crate::queue::Capacity;
-use table::{History, Place, Stage, Table, Usage};
+use crate::types::PRIORITY_MAX;
+pub(crate) use table::Place;
+use table::{History, Stage, Table, Usage};
 
 /// Histories that are remembered. At more, the tenant with the most loses the one that has been idle longest.
 const HISTORIES_MAX: u64 = 1 << 16;
@@ -27,6 +29,15 @@ const MARKS: [usize; 5] = [0, 1, 4, 16, 64];
 const INDEX_LAG: Duration = Duration::from_millis(500);
 /// A prompt is short if it has under a quarter of the tokens of a typical history. That quarter is kept within these bounds.
 const SHORT_TOKENS: [u64; 2] = [2048, 8192];
+
+/// The priority by which a history stands in its tenant's line. The flex tier comes after any priority of a client.
+pub(crate) fn session_priority(priority: i32, is_flex: bool) -> i32 {
+    priority.clamp(-PRIORITY_MAX, PRIORITY_MAX) + if is_flex { 2 * PRIORITY_MAX + 1 } else { 0 }
+}
+
+const fn is_flex(rank: SessionRank) -> bool {
+    rank.priority > PRIORITY_MAX
+}
 
 /// A request's prompt.
 pub(crate) struct Prompt<'a> {
@@ -215,7 +226,10 @@ impl Sessions {
         self.tenants.retain(|owner, table| {
             let Some(weight) = weights.get(owner) else { return false };
             table.weight = *weight;
-            table.expire(now);
+            // After a stall, the next turn of a history may only wait to be read.
+            if !capacity.is_stale {
+                table.expire(now);
+            }
             self.usage.add(&table.usage);
             table.usage.known > 0
         });

@@ -22,7 +22,7 @@ pub use crate::compat::{Delivered, Event, Explanation, Prompt};
 
 /// Requests that one replica runs at a time; one more gets [`SubmitError::NoCapacity`].
 pub const REQUESTS_MAX: usize = 4096;
-/// Time to the first token of an answer, unless it is predicted to take more than a quarter of that.
+/// How long a request that has left the queue may be without an attempt before its first token.
 pub const REQUEST_BUDGET: Duration = Duration::from_secs(600);
 /// Attempts of one request that fail without progress in between, or nodes that die under it, before it fails;
 /// a refusal for lack of room does not count, it costs time.
@@ -60,6 +60,8 @@ pub struct RequestSpec {
     pub options: Options,
     /// Lower values are scheduled earlier and preempted later; within [`PRIORITY_MAX`].
     pub priority: i32,
+    /// The request is of the flex tier: it yields to all other work, and no SLO refuses it.
+    pub is_flex: bool,
     /// Narrows sharing of cached blocks; at most [`CACHE_SALT_BYTES_MAX`].
     pub cache_salt: Vec<u8>,
     /// The client's own TTFT SLO: the request is refused if it is predicted to miss it.
@@ -192,6 +194,7 @@ impl RequestSpec {
             sampling,
             options: Options::default(),
             priority: 0,
+            is_flex: false,
             cache_salt: Vec::new(),
             ttft_max: None,
             answer: None,
@@ -235,6 +238,8 @@ pub struct Extras {
     pub priority: i32,
     /// The nodes of another sample of the same prompt. The first attempt runs there too, so that the prompt is computed once.
     pub beside: Vec<NodeId>,
+    /// See [`RequestSpec::is_flex`].
+    pub is_flex: bool,
     /// See [`RequestSpec::outline`].
     #[doc(hidden)]
     pub outline: Option<Arc<Outline>>,

@@ -357,12 +357,14 @@ impl Batch {
         let known = self.seated().chain(waiting);
         // By the block that is next: who waits for its twin computes only what differs.
         let mut first = HashMap::new();
+        let mut samples = self.in_phase(Phase::Waiting).filter(|(_, s)| s.receives && self.waits_for_transfer(s)).count() as u32;
         for (_, sequence) in known.filter(|(_, s)| s.pending() > 1 && !s.receives && !s.is_background) {
             let done = self.done_tokens(sequence);
             let next = sequence.names.get(done / usize::from(self.config.block_tokens));
             let twin = next.map(|next| *first.entry(*next).or_insert(sequence));
             let waits_for = |twin: &&Sequence| sequence.phase == Phase::Waiting && sequence.attempt != twin.attempt;
             let shared = twin.filter(waits_for).map_or(0, |twin| self.common_blocks(sequence, twin) * twin.block_tokens);
+            samples += u32::from(shared > 0 && shared + sequence.block_tokens >= sequence.tokens.len());
             let (start, end) = (done.max(shared) as u64, sequence.tokens.len() as u64);
             (queued_tokens, queued_pairs) = (queued_tokens + end - start, queued_pairs.saturating_add(pairs(start, end)));
         }
@@ -370,7 +372,9 @@ impl Batch {
             queued_tokens,
             queued_pairs,
             running: decoding + stats.receiving,
-            waiting: stats.waiting - self.sequences.values().filter(|s| s.awaits_adapter()).count() as u32,
+            // A sample that waits for its prompt lacks neither a row nor blocks.
+            waiting: (stats.waiting - self.sequences.values().filter(|s| s.awaits_adapter()).count() as u32)
+                .saturating_sub(samples),
             free_blocks: pool.free,
             evictable_blocks: pool.evictable + self.background_blocks().min(pool.in_use),
             pinned_blocks: pool.pinned,
@@ -528,8 +532,8 @@ impl Batch {
                 self.retire(rank);
             } else if deadline <= now {
                 self.fail(rank, FailKind::Deadline, format!("{} us past the deadline, {phase:?}", now.since(deadline)));
-            } else if self.awaits_writes {
-                // The writes will free blocks here, and another node would have to load the history.
+            } else if self.awaits_writes || self.waits_for_transfer(sequence) {
+                // The blocks will soon be free or cached here, and another node would have to load the history.
                 self.sequence(rank).room_asked = now;
             } else {
                 let BatchStats { waiting, running, receiving, .. } = self.stats();

@@ -133,6 +133,12 @@ pub struct Candidate {
     pub kv_offload: Option<crate::device::KvOffload>,
     /// How full its cache is, with the sessions that this gateway has sent there since its report.
     pub cache: Option<CacheLoad>,
+    /// Another request with the same prompt has been placed there, so the prompt counts as cached.
+    #[doc(hidden)]
+    pub has_prompt: bool,
+    /// Such a request will send it the prompt's KV, so a further KV transfer leaves those blocks out.
+    #[doc(hidden)]
+    pub receives_prompt: bool,
 }
 
 impl Candidate {
@@ -148,6 +154,8 @@ impl Candidate {
             unreachable: Vec::new(),
             kv_offload: None,
             cache: None,
+            has_prompt: false,
+            receives_prompt: false,
             tiers: None,
             reach: None,
             report: None,

@@ -24,8 +24,14 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Error> {
 /// # Errors
 /// The file is unreadable or is not text.
 pub fn lines(path: &Path) -> Result<impl Iterator<Item = Result<Line, Error>>, Error> {
-    let filler = |text: &str| text.is_empty() || ["#", "//", "```"].iter().any(|mark| text.starts_with(mark));
-    Ok(Lines::open(path)?.filter(move |line| !line.as_ref().is_ok_and(|line| filler(line.text.trim()))))
+    Ok(Lines::open(path)?.filter(|line| !line.as_ref().is_ok_and(is_filler)))
+}
+
+/// Whether [`lines`] leaves a line out.
+#[doc(hidden)]
+pub fn is_filler(line: &Line) -> bool {
+    let text = line.text.trim();
+    text.is_empty() || ["#", "//", "```"].iter().any(|mark| text.starts_with(mark))
 }
 
 /// Parses one line of the JSON Lines file at `path`.

@@ -125,14 +125,19 @@ pub struct Limits {
     /// Its share of a full cluster, relative to other tenants; 1 by default
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1000))]
     weight: Option<u16>,
+    /// With flex, all its requests yield to other work, and no SLO refuses them
+    #[arg(long, value_name = "TIER", value_parser = ["default", "flex"])]
+    service_tier: Option<String>,
 }
 
 pub async fn run(command: Tenants) -> Result<()> {
     let limited = |op: &str, name: &str, limits: Limits| {
-        let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max, kv_quota, priority_grant, weight } = limits;
+        let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max, kv_quota, priority_grant, weight, service_tier } =
+            limits;
         json!({"q": "tenants", "op": op, "name": name, "running_max": running_max,
             "prompt_tokens_per_minute": prompt_tokens_per_minute, "answer_tokens_max": answer_tokens_max,
-            "kv_quota_bytes": kv_quota.map(|size| size.as_u64()), "priority_grant": priority_grant, "weight": weight})
+            "kv_quota_bytes": kv_quota.map(|size| size.as_u64()), "priority_grant": priority_grant, "weight": weight,
+            "service_tier": service_tier})
     };
     match command {
         Tenants::List(ask) => ask.show(json!({"q": "tenants", "op": "list"}), tenants).await,
@@ -196,6 +201,7 @@ const COLUMNS: &[Column] = &[
         .by(|bytes| bytes.as_u64().filter(|bytes| *bytes > 0).map_or(cell("-"), |b| cell(ByteSize(b)))),
     column("PRIORITY GRANT", "priority_grant").by(limit),
     column("WEIGHT", "weight"),
+    column("TIER", "service_tier"),
 ];
 
 fn limit(value: &Value) -> Cell {

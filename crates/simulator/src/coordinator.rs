@@ -22,6 +22,8 @@ use crate::network::End;
 use crate::{Setup, SetupError, Simulator};
 
 const NO_TIMER: Time = Time(u64::MAX);
+/// Tokens at each end by which prompts are told apart. Shorter prompts share no gateway.
+const HASHED_TOKENS: usize = 256;
 
 pub(crate) struct Coordinator {
     pub machine: InMemory,
@@ -93,8 +95,10 @@ impl Simulator {
     /// # Errors
     /// The gateway refuses it.
     pub fn submit(&mut self, number: u64, spec: RequestSpec) -> Result<(), SubmitError> {
-        let at = self.next_gateway;
-        self.next_gateway = (at + 1) % self.coordinators.len();
+        let ends = spec.tokens.iter().take(HASHED_TOKENS).chain(spec.tokens.iter().rev().take(HASHED_TOKENS));
+        let prompt = ends.fold(spec.tokens.len() as u64, |hash, token| mix(hash ^ u64::from(*token)));
+        let prompt = (spec.tokens.len() >= HASHED_TOKENS).then_some(prompt);
+        let at = self.rotation.next(self.base + Duration::from_micros(self.now.0), prompt) % self.coordinators.len();
         self.idle.request_began();
         self.coordinate(at, |machine, now| machine.submit(now, request_id(number), spec))
             .inspect_err(|_| self.idle.request_ended(self.now))

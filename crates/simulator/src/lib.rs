@@ -60,7 +60,7 @@ pub struct Simulator {
     base: Instant,
     coordinators: Vec<Coordinator>,
     /// The one that gets the next request.
-    next_gateway: usize,
+    rotation: millrace_control::rotation::Rotation,
     /// For clients, with the numbers of their requests.
     outputs: VecDeque<(u64, Output)>,
 }
@@ -146,7 +146,7 @@ impl Simulator {
             shared: storage::SharedFiles::default(),
             base,
             coordinators: coordinator::start(&setup, base)?,
-            next_gateway: 0,
+            rotation: Default::default(),
             outputs: VecDeque::new(),
             hosts,
             setup,

@@ -235,6 +235,25 @@ struct ChatWriter {
 }
 
 impl ChatWriter {
+    fn whole_choices(&self, head: &Head, answers: &[Answer]) -> impl Iterator<Item = Value> {
+        answers.iter().enumerate().map(|(index, answer)| {
+            let mut choice = self.choice(index, &answer.tokens, Some(&answer.end));
+            choice["message"] = self.message(head, index, answer);
+            choice
+        })
+    }
+
+    fn body_without_choices(&self, head: &Head, answers: &[Answer], total: Counts) -> Value {
+        let mut body = self.choices.body(head, Vec::new(), answers, total);
+        if let Some((first, top)) = answers.first().and_then(|answer| answer.tokens.first()).zip(self.prompt_top) {
+            body["prompt_logprobs"] = self.choices.names.prompt(self.choices.prompt(0), &first.scores.prompt, top);
+        }
+        if self.choices.return_token_ids {
+            body["prompt_token_ids"] = self.choices.prompt(0).into();
+        }
+        body
+    }
+
     /// The fields of a message or a delta that `deltas` fill.
     fn fields<'a>(&self, head: &Head, choice: usize, deltas: impl Iterator<Item = &'a Delta> + Clone) -> Value {
         let (mut reasoning, mut calls) = (String::new(), Vec::<Value>::new());
@@ -290,19 +309,13 @@ impl ChatWriter {
 
 impl Writer for ChatWriter {
     fn whole(&mut self, head: &Head, answers: Vec<Answer>, total: Counts) -> Value {
-        let choice = |(index, answer): (usize, &Answer)| {
-            let mut choice = self.choice(index, &answer.tokens, Some(&answer.end));
-            choice["message"] = self.message(head, index, answer);
-            choice
-        };
-        let mut body = self.choices.body(head, answers.iter().enumerate().map(choice).collect(), &answers, total);
-        if let Some((first, top)) = answers.first().and_then(|answer| answer.tokens.first()).zip(self.prompt_top) {
-            body["prompt_logprobs"] = self.choices.names.prompt(self.choices.prompt(0), &first.scores.prompt, top);
-        }
-        if self.choices.return_token_ids {
-            body["prompt_token_ids"] = self.choices.prompt(0).into();
-        }
+        let mut body = self.body_without_choices(head, &answers, total);
+        body["choices"] = self.whole_choices(head, &answers).collect();
         body
+    }
+
+    fn whole_text(&mut self, head: &Head, answers: Vec<Answer>, total: Counts) -> String {
+        super::choices::text_with(&self.body_without_choices(head, &answers, total), self.whole_choices(head, &answers))
     }
 
     fn open(&mut self, head: &Head) -> Vec<Event> {

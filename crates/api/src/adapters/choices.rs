@@ -13,6 +13,7 @@ use crate::transcript::{Counts, End, Finish, Token};
 pub(super) struct Choices {
     api: Api,
     stream: bool,
+    is_flex: bool,
     include_usage: bool,
     continuous_usage: bool,
     pub return_token_ids: bool,
@@ -36,6 +37,7 @@ impl Choices {
         Ok(Self {
             api,
             stream: generation.stream,
+            is_flex: generation.extras.is_flex,
             include_usage,
             continuous_usage: option("continuous_usage_stats")? && include_usage,
             return_token_ids,
@@ -80,6 +82,9 @@ impl Choices {
         };
         let mut body = json!({"id": self.api.response_id(head.id), "object": object, "created": head.created, "model": head.model});
         body["choices"] = Value::Array(choices);
+        if self.is_flex {
+            body["service_tier"] = "flex".into();
+        }
         body
     }
 
@@ -118,6 +123,20 @@ impl Choices {
         let chunk = self.include_usage.then(|| Event::data(&self.body(head, Vec::new(), &[], total)));
         (chunk, Some(Event("data: [DONE]".into())))
     }
+}
+
+/// The text of `body`, with `choices` in its empty list of them.
+pub(super) fn text_with(body: &Value, choices: impl Iterator<Item = Value>) -> String {
+    // No string can hold this, because its quotes would be escaped.
+    const OPENING: &str = r#""choices":["#;
+    let mut text = body.to_string();
+    let rest = text.split_off(text.find(OPENING).expect("every body has choices") + OPENING.len());
+
+    for (index, choice) in choices.enumerate() {
+        text += if index > 0 { "," } else { "" };
+        text += &choice.to_string();
+    }
+    text + &rest
 }
 
 fn usage(counts: Counts) -> Value {

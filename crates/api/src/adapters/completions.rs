@@ -98,6 +98,11 @@ impl Writer for CompletionWriter {
         self.choices.body(head, choices.collect(), &answers, total)
     }
 
+    fn whole_text(&mut self, head: &Head, answers: Vec<Answer>, total: Counts) -> String {
+        let choices = answers.iter().enumerate().map(|(index, answer)| self.choice(index, &answer.tokens, Some(&answer.end)));
+        super::choices::text_with(&self.choices.body(head, Vec::new(), &answers, total), choices)
+    }
+
     fn token(&mut self, head: &Head, index: usize, token: Token) -> Vec<Event> {
         let counts = token.counts;
         let choice = self.choice(index, &[token], None);

@@ -14,11 +14,12 @@ use crate::generation::Context;
 use inputs::Encoder;
 pub use scores::{ScoreRequest, ScoreRoute, Scorer};
 
-/// Inputs of one request, and their tokens together: OpenAI's limits.
+/// Inputs of one request: OpenAI's limit.
 const INPUTS_MAX: usize = 2048;
-const TOKENS_MAX: usize = 300_000;
+/// Their tokens together. Only a query that is repeated for each document can have more than the body has bytes.
+const TOKENS_MAX: usize = crate::body::BODY_BYTES_MAX;
 /// Numbers in one response.
-const NUMBERS_MAX: usize = 1 << 22;
+const NUMBERS_MAX: usize = 1 << 23;
 /// The smallest length that is divided by, as in `torch.nn.functional.normalize`.
 const LENGTH_MIN: f64 = 1e-12;
 
@@ -31,6 +32,7 @@ pub struct Embeddings {
     pub cache_salt: Vec<u8>,
     /// Lower values are scheduled earlier.
     pub priority: i32,
+    pub is_flex: bool,
     dimensions: usize,
     /// The leading elements that have length 1 together.
     normalized_dimensions: usize,
@@ -78,6 +80,7 @@ impl Embeddings {
         Ok(Self {
             cache_salt: cache_salt(fields)?,
             priority: priority(fields)?,
+            is_flex: crate::generation::sampling::is_flex(fields),
             // sentence-transformers cuts to the model's `truncate_dim` after normalising.
             normalized_dimensions: if asked.is_some() || normalize.is_some() { dimensions } else { width },
             normalize: normalize.unwrap_or(config.normalize),

@@ -46,7 +46,11 @@ pub fn detokenize(context: &Context, body: &Object) -> Result<Value, ApiError> {
 pub fn tokenizer_info(checkpoint: &Checkpoint) -> Result<Value, ApiError> {
     let codec = codec(checkpoint, "model")?;
     let text = |token: Option<&u32>| token.map(|&token| codec.decode(&[token], false)).transpose();
-    Ok(
-        json!({"tokenizer_class": codec.class(), "eos_token": text(checkpoint.config.eos.first())?, "bos_token": text(codec.added_around().0.first())?, "chat_template": codec.template_traits(false).ok().map(|traits| &traits.source)}),
-    )
+    let named = |role| codec.named_token(role).map(str::to_owned);
+    Ok(json!({
+        "tokenizer_class": codec.class(),
+        "eos_token": named("eos_token").or(text(checkpoint.config.eos.first())?),
+        "bos_token": named("bos_token").or(text(codec.added_around().0.first())?),
+        "chat_template": codec.template_traits(false).ok().map(|traits| &traits.source),
+    }))
 }

@@ -14,6 +14,8 @@ const SOURCE_BYTES_MAX: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq)]
 pub enum Constraint {
     JsonSchema(Value),
+    /// A schema whose keywords are left out where no grammar can enforce them.
+    LenientJsonSchema(Value),
     /// Any JSON object.
     JsonObject,
     /// Matches the whole answer.
@@ -40,12 +42,15 @@ impl Constraint {
         };
         match self {
             Self::JsonObject => Ok(schema::expression(&json!({"type": "object"}), false)),
-            Self::JsonSchema(schema) if !schema.is_object() && !schema.is_boolean() => Err("the schema must be an object".into()),
-            Self::JsonSchema(schema) if schema::depth(schema) > SCHEMA_DEPTH_MAX => {
-                Err(format!("the schema is nested deeper than {SCHEMA_DEPTH_MAX} levels, which is the limit"))
-            }
-            Self::JsonSchema(schema) => {
-                within("schema", schema.to_string().len(), SCHEMA_BYTES_MAX).map(|()| schema::expression(schema, false))
+            Self::JsonSchema(schema) | Self::LenientJsonSchema(schema) => {
+                if !schema.is_object() && !schema.is_boolean() {
+                    return Err("the schema must be an object".into());
+                }
+                if schema::depth(schema) > SCHEMA_DEPTH_MAX {
+                    return Err(format!("the schema is nested deeper than {SCHEMA_DEPTH_MAX} levels, which is the limit"));
+                }
+                within("schema", schema.to_string().len(), SCHEMA_BYTES_MAX)?;
+                Ok(schema::expression(schema, matches!(self, Self::LenientJsonSchema(_))))
             }
             Self::Regex(pattern) => within("regular expression", pattern.len(), SOURCE_BYTES_MAX).and_then(|()| regex(pattern)),
             Self::Choice(choices) if choices.is_empty() => Err("there must be at least one choice".into()),

@@ -1,5 +1,7 @@
 //! JSON schemas as llguidance's `%json` expressions.
 
+mod narrow;
+
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use serde_json::{Value, json};
 
@@ -55,6 +57,7 @@ pub(super) fn depth(value: &Value) -> usize {
 /// The Lark expression for the instances of a schema. They are written on one line, with at most one space after `,` and `:`, so that a
 /// model cannot go on writing whitespace. `lenient` ignores the keywords that llguidance cannot enforce, in place of failing to compile.
 pub(super) fn expression(schema: &Value, lenient: bool) -> String {
+    let mut narrower = narrow::Narrower::new(schema);
     let mut schema = match schema {
         Value::Object(_) => schema.clone(),
         Value::Bool(true) => json!({}),
@@ -71,6 +74,7 @@ pub(super) fn expression(schema: &Value, lenient: bool) -> String {
                 !(key == "propertyNames" && *rule == json!({"type": "string"}) || key == "uniqueItems" && *rule == false)
             });
         }
+        narrower.apply(node);
         encode_reference(node);
         if lenient {
             drop_unsupported_patterns(node);

@@ -21,8 +21,6 @@ const LIST_MAX: usize = 1024;
 const BAD_WORDS_BYTES_MAX: usize = 32 << 10;
 /// Choices times [`Generation::option_bytes`]. A prefill node may pass all of them on at once, over a link that tenants share.
 const OPTION_BYTES_MAX: usize = 40 << 20;
-/// Stop strings of an Anthropic request, whose API states no limit.
-const STOP_SEQUENCES_MAX: usize = 32;
 /// Prompt tokens times two more than the alternatives asked for: the scores travel in one frame.
 const PROMPT_SCORES_MAX: usize = 1 << 20;
 /// Fields of vLLM that change the answer and are not implemented.
@@ -65,6 +63,7 @@ impl Generation {
         (extras.options.retain, extras.options.images) = (prompts.retain, prompts.images);
         extras.options.breakpoints = prompts.breakpoints;
         extras.outline = prompts.outline;
+        extras.is_flex = is_flex(fields);
         caching::read(fields, longest, &mut extras.options)?;
         let logits = &mut extras.options.logits;
         penalties(context, fields, logits)?;
@@ -89,6 +88,11 @@ impl Generation {
         check_totals(&generation)?;
         Ok(generation)
     }
+}
+
+/// Every other `service_tier` is served as the default one.
+pub(crate) fn is_flex(fields: Fields) -> bool {
+    fields.get("service_tier").is_some_and(|tier| tier == "flex")
 }
 
 fn sampling(checkpoint: &Checkpoint, fields: Fields, max_new: u32) -> Result<Sampling, ApiError> {
@@ -158,11 +162,11 @@ fn bounded(fields: Fields, name: &'static str, count: usize) -> Result<(), ApiEr
 }
 
 fn stops(fields: Fields, field: Option<&'static str>) -> Result<Vec<String>, ApiError> {
-    let (name, count_max) = field.map_or(("stop", STOPS_MAX), |name| (name, STOP_SEQUENCES_MAX));
+    let name = field.unwrap_or("stop");
     let read = |value: &Value| value.as_str().map(|one| vec![one.to_owned()]).or_else(|| strings(value));
     let stops = fields.typed(name, "a string or a list of strings", read)?.unwrap_or_default();
-    if stops.len() > count_max || stops.iter().any(|stop| stop.is_empty() || stop.len() > STOP_BYTES_MAX) {
-        return Err(fields.invalid(name, format!("takes up to {count_max} strings of 1 to {STOP_BYTES_MAX} bytes")));
+    if stops.len() > STOPS_MAX || stops.iter().any(|stop| stop.is_empty() || stop.len() > STOP_BYTES_MAX) {
+        return Err(fields.invalid(name, format!("takes up to {STOPS_MAX} strings of 1 to {STOP_BYTES_MAX} bytes")));
     }
     Ok(stops)
 }
@@ -291,8 +295,11 @@ fn output_format(format: Fields) -> Result<Option<Constraint>, ApiError> {
         "json_object" => Ok(Some(Constraint::JsonObject)),
         // Only chat and completions nest the schema.
         "json_schema" => {
-            let schema = format.object("json_schema")?.unwrap_or(format).required("schema", Fields::value)?;
-            Ok(Some(Constraint::JsonSchema(schema.clone())))
+            let format = format.object("json_schema")?.unwrap_or(format);
+            let schema = format.required("schema", Fields::value)?.clone();
+            // OpenAI's formats have a name, and are not strict by default. Anthropic's has neither field.
+            let is_strict = format.get("strict").map_or(format.get("name").is_none(), |strict| strict != false);
+            Ok(Some(if is_strict { Constraint::JsonSchema(schema) } else { Constraint::LenientJsonSchema(schema) }))
         }
         other => Err(format.unsupported("type", format!("{other:.40}"))),
     }

@@ -184,8 +184,32 @@ pub(crate) fn accepted(model: &Checkpoint, plan: &Plan, output: &str) -> Option<
 fn constraints_allow_exactly_their_language() {
     let arithmetic =
         "# sums\nroot ::= term (\n \"+\" term )*\nterm ::= num | \"(\" root \")\"\nnum ::= [1-9] [0-9]{0,2} | \"\\x30\"";
-    let cases: [(Constraint, &[&str], &[&str]); 9] = [
+    let cases: [(Constraint, &[&str], &[&str]); 14] = [
         (Constraint::JsonObject, &["{}", r#"{"a": [1,{"b":null}]}"#], &["[]", "{ }", " {}", "{}\n"]),
+        (
+            Constraint::JsonSchema(json!({"anyOf": [{"type": "number"}, {"type": "string", "pattern": "^(?!x)"}]})),
+            &["1.5"],
+            &[r#""x""#],
+        ),
+        (Constraint::JsonSchema(json!({"type": "string", "format": "path"})), &[r#""/a/b""#], &["1"]),
+        (
+            Constraint::JsonSchema(json!({"type": "string", "format": "uuid4"})),
+            &[r#""0f8fad5b-d9cb-469f-a165-70867728950e""#],
+            &[r#""0f8fad5b-d9cb-169f-a165-70867728950e""#, r#""0f8fad5b-d9cb-469f-0165-70867728950e""#],
+        ),
+        (
+            Constraint::JsonSchema(json!({
+                "type": "object", "propertyNames": {"$ref": "#/$defs/Key"}, "additionalProperties": {"type": "integer"},
+                "$defs": {"Key": {"enum": ["a", "b"]}},
+            })),
+            &["{}", r#"{"b": 1}"#, r#"{"a": 1, "b": 2}"#],
+            &[r#"{"c": 1}"#, r#"{"a": "1"}"#],
+        ),
+        (
+            Constraint::LenientJsonSchema(json!({"type": "array", "items": {"type": "null"}, "uniqueItems": true})),
+            &["[null]"],
+            &["[1]"],
+        ),
         (Constraint::JsonSchema(json!({"type": "object", "propertyNames": {"type": "string"}})), &[r#"{"a": 1}"#], &["1"]),
         (Constraint::JsonSchema(json!(true)), &["1", "\"a\""], &["a"]),
         (Constraint::Regex(r"^\d{2}/[\w.]+?\n?$".into()), &["12/a.b", "12/a\n"], &["1/a", "12/", "١٢/a"]),

@@ -18,6 +18,10 @@ use crate::types::{FailureKind, NodeEvent, Output, RequestSpec, SubmitError};
 
 /// How often a request checks its nodes when nothing else happens.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A queued request is woken when its turn comes, so in a long queue only about so many look for themselves in each interval.
+const QUEUED_CHECKS_MAX: usize = 16;
+/// Each still looks once in so many intervals.
+const QUEUED_INTERVALS_MAX: usize = 80;
 
 /// What happens to a request.
 #[derive(Debug)]
@@ -28,6 +32,8 @@ pub enum RequestInput {
     Event(NodeId, NodeEvent),
     /// The deadline has passed, a node's link came or went, or the gateway's queue has named the request.
     Tick,
+    /// The driver has dropped events, because the nodes sent them faster than it could pass them on.
+    Overrun,
     /// The client is gone or the replica stops. The text is for the client.
     Cancel(FailureKind, &'static str),
 }
@@ -101,9 +107,10 @@ impl Request {
         now: Instant,
         gateway: Gateway,
         id: RequestId,
-        spec: RequestSpec,
+        mut spec: RequestSpec,
         observer: &mut impl Observer,
     ) -> Result<Self, SubmitError> {
+        gateway.apply_tier(&mut spec);
         gateway.validate(&spec)?;
         let mut state = RequestState::new(now, id, spec);
         gateway.check_quarantine(now, &mut state)?;
@@ -124,15 +131,26 @@ impl Request {
             RequestInput::Event(from, event) if self.state.ended() => return self.state.handle(now, from, event),
             RequestInput::Event(from, event) => {
                 observer.heard(now, &self.state, from, &event);
+                if matches!(event, NodeEvent::Failed(_)) {
+                    self.gateway.note_prospects(now, &mut self.state);
+                }
                 self.change(now, Cause::Event, observer, |_, state| state.handle(now, from, event));
             }
             RequestInput::Cancel(kind, detail) => self.state.cancel(kind, detail),
-            RequestInput::Tick => {}
+            RequestInput::Overrun if self.state.running().is_some() => {
+                self.change(now, Cause::Timeout, observer, |_, state| state.interrupted(now, None, "the gateway is behind"));
+            }
+            RequestInput::Tick | RequestInput::Overrun => {}
         }
         self.change(now, Cause::Node, observer, |gateway, state| gateway.look_after(now, state));
+        if self.state.running().is_some() && now >= self.state.deadline() && self.gateway.is_recovering(now) {
+            self.state.restart_timeout(now);
+        }
         self.change(now, Cause::Timeout, observer, |_, state| state.on_time(now));
-        self.next_check = now + CHECK_INTERVAL;
         self.act(now, observer);
+
+        let intervals = if self.state.is_queued() { self.gateway.registry.running() / QUEUED_CHECKS_MAX } else { 1 };
+        self.next_check = now + CHECK_INTERVAL * intervals.clamp(1, QUEUED_INTERVALS_MAX) as u32;
     }
 
     /// The next output for the client.
@@ -199,6 +217,7 @@ impl Request {
         observer.routed(&self.state, routed.as_mut().ok());
         if routed.is_err() && !self.state.is_queued() {
             self.gateway.hold_for_first_node(now, &mut self.state);
+            self.gateway.note_prospects(now, &mut self.state);
         }
         let (placement, attempt) = (routed?, self.state.next_attempt());
         let sent = self.gateway.assign(observer.send_time(now), &mut self.state, placement);

@@ -68,10 +68,11 @@ impl Gateway {
     pub(super) fn goal(&self, split: Option<Split>, slo: Option<Slo>, request: Option<&RequestState>) -> Goal {
         let (mut goal, (per_token, mean)) = (Goal::default(), *self.served.answers.0.lock());
         goal.is_session = request.and_then(RequestState::session).is_some_and(|session| session.is_continued);
+        goal.is_late = request.is_some_and(|request| request.spec().is_flex);
         let Some(split) = split else { return goal };
         goal.period_us = split.period_us.filter(|_| slo.is_some_and(|slo| slo.tpot_us < u64::MAX));
         (goal.per_token, goal.answer_tokens) = (per_token.into(), mean.map(|mean| mean as u32));
-        goal.is_late = request.and_then(RequestState::offer).is_some_and(|offer| offer.is_last);
+        goal.is_late |= request.and_then(RequestState::offer).is_some_and(|offer| offer.is_last);
         goal.holder = request.and_then(RequestState::holder);
         goal
     }
@@ -87,7 +88,7 @@ impl Gateway {
     pub(crate) fn serves_late(&self, request: &RequestState) -> bool {
         let by_cluster = (self.routing.serves_late() || request.is_turn_served_late()) && request.spec().ttft_max.is_none();
         let is_promised = request.spec().is_admitted() || request.is_promised() || request.has_awaited_holder();
-        is_promised || by_cluster && !planted_schedule(ScheduleBug::LateRefused)
+        request.spec().is_flex || is_promised || by_cluster && !planted_schedule(ScheduleBug::LateRefused)
     }
 
     /// Tells the decode node of a disaggregated attempt when the first token has come.

@@ -46,6 +46,8 @@ pub(crate) struct Shortlist {
     pub policy: Policy,
     /// See [`Fit::context_max`](crate::capabilities::Fit::context_max).
     pub context_max: u32,
+    /// Other samples of the prompt run, and the request should join them.
+    pub charges_copies: bool,
 }
 
 impl Shortlist {
@@ -96,12 +98,20 @@ impl Gateway {
         for holding in &mut holdings {
             holding.avoided_for = request.lost_contact(holding.node);
         }
-        let mut list = Shortlist { nodes, ruled_out: Vec::new(), holdings, split, policy: self.routing.policy(), context_max: 0 };
+        let mut list = Shortlist {
+            nodes,
+            ruled_out: Vec::new(),
+            holdings,
+            split,
+            policy: self.routing.policy(),
+            context_max: 0,
+            charges_copies: false,
+        };
         self.filter_suspect(subject, &mut list);
         self.filter_releases(subject, &mut list);
         self.filter_capabilities(subject, &mut list);
         self.filter_adapter_and_role(subject, &mut list);
-        filter_other_choices(subject, &mut list);
+        self.find_samples(subject, &mut list);
         reads::find_memory_blocks(cluster, &mut list.nodes, names);
         if let Some(holder) = request.holder() {
             self.filter_migration(subject, holder, &mut list);
@@ -184,21 +194,4 @@ impl Gateway {
             list.disable(Filter::NoCapacity, |node| node.view.node != holder && free.binary_search(&node.view.node).is_err());
         }
     }
-}
-
-/// Keeps a new request on the nodes that compute the same prompt for another choice, and uses them in the same way. Changes nothing
-/// unless all of those are usable.
-fn filter_other_choices(Subject { request, names, .. }: &Subject, list: &mut Shortlist) {
-    let beside = &request.spec().beside;
-    let is_usable = |id: &NodeId| list.nodes.iter().any(|node| node.view.node == *id && node.view.usable);
-    if !request.is_new() || beside.is_empty() || !beside.iter().all(is_usable) {
-        return;
-    }
-    list.remove(Filter::OtherChoice, |node| !beside.contains(&node.view.node));
-    for Candidate { view, .. } in &mut list.nodes {
-        // Their roles may have changed since the first choice was placed.
-        view.role = if beside.last() == Some(&view.node) { Role::Decode } else { Role::Prefill };
-        view.prefix_blocks = names.len() as u32;
-    }
-    list.policy = if beside.len() == 1 { Policy::Whole } else { Policy::Split };
 }

@@ -2,11 +2,14 @@
 //!
 //! Service is counted as in VTC (arXiv 2401.00588), without cached tokens as in DLPM (arXiv 2501.14312). Tenants share no blocks, so
 //! ordering by cached prefix only matters within a tenant, and DLPM's quantum can be a single request.
+//!
+//! A tenant's flex requests have an account of their own. Such accounts are served only while no other has a request waiting.
 
 mod ends;
 mod held;
 mod offers;
 mod refusals;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use millrace_core::message::{QueuedTurn, SessionRank, TokenOut};
 use millrace_core::planted::{QueueBug, planted_queue};
 
 use super::window::{Capacity, Window};
-use crate::sessions::{Prompt, SessionStats, Sessions, Turn};
+use crate::sessions::{Prompt, SessionStats, Sessions, Turn, session_priority};
 pub(crate) use held::Reports;
 pub(super) use offers::Limit;
 pub(crate) use offers::Offer;
@@ -57,6 +60,7 @@ pub(super) struct Arrival<'a> {
     pub priority: i32,
     /// Its priority counts against other tenants.
     pub is_granted: bool,
+    pub is_flex: bool,
     /// `None` without an SLO.
     pub limit: Option<Limit>,
     /// The cluster has other tenants.
@@ -79,7 +83,7 @@ impl Arrival<'_> {
             weight: self.weight,
             client_id: self.session?,
             parent_id: self.parent_session,
-            priority: self.priority,
+            priority: session_priority(self.priority, self.is_flex),
             hashes: self.names,
             cached_blocks: self.cached_blocks,
         })
@@ -144,12 +148,20 @@ pub struct TenantStats {
     pub running: u64,
 }
 
+/// One tier of one tenant. Flex accounts sort last.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct AccountId {
+    is_flex: bool,
+    name: Arc<str>,
+}
+
 #[derive(Debug)]
 struct Account {
     weight: u32,
     service: i128,
     /// By arrival. Held requests are not among them.
     waiting: BTreeMap<u64, RequestId>,
+    windowed: waiting::Windowed,
     held: usize,
     running: usize,
     /// Running requests by priority, and how many more are running because their priority passed the queue.
@@ -197,7 +209,7 @@ enum Pass {
 
 #[derive(Debug)]
 struct Entry {
-    tenant: Arc<str>,
+    tenant: AccountId,
     number: u64,
     arrived: Instant,
     stage: Stage,
@@ -233,16 +245,20 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct FairQueue {
     entries: BTreeMap<RequestId, Entry>,
-    accounts: BTreeMap<Arc<str>, Account>,
+    accounts: BTreeMap<AccountId, Account>,
     /// The secret of each tenant that has an account.
     keys: BTreeMap<String, TenantKey>,
     /// Tenants with waiting requests.
-    backlogged: BTreeSet<Arc<str>>,
+    backlogged: BTreeSet<AccountId>,
     /// By arrival.
     held: BTreeMap<u64, RequestId>,
     /// The service that the tenant served last had before. One that returns starts here, so being idle earns no credit.
     clock: i128,
+    flex_clock: i128,
+    /// Counts no flex requests, so they never close it.
     window: Window,
+    /// Counts all requests.
+    flex_window: Window,
     round: offers::Round,
     ends: ends::Ends,
     sessions: Sessions,
@@ -263,6 +279,14 @@ impl FairQueue {
         self.entries.contains_key(&id)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub fn requests_without_flex(&self) -> usize {
+        self.accounts.iter().filter(|(id, _)| !id.is_flex).map(|(_, account)| account.requests()).sum()
+    }
+
     /// Requests that waited and may go now.
     pub fn take_released(&mut self) -> Vec<RequestId> {
         std::mem::take(&mut self.released)
@@ -280,7 +304,9 @@ impl FairQueue {
     /// Says which tenant has this name now. A new one does not inherit the service of a deleted one.
     pub fn identify(&mut self, tenant: &str, key: TenantKey) {
         if self.keys.get(tenant) != Some(&key) && self.keys.insert(tenant.to_owned(), key).is_some() {
-            self.accounts.get_mut(tenant).into_iter().for_each(|account| account.service = self.clock);
+            for (id, account) in self.accounts.iter_mut().filter(|(id, _)| *id.name == *tenant) {
+                account.service = if id.is_flex { self.flex_clock } else { self.clock };
+            }
         }
     }
 
@@ -360,15 +386,23 @@ impl FairQueue {
             account.refusals.unprotect(id);
         }
         // The first token of an attempt does not wait for a decode node, but the second does.
-        let made_room = if token.prefill.is_some() { self.window.prefilled(id) } else { self.window.started(id) };
-        if made_room {
-            self.dispatch(now);
-        }
+        self.advance(now, id, if token.prefill.is_some() { Window::prefilled } else { Window::started });
     }
 
     /// A request waits on its node without delaying others there, so it must not delay them here.
     pub fn parked(&mut self, now: Instant, id: RequestId) {
-        if self.window.started(id) {
+        self.advance(now, id, Window::started);
+    }
+
+    /// Another sample computes a request's prompt.
+    pub fn shares_prompt(&mut self, now: Instant, id: RequestId) {
+        self.advance(now, id, Window::prefilled);
+    }
+
+    /// Tells both windows of a request's `step`, which returns whether it made room.
+    fn advance(&mut self, now: Instant, id: RequestId, step: fn(&mut Window, RequestId) -> bool) {
+        if step(&mut self.flex_window, id) {
+            step(&mut self.window, id);
             self.dispatch(now);
         }
     }
@@ -394,6 +428,7 @@ impl FairQueue {
                 account.priorities.retain(|_, count| *count > 0);
             }
             self.window.ended(id);
+            self.flex_window.ended(id);
         }
         self.dispatch(now);
     }
@@ -415,14 +450,24 @@ impl FairQueue {
         weights: &BTreeMap<Owner, u32>,
         cached_blocks: impl Fn(&[BlockHash]) -> u32,
     ) {
+        let capacity = capacity.or_last(&self.window.capacity);
         self.window.update(now, capacity, !self.backlogged.is_empty());
+        self.flex_window.update(now, capacity, !self.backlogged.is_empty());
         self.sessions.update(now, capacity, weights);
         self.accounts.retain(|_, account| account.requests() > 0 || now.saturating_duration_since(account.used) < ACCOUNT_IDLE_MAX);
-        self.keys.retain(|tenant, _| self.accounts.contains_key(&tenant[..]));
+        let tenants: BTreeSet<&str> = self.accounts.keys().map(|id| &*id.name).collect();
+        self.keys.retain(|tenant, _| tenants.contains(&tenant[..]));
         let waiting = self.entries.range_mut(self.refreshed..).filter(|(_, entry)| !entry.names.is_empty());
         self.refreshed = RequestId::default();
         for (count, (id, entry)) in waiting.take(REFRESHED_MAX).enumerate() {
-            entry.found_cached(cached_blocks(&entry.names));
+            let blocks = cached_blocks(&entry.names);
+            if let Some(account) = self.accounts.get_mut(&entry.tenant).filter(|_| entry.stage == Stage::Waiting) {
+                account.windowed.remove(entry);
+                entry.found_cached(blocks);
+                account.windowed.insert(*id, entry);
+            } else {
+                entry.found_cached(blocks);
+            }
             if count + 1 == REFRESHED_MAX {
                 self.refreshed = *id;
             }
@@ -438,9 +483,9 @@ impl FairQueue {
         let mut stats = self.totals.clone();
         self.sessions.describe(&mut stats.sessions);
         self.describe_held(&mut stats.sessions);
-        stats.tenants = self.accounts.keys().map(|tenant| (tenant.to_string(), TenantStats::default())).collect();
+        stats.tenants = self.accounts.keys().map(|tenant| (tenant.name.to_string(), TenantStats::default())).collect();
         for entry in self.entries.values() {
-            let tenant = stats.tenants.get_mut(&*entry.tenant).expect("a tenant with requests has an account");
+            let tenant = stats.tenants.get_mut(&*entry.tenant.name).expect("a tenant with requests has an account");
             if matches!(entry.stage, Stage::Released(_)) {
                 tenant.running += 1;
                 continue;
@@ -453,12 +498,13 @@ impl FairQueue {
         stats
     }
 
-    fn open_account(&mut self, now: Instant, arrival: &Arrival) -> Arc<str> {
-        let tenant = self.accounts.get_key_value(arrival.tenant).map_or_else(|| arrival.tenant.into(), |(name, _)| name.clone());
-        let account = self.accounts.entry(Arc::clone(&tenant)).or_insert_with(|| Account {
+    fn open_account(&mut self, now: Instant, arrival: &Arrival) -> AccountId {
+        let tenant = AccountId { is_flex: arrival.is_flex, name: arrival.tenant.into() };
+        let account = self.accounts.entry(tenant.clone()).or_insert_with(|| Account {
             weight: 1,
             service: 0,
             waiting: BTreeMap::new(),
+            windowed: waiting::Windowed::default(),
             held: 0,
             running: 0,
             priorities: BTreeMap::new(),
@@ -472,17 +518,20 @@ impl FairQueue {
         tenant
     }
 
-    fn lift(&mut self, tenant: &str) {
-        let (clock, account) = (self.clock, self.account(tenant));
+    fn lift(&mut self, tenant: &AccountId) {
+        let clock = if tenant.is_flex { self.flex_clock } else { self.clock };
+        let account = self.account(tenant);
         if account.waiting.is_empty() && !planted_queue(QueueBug::IdleEarnsCredit) {
             account.service = account.service.max(clock);
         }
     }
 
     /// Why a request need not wait, if there is a reason.
-    fn pass(&self, tenant: &Arc<str>, arrival: &Arrival) -> Option<Pass> {
+    fn pass(&self, tenant: &AccountId, arrival: &Arrival) -> Option<Pass> {
         let (account, capacity) = (&self.accounts[tenant], &self.window.capacity);
-        if arrival.has_rivals && self.is_light(tenant) {
+        if arrival.is_flex {
+            self.fits_nowhere(arrival).then_some(Pass::Exempt)
+        } else if arrival.has_rivals && self.is_light(tenant) {
             Some(Pass::Light)
         } else if arrival.is_granted
             || self.fits_nowhere(arrival)
@@ -499,13 +548,13 @@ impl FairQueue {
     }
 
     /// Whether the request has a TTFT SLO, and no other tenant has a request here.
-    fn has_slo_alone(&self, tenant: &Arc<str>, arrival: &Arrival) -> bool {
-        let is_alone = || self.accounts.iter().all(|(name, other)| name == tenant || other.requests() == 0);
+    fn has_slo_alone(&self, tenant: &AccountId, arrival: &Arrival) -> bool {
+        let is_alone = || self.accounts.iter().all(|(name, other)| name == tenant || name.is_flex || other.requests() == 0);
         arrival.limit.is_some_and(|limit| limit.ttft.is_some()) && is_alone()
     }
 
     /// Whether the tenant has nothing waiting, runs far less than another, and has not had more service than that one.
-    fn is_light(&self, tenant: &Arc<str>) -> bool {
+    fn is_light(&self, tenant: &AccountId) -> bool {
         let (own, capacity) = (&self.accounts[tenant], &self.window.capacity);
         let heavy_min = HEAVY_FACTOR * (own.running + 1);
         let service = own.service - LIGHT_CREDIT * SCALE / i128::from(own.weight.max(1));
@@ -514,7 +563,8 @@ impl FairQueue {
         let here: usize = self.accounts.values().map(|account| account.running).sum();
         let elsewhere = (capacity.running + capacity.waiting).saturating_sub(here);
         let is_crowded_out = capacity.gateways > 1 && capacity.waiting > 0 && elsewhere >= heavy_min * capacity.gateways;
-        let is_light = own.waiting.is_empty() && own.held == 0 && (is_crowded_out || self.accounts.values().any(is_heavy));
+        let has_heavy_rival = self.accounts.iter().any(|(id, other)| !id.is_flex && is_heavy(other));
+        let is_light = own.waiting.is_empty() && own.held == 0 && (is_crowded_out || has_heavy_rival);
         is_light && !planted_queue(QueueBug::LightWaits)
     }
 
@@ -525,7 +575,9 @@ impl FairQueue {
         entry.stage = Stage::Waiting;
         let (tenant, number) = (entry.tenant.clone(), entry.number);
         self.lift(&tenant);
-        self.account(&tenant).waiting.insert(number, id);
+        let account = self.accounts.get_mut(&tenant).expect("a tenant with requests has an account");
+        account.waiting.insert(number, id);
+        account.windowed.insert(id, &self.entries[&id]);
         self.backlogged.insert(tenant);
     }
 
@@ -544,7 +596,10 @@ impl FairQueue {
         let account = self.accounts.get_mut(&entry.tenant).expect("a tenant with requests has an account");
         match entry.stage {
             Stage::Held => account.held -= usize::from(self.held.remove(&entry.number).is_some()),
-            Stage::Waiting => _ = account.waiting.remove(&entry.number),
+            Stage::Waiting => {
+                account.waiting.remove(&entry.number);
+                account.windowed.remove(entry);
+            }
             Stage::Released(_) => {}
         }
         if account.waiting.is_empty() {
@@ -553,8 +608,8 @@ impl FairQueue {
     }
 
     fn dispatch(&mut self, now: Instant) {
-        while !self.window.is_closed()
-            && let Some((id, is_oldest)) = self.next(now).filter(|(id, _)| self.window.admits(self.entries[id].uncached))
+        while !self.served_window().is_closed()
+            && let Some((id, is_oldest)) = self.next(now).filter(|(id, _)| self.served_window().admits(self.entries[id].uncached))
         {
             self.release(now, id, Pass::InTurn);
             let tenant = self.entries[&id].tenant.clone();
@@ -564,25 +619,40 @@ impl FairQueue {
         self.offer_next(now);
     }
 
+    /// The accounts with waiting requests that may be served now: the flex ones only if there is no other.
+    fn served_accounts(&self) -> impl Iterator<Item = &AccountId> {
+        let is_flex = self.serves_flex();
+        self.backlogged.iter().take_while(move |id| id.is_flex == is_flex)
+    }
+
+    fn served_window(&self) -> &Window {
+        if self.serves_flex() { &self.flex_window } else { &self.window }
+    }
+
+    fn serves_flex(&self) -> bool {
+        self.backlogged.first().is_some_and(|id| id.is_flex)
+    }
+
     /// Once a tenant's oldest request is overdue, it takes turns with the others. While the caches are full, only the oldest of its
     /// sessions competes. Also returns whether the request is the oldest that does.
     fn next(&self, now: Instant) -> Option<(RequestId, bool)> {
-        let account = self.backlogged.iter().map(|tenant| &self.accounts[tenant]).min_by_key(|account| account.service)?;
-        let all = || account.waiting.values().copied().filter(|id| self.entries[id].due.is_none());
-        let is_full = all().find_map(|id| self.turn(id)).is_some_and(|turn| self.sessions.is_full(turn.owner));
+        let account = self.served_accounts().map(|tenant| &self.accounts[tenant]).min_by_key(|account| account.service)?;
+        let windowed = Some(&account.windowed).filter(|windowed| windowed.len() > 0)?;
+
+        let is_full = windowed.by_session().find_map(|id| self.turn(id)).is_some_and(|turn| self.sessions.is_full(turn.owner));
         let place = |id: RequestId| {
             let entry = &self.entries[&id];
             entry.ranked_turn().filter(|_| !self.has_waited_enough(now, entry)).map(Turn::place)
         };
-        let first = if is_full { all().filter_map(place).min() } else { None };
-        let waiting = || all().filter(|id| first.is_none() || place(*id) <= first);
-        let oldest = waiting().next()?;
+        let first = if is_full { windowed.by_session().find_map(place) } else { None };
+        let competes = |id: &RequestId| first.is_none() || place(*id) <= first;
+
+        let oldest = account.waiting.values().copied().find(|id| self.entries[id].due.is_none() && competes(id))?;
         let is_overdue = now.saturating_duration_since(self.entries[&oldest].arrived) >= Duration::from_micros(OVERDUE_US);
         if is_overdue && !account.took_oldest && !planted_queue(QueueBug::LongPromptStarves) {
             return Some((oldest, true));
         }
-        let order = |entry: &Entry| (!entry.is_resumed, entry.priority, entry.uncached);
-        waiting().min_by_key(|id| order(&self.entries[id])).map(|id| (id, id == oldest))
+        windowed.by_urgency().find(competes).map(|id| (id, id == oldest))
     }
 
     fn release(&mut self, now: Instant, id: RequestId, pass: Pass) {
@@ -595,18 +665,23 @@ impl FairQueue {
         let account = self.accounts.get_mut(&entry.tenant).expect("a tenant with requests has an account");
         // What passes the queue moves the clock only while nobody waits, or it would lift newcomers behind those who do.
         if pass == Pass::InTurn || pass != Pass::Light && self.backlogged.is_empty() {
-            (self.clock, account.took_oldest) = (self.clock.max(account.service), was_oldest);
+            let clock = if entry.tenant.is_flex { &mut self.flex_clock } else { &mut self.clock };
+            *clock = account.service.max(*clock);
+            account.took_oldest = was_oldest;
         }
         account.charge(i64::from(entry.uncached) + OUTPUT_COST * i64::from(entry.paid - entry.produced));
         account.running += 1;
         *if pass == Pass::OwnPriority { &mut account.passed } else { account.priorities.entry(entry.priority).or_default() } += 1;
-        self.window.sent(id, entry.uncached);
+        self.flex_window.sent(id, entry.uncached);
+        if !entry.tenant.is_flex {
+            self.window.sent(id, entry.uncached);
+        }
         self.totals.light += u64::from(pass == Pass::Light);
         self.totals.waited += u64::from(now > entry.arrived);
         self.totals.waited_us += now.saturating_duration_since(entry.arrived).as_micros() as u64;
     }
 
-    fn account(&mut self, tenant: &str) -> &mut Account {
+    fn account(&mut self, tenant: &AccountId) -> &mut Account {
         self.accounts.get_mut(tenant).expect("a tenant with requests has an account")
     }
 

@@ -29,6 +29,7 @@ struct Ask {
     id: u64,
     parent: u64,
     priority: i32,
+    is_flex: bool,
     chain: u64,
     shared: u32,
     own: u32,
@@ -131,6 +132,7 @@ impl Cluster {
             session: Some(ask.id),
             parent_session: ask.parent,
             priority: ask.priority,
+            is_flex: ask.is_flex,
             limit: ask.limit,
             held_max: 30,
             ..arrival(ask.tenant)
@@ -458,4 +460,55 @@ fn a_deleted_tenants_sessions_are_forgotten() {
     cluster.tenants.remove(0);
     cluster.pass(TICK);
     assert_eq!(cluster.stats(0).blocks, 0);
+}
+
+#[test]
+fn neither_an_unknown_capacity_nor_a_stall_admits_a_session() {
+    let mut cluster = Cluster::full();
+    let held = cluster.send(first(11));
+    cluster.capacity.cache_blocks = None;
+    cluster.pass(SECOND);
+    assert!(!cluster.is_admitted(held));
+
+    cluster.capacity.is_stale = true;
+    cluster.pass(20 * SECOND);
+    assert!(!cluster.is_admitted(held));
+
+    cluster.capacity.is_stale = false;
+    cluster.pass(SECOND);
+    assert!(cluster.is_admitted(held), "the sessions that paused have not come back");
+}
+
+#[test]
+fn flex_histories_give_their_room_to_the_sessions_of_any_tenant() {
+    for tenant in ["a", "b"] {
+        let mut cluster = Cluster::new();
+        for chain in 1..=10 {
+            cluster.start(Ask { is_flex: true, ..first(chain) });
+        }
+        assert!((11..=19).all(|chain| cluster.admits(Ask { tenant, gateway: 1, ..first(chain) })));
+        assert!(!cluster.admits(Ask { is_flex: true, gateway: 1, ..later(3) }));
+    }
+}
+
+#[test]
+fn a_turn_that_two_gateways_have_keeps_its_room_when_either_cancels_it() {
+    for cancelled in [0, 1] {
+        let mut cluster = Cluster::new();
+        for chain in 1..=9 {
+            cluster.start(first(chain));
+        }
+        let copies = [0, 1].map(|gateway| {
+            let sent = cluster.send(Ask { gateway, ..first(10) });
+            cluster.pass(SECOND);
+            sent
+        });
+        let held = [0, 1, 2].map(|gateway| cluster.send(Ask { gateway, ..first(11 + gateway as u64) }));
+        cluster.running.push(copies[1 - cancelled]);
+        cluster.pass(SECOND);
+
+        cluster.close(copies[cancelled]);
+        cluster.pass(15 * SECOND);
+        assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 3], "{cancelled}");
+    }
 }

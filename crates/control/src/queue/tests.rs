@@ -70,6 +70,7 @@ pub(super) fn arrival(tenant: &str) -> Arrival<'_> {
         max_new: 1,
         priority: 0,
         is_granted: false,
+        is_flex: false,
         limit: None,
         has_rivals: false,
         waiting_max: usize::MAX,
@@ -146,12 +147,21 @@ fn a_tenant_is_light_up_to_half_of_anothers_requests_and_refused_at_its_bound() 
 }
 
 #[test]
+fn flex_requests_close_no_window_to_others_and_go_after_those_of_every_tenant() {
+    let flex = || Arrival { is_flex: true, priority: -5, ..arrival("a") };
+    let mut desk = Desk::new();
+    assert_eq!([flex(), flex(), flex()].map(|arrival| desk.goes(arrival)), [true, true, false]);
+    assert_eq!(["b", "b", "b", "a"].map(|tenant| desk.goes(arrival(tenant))), [true, true, false, false]);
+
+    desk.after(60 * SECOND);
+    assert_eq!([1, 2, 4, 5, 7].map(|id| desk.end(id)), [vec![], vec![], vec![7], vec![6], vec![3]]);
+}
+
+#[test]
 fn everything_is_released_when_the_last_node_is_gone() {
     let mut desk = Desk::full();
     assert!(!desk.goes(arrival("a")));
     desk.queue.update(desk.now + SECOND, Capacity::default(), &BTreeMap::new(), |_| 0);
-    assert_eq!(desk.queue.take_released(), [], "their heartbeats may only be late");
-    desk.queue.update(desk.now + 6 * SECOND, Capacity::default(), &BTreeMap::new(), |_| 0);
     assert_eq!(desk.queue.take_released(), [RequestId(3)]);
 }
 

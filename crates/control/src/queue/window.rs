@@ -11,8 +11,6 @@ use millrace_core::message::Load;
 use millrace_core::planted::{QueueBug, planted_queue};
 use millrace_core::route::split::Split;
 
-use crate::nodes::SILENT_MAX;
-
 /// Requests for each node that are always let through: one that starts, and the next.
 const STARTING_MIN: usize = 2;
 /// The same after a quiet time, so that a burst is not slowed down.
@@ -28,6 +26,8 @@ const LONGER_MAX: u64 = 4;
 pub(crate) struct Capacity {
     pub gateways: usize,
     pub nodes: usize,
+    /// The gateway or all its nodes have stalled, so silence proves nothing.
+    pub is_stale: bool,
     /// Sequences of all gateways.
     pub waiting: usize,
     pub running: usize,
@@ -60,6 +60,18 @@ impl Capacity {
         self.measured.1 = self.measured.1.saturating_add(load.prefill_ns_per_token);
     }
 
+    /// Fills in from the `last` capacity what the nodes do not tell now, since an unknown limit would be none.
+    pub fn or_last(mut self, last: &Self) -> Self {
+        if self.nodes > 0 && self.cache_blocks.is_none() {
+            self.cache_blocks = last.cache_blocks;
+            self.memory_blocks = last.memory_blocks;
+        }
+        if self.is_stale {
+            self.split = self.split.or(last.split);
+        }
+        self
+    }
+
     /// Takes the waiting sequences of each node of one role.
     pub fn add_role(&mut self, mut waiting: Vec<u32>) {
         waiting.sort_unstable();
@@ -86,25 +98,18 @@ pub(super) struct Window {
     tokens: u64,
     /// When sequences last waited on the nodes.
     congested: Option<Instant>,
-    had_nodes: Option<Instant>,
 }
 
 impl Window {
     /// Takes the nodes' state. `is_wanted` says that requests wait for the window.
     pub fn update(&mut self, now: Instant, capacity: Capacity, is_wanted: bool) {
         let (least, burst) = (STARTING_MIN * capacity.nodes, STARTING_BURST * capacity.nodes);
-        if capacity.nodes > 0 {
-            self.had_nodes = Some(now);
-        } else if is_wanted && self.had_nodes.is_some_and(|then| now.saturating_duration_since(then) < SILENT_MAX) {
-            // A gateway that stood still for a second finds every heartbeat stale. That must not empty its queue.
-            return;
-        }
         if capacity.waiting_each > 0 {
             self.congested = Some(now);
         }
         if capacity.waiting_each as usize > STARTING_MIN {
             self.limit = self.limit.min(self.starting.len()) / 2;
-        } else if capacity.waiting_each == 0 && is_wanted && self.starting.len() >= self.limit {
+        } else if capacity.waiting_each == 0 && is_wanted && !capacity.is_stale && self.starting.len() >= self.limit {
             self.limit *= 2;
         }
         let is_quiet = self.congested.is_none_or(|then| now.saturating_duration_since(then) >= QUIET);

@@ -137,7 +137,11 @@ impl RequestState {
             self.deaths.has_passed |= !self.deaths.list.is_empty();
             self.deaths.earlier.append(&mut self.deaths.list);
             self.holders.peer_failures = 0;
-            self.failures = if self.tickets < CLEARED_ATTEMPTS_MAX { 0 } else { self.failures };
+            self.timeouts = 0;
+            if self.tickets < CLEARED_ATTEMPTS_MAX {
+                self.failures = 0;
+                self.interruptions = 0;
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use millrace_core::ids::BlockHash;
 use millrace_core::message::{Retain, SessionRank, SessionTurn};
 
 use super::RequestState;
-use crate::queue::{Grant, Offer, QUEUE_WAIT_MAX};
+use crate::queue::{Grant, Offer};
 use crate::sessions::Turn;
 use crate::types::{FailureKind, SESSIONS_FULL_PREFIX};
 
@@ -34,8 +34,6 @@ pub(super) struct Queued {
     is_turn_served_late: bool,
     /// Its stream began after it had waited for session admission, so it is not refused for an SLO.
     is_promised: bool,
-    /// Its wait for session admission, which does not count towards the queue's timeout.
-    held: Duration,
 }
 
 impl RequestState {
@@ -89,7 +87,6 @@ impl RequestState {
 
     /// Waits at most `longest` from its arrival. After `last_try` it looks for a place out of turn.
     pub(crate) fn wait(&mut self, longest: Duration, last_try: Option<Duration>) {
-        let longest = longest + if longest >= QUEUE_WAIT_MAX { self.queued.held } else { Duration::ZERO };
         let until = last_try.map_or(longest, |last_try| last_try.min(longest));
         (self.queued.until, self.queued.gives_up) = (Some(self.started + until), Some(self.started + longest));
     }
@@ -120,10 +117,6 @@ impl RequestState {
     /// Notes whether it waits for session admission now.
     pub(crate) fn note_hold(&mut self, now: Instant, is_held: bool) {
         self.queued.is_promised = self.spec.session_hold.as_ref().is_some_and(|hold| hold.update(now, is_held));
-        if is_held && self.queued.until >= Some(self.started + QUEUE_WAIT_MAX) {
-            self.queued.held = now.saturating_duration_since(self.started);
-            self.wait(QUEUE_WAIT_MAX, None);
-        }
     }
 
     pub(crate) const fn is_promised(&self) -> bool {
@@ -146,6 +139,7 @@ impl RequestState {
 
     pub(crate) fn dequeued(&mut self, now: Instant, grant: Grant) {
         (self.queued.until, self.queued.waited) = (None, Some(now.saturating_duration_since(self.started)));
+        self.last_served = now;
         self.granted(grant);
         self.ask_for_place(now);
     }

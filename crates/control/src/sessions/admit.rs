@@ -6,7 +6,7 @@
 use millrace_core::identity::Owner;
 use millrace_core::planted::{QueueBug, planted_queue};
 
-use super::table::{Place, Stage, Table};
+use super::table::{Place, Stage, Table, Usage};
 use super::{Sessions, Turn};
 
 /// A history stays while it fits with so many turns' growth of the histories that have a turn now.
@@ -38,14 +38,20 @@ impl Cutoff {
     }
 }
 
+/// The blocks that a tenant's line may have: up to its first flex history, and in all.
+struct Limits {
+    blocks: u64,
+    with_flex_blocks: u64,
+}
+
 impl Sessions {
     /// O(tenants + the tenant's active histories) while the caches are full, else O(1).
     pub fn cutoff(&self, owner: Owner) -> Cutoff {
         let (Some(table), Some(room_blocks)) = (self.tenants.get(&owner), self.room_blocks.filter(|_| self.is_full(owner))) else {
             return Cutoff::default();
         };
-        let inside_blocks = self.share(table, room_blocks);
-        let outside_blocks = self.share(table, entry_blocks(room_blocks));
+        let inside = self.limits(table, room_blocks);
+        let outside = self.limits(table, entry_blocks(room_blocks));
         let mut blocks = 0;
         let mut growth_blocks = 0.0;
         let too_much = table.line().find(|(_, history)| {
@@ -55,7 +61,8 @@ impl Sessions {
                 growth_blocks += table.growth.value;
             }
             let turns = if history.rank.is_outside { ENTRY_GROWTH_TURNS } else { GROWTH_TURNS };
-            let limit_blocks = if history.rank.is_outside { outside_blocks } else { inside_blocks };
+            let limits = if history.rank.is_outside { &outside } else { &inside };
+            let limit_blocks = if super::is_flex(history.rank) { limits.with_flex_blocks } else { limits.blocks };
             !is_first && blocks + (turns * growth_blocks) as u64 > limit_blocks
         });
         let too_many = table.line().filter(|(_, history)| history.stage == Stage::Held).nth(self.spare_turns());
@@ -95,16 +102,26 @@ impl Sessions {
         Some(cache_blocks.min(self.capacity.memory_blocks.saturating_add(read_blocks as u64)))
     }
 
+    /// Flex histories share what the other histories of all tenants leave of `blocks`.
+    fn limits(&self, table: &Table, blocks: u64) -> Limits {
+        let without_flex = |usage: &Usage| usage.wanted_blocks - usage.flex_blocks;
+        let left_blocks = blocks.saturating_sub(without_flex(&self.usage));
+        Limits {
+            blocks: self.share(table, blocks, without_flex),
+            with_flex_blocks: without_flex(&table.usage) + self.share(table, left_blocks, |usage| usage.flex_blocks),
+        }
+    }
+
     /// A tenant's weighted max-min share of `blocks`: it also gets its part of what the others do not want.
-    fn share(&self, table: &Table, mut blocks: u64) -> u64 {
+    fn share(&self, table: &Table, mut blocks: u64, wanted_blocks: fn(&Usage) -> u64) -> u64 {
         let weight = |table: &Table| u64::from(table.weight.max(1));
         let mut others: Vec<_> = self.tenants.values().filter(|other| !std::ptr::eq(*other, table)).collect();
-        others.sort_by_key(|other| other.usage.wanted_blocks / weight(other));
+        others.sort_by_key(|other| wanted_blocks(&other.usage) / weight(other));
         let mut weights: u64 = self.tenants.values().map(weight).sum();
         for other in others {
             let most =
                 if planted_queue(QueueBug::SessionsUnshared) { blocks } else { blocks.saturating_mul(weight(other)) / weights };
-            blocks -= other.usage.wanted_blocks.min(most);
+            blocks -= wanted_blocks(&other.usage).min(most);
             weights -= weight(other);
         }
         blocks

@@ -21,6 +21,8 @@ const KEPT_PAUSES: [f64; 2] = [1.25, 4.0];
 /// Short pauses end first. Until so many are known, a history counts for at least so many seconds.
 const FIRST_PAUSES: u32 = 8;
 const FIRST_KEEP_S: u32 = 8;
+/// An idle history counts for at least so many seconds beyond the mean pause, so that a stall of the proxy ends no session.
+const STALL_S: f64 = 2.0;
 
 /// Orders a tenant's histories. The history's number breaks ties.
 pub(crate) type Place = (SessionRank, u64);
@@ -56,6 +58,8 @@ pub(super) struct History {
     pub is_short: bool,
     /// It has a turn, or is expected back.
     pub is_active: bool,
+    /// An earlier request with the same prompt that has not ended. The proxy sends a copy when a gateway is late, and cancels either.
+    original: Option<Box<Self>>,
 }
 
 impl History {
@@ -77,6 +81,7 @@ impl History {
             is_short,
             is_active: report.turn.is_continued,
             record: report.turn,
+            original: None,
         }
     }
 
@@ -101,6 +106,20 @@ impl History {
         order(self) >= order(known)
     }
 
+    /// Takes the state of another request with the same prompt. The history is idle only when both have ended.
+    fn with_copy(mut self, mut copy: Self) -> Self {
+        if copy.stage == Stage::Idle {
+            self.original.take_if(|original| original.record.turn == copy.record.turn);
+        } else if copy.replaces(&self) {
+            self.original = None;
+            copy.original = Some(Box::new(self));
+            return copy;
+        } else if self.original.as_ref().is_none_or(|original| copy.replaces(original)) {
+            self.original = Some(Box::new(copy));
+        }
+        self
+    }
+
     /// When time next changes it.
     fn deadline(&self) -> Option<Instant> {
         let time = match self.stage {
@@ -117,6 +136,7 @@ impl History {
         let mut usage = Usage { known: 1, ..Usage::default() };
         if self.is_active {
             usage.wanted_blocks = self.record.own_blocks.into();
+            usage.flex_blocks = if super::is_flex(self.rank) { usage.wanted_blocks } else { 0 };
         }
         if self.is_active && self.stage != Stage::Held {
             usage.active = 1;
@@ -140,6 +160,8 @@ pub(super) struct Usage {
     /// The blocks of the working set, without and with the histories that wait.
     pub blocks: u64,
     pub wanted_blocks: u64,
+    /// The part of `wanted_blocks` that is of the flex tier.
+    pub flex_blocks: u64,
     squared_blocks: u64,
 }
 
@@ -164,6 +186,7 @@ impl Usage {
         self.running = combine(self.running, other.running);
         self.blocks = combine(self.blocks, other.blocks);
         self.wanted_blocks = combine(self.wanted_blocks, other.wanted_blocks);
+        self.flex_blocks = combine(self.flex_blocks, other.flex_blocks);
         self.squared_blocks = combine(self.squared_blocks, other.squared_blocks);
     }
 }
@@ -227,7 +250,7 @@ impl Table {
             return 0;
         }
         let least_s = if self.pause_s.samples < FIRST_PAUSES { FIRST_KEEP_S } else { 1 };
-        let keep_s = (mean_s + 3.0 * self.pause_s.deviation()).max(least * mean_s).min(most * mean_s);
+        let keep_s = (mean_s + 3.0 * self.pause_s.deviation()).max(least * mean_s).min(most * mean_s).max(mean_s + STALL_S);
         (keep_s.ceil() as u32).clamp(least_s, PAUSE_MAX.as_secs() as u32)
     }
 
@@ -240,14 +263,20 @@ impl Table {
         if let Some(mut known) = self.remove(history.record.session) {
             known.has_run |= history.has_run;
             history.has_run = known.has_run;
+            let is_same_turn = history.record.turn == known.record.turn;
+            if !is_same_turn && known.stage != Stage::Idle && history.record.marks.first() == known.record.marks.first() {
+                return self.insert(known.with_copy(history));
+            }
             if !history.replaces(&known) {
                 return self.insert(known);
             }
+
+            history.original = known.original.take().filter(|_| is_same_turn);
             if history.record.turn > known.record.turn && history.record.is_continued && known.waited.is_none() {
                 self.measure(&known, &history);
             }
             if known.stage == Stage::Running && known.is_active {
-                if history.stage == Stage::Running && history.record.turn == known.record.turn {
+                if history.stage == Stage::Running && is_same_turn {
                     history.entered = known.entered;
                 } else {
                     self.turn_s.add(history.since.saturating_duration_since(known.entered).as_secs_f64());
@@ -293,7 +322,11 @@ impl Table {
     }
 
     /// Enters a history in every list.
-    fn insert(&mut self, history: History) {
+    fn insert(&mut self, mut history: History) {
+        if let Some(original) = history.original.take_if(|_| history.stage == Stage::Idle) {
+            history = History { has_run: history.has_run, ..*original };
+        }
+
         let SessionTurn { session: number, client_id, .. } = history.record;
         for (mark, _) in &history.record.marks {
             self.by_mark.insert((*mark, client_id), number);

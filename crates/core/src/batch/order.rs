@@ -2,8 +2,9 @@
 //!
 //! Prompts with a TTFT SLO go by deadline, and the largest yields whenever one would be late ([`yielding`]). Those that cannot be on
 //! time any more go last. Prompts without one go by arrival for half of the time, and the shortest first for the other half.
-//! An overdue prompt has the other half in both cases, so none starves.
+//! An overdue prompt has the other half in both cases, so none starves. Prompts of the flex tier get only what the others leave.
 
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use super::sequence::{Phase, Sequence};
@@ -29,6 +30,7 @@ impl Batch {
             }
             None => {}
         }
+        prompts.sort_by_key(|(rank, _)| self.sequences[rank].is_flex());
     }
 
     fn order_by_deadline(&self, prompts: &mut Vec<(Rank, usize)>, curve: &StepCurve, speed: f64) {
@@ -55,8 +57,12 @@ impl Batch {
         let (load, block_tokens) = (self.load(), usize::from(self.config.block_tokens));
         let mut work = Work::default();
         work.used_blocks = load.total_blocks.saturating_sub(load.free_blocks + load.evictable_blocks);
+        let mut prompts = BTreeSet::new();
         for sequence in self.sequences.values().filter(|s| s.is_live() && !s.awaits_adapter() && !s.is_background) {
-            let done = self.done_tokens(sequence);
+            // Samples of one prompt share its compute and its blocks.
+            let is_repeated = self.prompt_hash(sequence).is_some_and(|hash| !prompts.insert(hash));
+            let shares = is_repeated && sequence.phase == Phase::Waiting;
+            let done = if shares { self.hits_max(sequence) * block_tokens } else { self.done_tokens(sequence) };
             if !sequence.split {
                 (work.sequences, work.context_tokens) = (work.sequences + 1, work.context_tokens + sequence.tokens.len() as u64);
             }
@@ -66,7 +72,7 @@ impl Batch {
             if !sequence.receives && sequence.tokens.len() > done + 1 {
                 let prompt_us = sequence.prompt_us(curve, done) as u64;
                 let is_late = sequence.answered() == 0 && sequence.first_due.is_some_and(|due| now.after(prompt_us) > due);
-                let backlog_us = if is_late { &mut work.late_backlog_us } else { &mut work.backlog_us };
+                let backlog_us = if is_late || sequence.is_flex() { &mut work.late_backlog_us } else { &mut work.backlog_us };
                 *backlog_us = backlog_us.saturating_add(prompt_us);
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! A granted priority counts across tenants. Any other only moves a tenant's less urgent sequences behind its more urgent ones, so
 //! no sequence of another tenant loses a place. Two rules bound what a sequence loses: the [overdue](Sequence::is_overdue) get every
-//! other admission, and priority preempts a sequence at most [`PREEMPTIONS_MAX`] times.
+//! other admission, and priority preempts a sequence at most [`PREEMPTIONS_MAX`] times. Neither applies to the flex tier.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -27,9 +27,14 @@ pub(super) struct Priority {
 }
 
 impl Sequence {
+    /// Whether the sequence is of the flex tier, which gateways send as a positive granted priority.
+    pub(super) const fn is_flex(&self) -> bool {
+        self.priority.granted > 0
+    }
+
     /// One that waits to be received gives up after a second, and comes back as a new sequence.
     pub(super) fn is_overdue(&self, now: Time) -> bool {
-        now.since(self.waits_since) >= if self.receives { ROOM_WAIT_MAX_US / 2 } else { OVERDUE_US }
+        !self.is_flex() && now.since(self.waits_since) >= if self.receives { ROOM_WAIT_MAX_US / 2 } else { OVERDUE_US }
     }
 
     pub(super) fn outranks(&self, other: &Self) -> bool {
@@ -37,7 +42,7 @@ impl Sequence {
     }
 
     pub(super) const fn is_protected(&self) -> bool {
-        self.gave_way >= PREEMPTIONS_MAX
+        self.gave_way >= PREEMPTIONS_MAX && !self.is_flex()
     }
 }
 
@@ -105,7 +110,7 @@ impl Batch {
 
     pub(super) fn give_way(&mut self, victim: Rank, urgent: Rank) {
         // A flood must not become protected by the light requests that pass it. Their share bounds how often they come.
-        let counts = !self.sequences[&urgent].is_light;
+        let counts = !self.sequences[&urgent].is_light && !self.sequences[&victim].is_flex();
         self.sequence(victim).gave_way += u8::from(counts);
         self.preempt(victim);
     }

@@ -9,17 +9,34 @@ use core::ops::Range;
 use super::sequence::{Phase, Sequence};
 use super::windows::hit_range;
 use super::{Batch, Rank};
-use crate::ids::AttemptId;
+use crate::ids::{AttemptId, BlockHash};
 use crate::pool::largest;
 
 impl Batch {
     /// Whether one of the `admitted` sequences is about to lengthen the hit of a waiting one.
     pub(super) fn waits_for_twin(&self, waiting: &Sequence, admitted: &[&Sequence]) -> bool {
+        if waiting.receives {
+            return self.waits_for_transfer(waiting);
+        }
+
         // A twin's grammar may take long to compile, which matters only if the waiting sequence has another.
         let is_held_up =
             |s: &Sequence| s.is_background || s.awaits_trial() || s.lacks_a_mask() && s.grammar_hash() != waiting.grammar_hash();
         let helps = |twin: &Sequence| self.computes_for(twin, waiting) || self.releases_for(twin, waiting);
-        !waiting.receives && admitted.iter().any(|twin| !is_held_up(twin) && helps(twin))
+        let yields = |twin: &Sequence| twin.is_flex() && !waiting.is_flex();
+        admitted.iter().any(|twin| !is_held_up(twin) && !yields(twin) && helps(twin))
+    }
+
+    /// Whether a KV transfer is bringing the blocks that a waiting sequence lacks, for another sample of the same prompt.
+    pub(super) fn waits_for_transfer(&self, waiting: &Sequence) -> bool {
+        let Some(hash) = self.prompt_hash(waiting).filter(|hash| self.pool.resident(hash).is_none()) else { return false };
+        self.in_phase(Phase::Receiving).any(|(_, twin)| self.prompt_hash(twin) == Some(hash) && !waiting.outranks(twin))
+    }
+
+    /// The hash of the last block that a sequence could find cached; `None` once it has output. Samples of one prompt have the same.
+    pub(super) fn prompt_hash(&self, sequence: &Sequence) -> Option<BlockHash> {
+        let last = self.hits_max(sequence).checked_sub(1).filter(|_| sequence.answered() == 0)?;
+        sequence.names.get(last).copied()
     }
 
     /// The leading blocks that a waiting sequence can hit once `twin` has been computed. O(log blocks).

@@ -28,6 +28,9 @@ impl TenantSetting {
     /// Of the default tenant alone, for the whole cluster: the longest wait for session admission, in milliseconds.
     #[doc(hidden)]
     pub const SESSION_WAIT_MAX: Self = Self(5);
+    /// 1 serves all of the tenant's requests at the flex tier.
+    #[doc(hidden)]
+    pub const FLEX: Self = Self(6);
     /// The greatest weight.
     pub const WEIGHT_MAX: u32 = 1000;
 }

@@ -224,6 +224,13 @@ impl Node {
 
     fn end_turn(&mut self, key: SessionKey) {
         let Some(mut session) = self.sessions.remove(key) else { return };
+        // Another sample of the prompt, or the request that this one was a copy of, may still run.
+        let mut others = self.sessions.attempts.iter().filter(|(attempt, of)| **of == key && !self.splitting.contains_key(attempt));
+        if let Some((&attempt, _)) = others.next() {
+            session.stage = Stage::Running(attempt);
+            return self.sessions.insert(key, session);
+        }
+
         session.stage = Stage::Idle(self.now);
         // A turn that was cancelled before its prefill must not reserve memory.
         if !session.turn.marks.iter().any(|(mark, _)| self.batch.resident(mark).is_some()) {

@@ -24,6 +24,12 @@ pub struct Goal {
     pub answer_tokens: Option<u32>,
     /// The request is a turn of a session, so its blocks will stay in use on its decode node.
     pub is_session: bool,
+    /// The charges for computing and for receiving a further copy of the prompt, in percent of the time to compute it. They are 0
+    /// unless another request with this prompt runs.
+    #[doc(hidden)]
+    pub recompute_percent: u32,
+    #[doc(hidden)]
+    pub resend_percent: u32,
 }
 
 /// The best place, and what decides whether the request should go there now.

@@ -313,6 +313,9 @@ pub(super) struct Terms<'a> {
     join_us: u64,
     /// See [`Context::move_us`].
     move_us: u64,
+    /// The charges for a further copy of a prompt that another sample uses: if the node computes it, and if it receives it.
+    recompute_us: u64,
+    resend_us: u64,
     missing_bytes: u64,
     /// Whether it has the blocks for the prompt, and whether it has a row and the time for the sequence.
     pub has_blocks: bool,
@@ -349,6 +352,9 @@ struct Compute {
 fn blocks_at(node: &Candidate, ask: &Ask) -> ([u64; 3], bool) {
     let full = u64::from(ask.tokens / ask.block_tokens.max(1));
     let [held, hot] = [node.view.prefix_blocks, ask.hot.map_or(0, |hot| hot.blocks)].map(|blocks| u64::from(blocks).min(full));
+    if node.has_prompt {
+        return ([full; 3], held < full);
+    }
     if hot > held && ask.copying.contains(&node.view.node) {
         return ([hot; 3], true);
     }
@@ -388,7 +394,9 @@ impl<'a> Terms<'a> {
         let own = compute(reused_blocks);
         let total_blocks = reach_blocks(&view.load, cached_blocks);
         let pool = u64::from(view.load.total_blocks);
-        let has_blocks = pool == 0 || steps.used_blocks.is_none_or(|used| used + pool_blocks(candidate, ask.blocks(1)) <= pool);
+        let shared_blocks = if candidate.has_prompt || candidate.receives_prompt { tokens / block_tokens } else { 0 };
+        let own_blocks = ask.blocks(1) - shared_blocks;
+        let has_blocks = pool == 0 || steps.used_blocks.is_none_or(|used| used + pool_blocks(candidate, own_blocks) <= pool);
         let rows_lacking = candidate.report.map_or(0, |report| (steps.sequences + 1).saturating_sub(report.sequences_max.into()));
         let one_ends_us = match steps.sequences {
             0 if view.role == Role::Prefill => 0,
@@ -400,15 +408,19 @@ impl<'a> Terms<'a> {
         let ending = if has_blocks && steps.used_blocks.is_some() { 0 } else { ended_first(view, lacks) };
         let gap_us = candidate.report.map_or(steps.step_us, |report| report.token_gap_us(steps.step_us, goal.period_us));
         let is_fast = steps.step_us as f64 <= context.period_us || planted_schedule(ScheduleBug::DecodeOverfilled);
-        let added_blocks = ask.blocks(1) - cached_blocks;
+        let added_blocks = ask.blocks(1) - cached_blocks.max(shared_blocks);
         let eviction = |cache| Eviction::of(&cache, added_blocks, ask.blocks(1), goal.is_session);
         let eviction = candidate.cache.map(eviction).unwrap_or_default();
         // An evicted history is read again if shared storage has it.
         let reread =
             candidate.tiers.as_ref().and_then(|tiers| shared_read(&tiers.load, ask.blocks(1).saturating_mul(ask.block_bytes)));
         let recompute_us = speed.prompt_us(0, tokens).min(reread.map_or(u64::MAX, |read| read.own_us)) as f64;
+        let has_all = memory_blocks == tokens / block_tokens;
+        let missing_us = if has_all { 0 } else { speed.prompt_us(memory_blocks * block_tokens, tokens) };
         Self {
             candidate,
+            recompute_us: percent(missing_us, goal.recompute_percent),
+            resend_us: if candidate.receives_prompt { 0 } else { percent(missing_us, goal.resend_percent) },
             evict_passing_us: term((eviction.passing * recompute_us) as u64),
             evict_staying_us: term((eviction.staying * recompute_us) as u64),
             node: view.node,
@@ -431,7 +443,7 @@ impl<'a> Terms<'a> {
             decode_us: percent(steps.step_us.saturating_mul(context.steps), costs.tbt_percent),
             join_us: percent(steps.delay_us(candidate, context).saturating_mul(context.steps), costs.tbt_percent),
             move_us: context.move_us(candidate, memory_blocks, &speed),
-            missing_bytes: (ask.blocks(1) - memory_blocks).saturating_mul(ask.block_bytes),
+            missing_bytes: (ask.blocks(1) - memory_blocks.max(shared_blocks)).saturating_mul(ask.block_bytes),
             has_blocks,
             has_row_and_time: rows_lacking == 0 && is_fast,
         }
@@ -480,6 +492,7 @@ impl<'a> Terms<'a> {
     pub(super) const fn as_prefill_us(&self) -> u64 {
         self.queue_us
             + self.copy_us
+            + self.recompute_us
             + self.move_us
             + self.evict_passing_us
             + self.compute_hot.prefill_us
@@ -493,7 +506,7 @@ impl<'a> Terms<'a> {
 
     /// A KV transfer to it, at its own link's rate.
     pub(super) fn receive_us(&self) -> u64 {
-        self.speed.transfer_us(self.missing_bytes) + self.move_us
+        self.speed.transfer_us(self.missing_bytes) + self.move_us + self.resend_us
     }
 
     /// How long one that comes here has to wait.
@@ -547,13 +560,14 @@ pub(super) fn predict(prefill: &Terms, decode: &Terms, context: &Context, spread
     let tpot_us = term(decode.steps.step_us + pause_us as u64);
     let slow_us = ask.slo.map_or(0, |slo| decode.steps.step_us.saturating_sub(slo.tpot_us)).saturating_mul(context.steps);
     let risk_us = (PAUSE_US * pause_us / context.period_us) as u64;
+    let duplicate_us = prefill.recompute_us + if is_aggregated { 0 } else { decode.resend_us };
     let cost = Breakdown {
         queue_us,
         prefill_us,
         tail_us: tail_us(own),
         wait_us: decode.wait_us.max(decode.block_wait_us()).max(prefill.block_wait_us()),
         decode_us: decode.decode_us,
-        harm_us: own.stall_us + decode.join_us + prefill.copy_us + evict_us + if is_paused { send_us } else { 0 },
+        harm_us: own.stall_us + decode.join_us + prefill.copy_us + evict_us + duplicate_us + if is_paused { send_us } else { 0 },
         slo_us: percent(ttft_us.saturating_sub(context.ttft_aim_us) + term(slow_us) + term(risk_us), costs.slo_percent),
         spread_us: side.worth_us(saved_us),
         ttft_us,

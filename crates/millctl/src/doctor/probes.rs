@@ -178,11 +178,11 @@ impl<'a> Gateway<'a> {
         Some(Self { asker: Asker::to(&replica.alone(reach)).ok()?, nodes, skew_ms: replica.skew_ms? })
     }
 
-    /// Tells the gateway's router the results. One of an earlier release refuses them.
+    /// Tells the gateway's router the paths that work. One of an earlier release refuses them.
     async fn finish(mut self, probes: &Probes) {
-        let (passed, failed): (Vec<&Pair>, Vec<&Pair>) = probes.paths.keys().partition(|pair| probes.paths[*pair].has_passed());
-        if !probes.paths.is_empty() {
-            let _ = self.asker.ask(&json!({"q": "probed", "passed": passed, "failed": failed})).await;
+        let passed: Vec<&Pair> = probes.paths.keys().filter(|pair| probes.paths[*pair].has_passed()).collect();
+        if !passed.is_empty() {
+            let _ = self.asker.ask(&json!({"q": "probed", "passed": passed})).await;
         }
         self.asker.close().await;
     }

@@ -33,6 +33,8 @@ pub struct Options {
     pub is_detailed: bool,
     /// Each class of the plan is the tenant of its name.
     pub class_tenants: bool,
+    /// The classes that are sent at the flex tier.
+    pub flex_classes: Vec<String>,
     /// Microsecond, node and fault, in the order of time.
     pub faults: Vec<(u64, String, Fault)>,
     /// What requests state as their limit, unless their answer is longer; 0 to state the answer's length.
@@ -140,6 +142,7 @@ impl<'a> Replay<'a> {
         let (class, _) = class_and_kind(self.plan, request.class);
         let tenant = if self.options.class_tenants { class } else { DEFAULT_TENANT };
         let mut spec = RequestSpec::new(tenant.into(), prompt, sampling);
+        spec.is_flex = self.options.flex_classes.iter().any(|flex| flex == class);
         if let Some(ids) = self.options.behavior.ids(self.plan, request) {
             spec.session = session_key(ids);
             spec.parent_session = session_key(Ids { subagent: None, ..ids });

@@ -92,6 +92,9 @@ pub struct SimulateArgs {
     /// The weight of such a tenant; may be repeated [default: 1]
     #[arg(long, value_name = "CLASS=WEIGHT", value_parser = weight, requires = "class_tenants")]
     tenant_weight: Vec<(String, u32)>,
+    /// Send this class of requests at the flex tier; may be repeated
+    #[arg(long, value_name = "CLASS")]
+    flex: Vec<String>,
     /// Faults and their times, such as 'at 30s kill decode-2; at 60s start decode-2'; also term, cordon, uncordon and drain
     #[arg(long, value_name = "TIMELINE")]
     faults: Option<String>,
@@ -145,6 +148,10 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let plan = args.workload.plan()?;
     let mut setup = args.setup(&plan)?;
     let speed = args.workload.speed;
+    for flex in &args.flex {
+        let mut classes = (0..plan.header.classes.len()).map(|class| class_and_kind(&plan, class as u16).0);
+        anyhow::ensure!(classes.any(|class| class == flex), "--flex: the workload has no class {flex:?}");
+    }
     if args.class_tenants {
         setup.tenants = (0..plan.header.classes.len()).map(|class| (class_and_kind(&plan, class as u16).0.to_owned(), 1)).collect();
         setup.tenants.dedup();
@@ -164,6 +171,7 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let is_detailed = plan.requests.iter().map(|request| u64::from(request.out)).sum::<u64>() <= GAPS_MAX;
     let mut options = Options { is_detailed, class_tenants: args.class_tenants, faults, ..args.workload.options(speed) };
     options.no_breakpoints = args.no_breakpoints;
+    options.flex_classes.clone_from(&args.flex);
     let records = Replay::new(&mut simulator, &plan, &options).run(|_| ControlFlow::Continue(()));
     let (took_s, simulated_s) = (began.elapsed().as_secs_f64(), simulator.now_us() as f64 / 1e6);
 

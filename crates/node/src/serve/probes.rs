@@ -30,6 +30,12 @@ const ECHO_TIME: Duration = Duration::from_millis(700);
 const DATA_TIME: Duration = STREAM_TIME.saturating_add(Duration::from_secs(1));
 /// The first echo of a target that has too many probes to answer.
 const BUSY: &[u8] = b"busy";
+/// The reason with which a target that lacks CPU time ends a probe.
+const STARVED: &str = "the probe's target lacks CPU time";
+/// A node whose timers have been late by this much during a probe cannot tell its own delays from the path's.
+const LATENESS_MAX: Duration = Duration::from_millis(400);
+/// The length of those timers. A lateness below it does not count.
+const LATENESS_STEP: Duration = Duration::from_millis(20);
 
 /// Runs and answers probes. Clones share the limits.
 #[derive(Clone)]
@@ -47,7 +53,14 @@ impl Probes {
     /// Carries out an order. `hello` is the node's usual greeting.
     pub(super) async fn run(&self, order: ProbeOrder, hello: &Hello) -> ProbeReport {
         let path = match order.target {
-            Some(target) => self.probe(target, &hello.for_probe()).await,
+            Some(target) => {
+                let hello = hello.for_probe();
+                tokio::select! {
+                    biased;
+                    () = starved() => None,
+                    path = self.probe(target, &hello) => path,
+                }
+            }
             None => None,
         };
         let since_1970 = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -75,7 +88,9 @@ impl Probes {
         if timeout_at(deadline, next_echo(&mut receiver)).await.ok()?.ok()? == BUSY {
             return None;
         }
-        Some(measure(receiver, deadline).await)
+        let link = receiver.link().clone();
+        let path = measure(receiver, deadline).await;
+        link.is_closed().is_none_or(|closed| !closed.reason.contains(STARVED)).then_some(path)
     }
 
     /// Answers the probe of another node until that closes the link.
@@ -94,9 +109,20 @@ impl Probes {
                 () = echo, if permit.is_ok() => {}
                 _ = answer_stream(&link), if permit.is_ok() => {}
                 _ = link.closed() => {}
+                () = starved() => link.close(STARVED),
             }
         };
         let _ = timeout(PROBE_TIMEOUT, answer).await;
+    }
+}
+
+/// Returns once this process has waited for a core for [`LATENESS_MAX`]. The probe then has no result.
+async fn starved() {
+    let mut lateness = Duration::ZERO;
+    while lateness < LATENESS_MAX {
+        let began = Instant::now();
+        tokio::time::sleep(LATENESS_STEP).await;
+        lateness += began.elapsed().saturating_sub(2 * LATENESS_STEP);
     }
 }
 

@@ -46,6 +46,7 @@ pub struct ScoreRequest {
     pub cache_salt: Vec<u8>,
     /// Lower values are scheduled earlier.
     pub priority: i32,
+    pub is_flex: bool,
     /// What the nodes compute of each input.
     pub scorer: Scorer,
     route: ScoreRoute,
@@ -89,6 +90,7 @@ impl ScoreRequest {
             inputs,
             cache_salt: cache_salt(fields)?,
             priority: priority(fields)?,
+            is_flex: crate::generation::sampling::is_flex(fields),
             scorer,
             route,
             queries,

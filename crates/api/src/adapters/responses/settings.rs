@@ -25,7 +25,7 @@ pub(super) fn read(fields: Fields, generation: &Generation, reasoning: Value) ->
         "prompt_cache_key": fields.string("prompt_cache_key")?,
         "reasoning": reasoning,
         "safety_identifier": fields.string("safety_identifier")?,
-        "service_tier": "default",
+        "service_tier": if generation.extras.is_flex { "flex" } else { "default" },
         "store": false,
         "temperature": number(generation.sampling.temperature),
         "text": text(fields.get("text").unwrap_or(&Value::Null)),

@@ -141,6 +141,7 @@ impl FairQueue {
         self.sessions.hold(now, turn);
         self.totals.sessions.delayed += 1;
         let longest = match entry.due {
+            _ if arrival.is_flex => None,
             _ if turn.is_first && self.accounts[&entry.tenant].held >= arrival.held_max => Some(Duration::ZERO),
             Some(due) => due.last_try().or(slo),
             // The other half of an SLO is for the nodes.
@@ -152,7 +153,10 @@ impl FairQueue {
     /// Lets held turns into the queue, and wakes those whose last try has come. Spare compute goes to the tenant with the least service.
     pub(super) fn admit_sessions(&mut self, now: Instant) {
         let mut held: Vec<RequestId> = self.held.values().copied().collect();
-        held.sort_by_cached_key(|id| self.accounts[&self.entries[id].tenant].service);
+        held.sort_by_cached_key(|id| {
+            let account = &self.entries[id].tenant;
+            (account.is_flex, self.accounts[account].service)
+        });
         let mut cutoffs = BTreeMap::new();
         for id in held {
             let has_waited_enough = self.has_waited_enough(now, &self.entries[&id]);

@@ -4,7 +4,6 @@
 //! Tenants go by their service. A tenant's requests go by deadline, and the largest yields whenever one would be late.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_core::batch::OVERDUE_US;
@@ -13,7 +12,7 @@ use millrace_core::planted::{ScheduleBug, planted_schedule};
 use millrace_core::route::order::{Job, Turn, yielding};
 
 use super::refusals::Prompt;
-use super::{Entry, FairQueue, Grant, LIGHT_CREDIT, Pass, SCALE, Stage, UPDATE_INTERVAL};
+use super::{AccountId, Entry, FairQueue, Grant, LIGHT_CREDIT, Pass, SCALE, Stage, UPDATE_INTERVAL};
 
 /// Deferrals that end a round for one tenant, and for all.
 const TENANT_DEFERRALS_MAX: usize = 4;
@@ -62,7 +61,7 @@ pub(super) struct Round {
     /// Another is to begin once no offer is open.
     is_stale: bool,
     /// For each tenant that has been looked at: the requests that have had no offer, last first, and its deferrals.
-    tenants: BTreeMap<Arc<str>, (Vec<RequestId>, usize)>,
+    tenants: BTreeMap<AccountId, (Vec<RequestId>, usize)>,
     /// Offers that have not been answered, and their times.
     open: BTreeMap<RequestId, Instant>,
 }
@@ -73,7 +72,7 @@ impl Entry {
     }
 
     fn is_overdue(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.arrived) >= Duration::from_micros(OVERDUE_US)
+        !self.tenant.is_flex && now.saturating_duration_since(self.arrived) >= Duration::from_micros(OVERDUE_US)
     }
 
     fn job(&self, now: Instant, due: &Due) -> Job {
@@ -194,7 +193,7 @@ impl FairQueue {
         if self.round.tenants.values().map(|(_, deferrals)| deferrals).sum::<usize>() >= DEFERRALS_MAX {
             return;
         }
-        let mut tenants: Vec<_> = self.backlogged.iter().map(|tenant| (self.accounts[tenant].service, tenant.clone())).collect();
+        let mut tenants: Vec<_> = self.served_accounts().map(|tenant| (self.accounts[tenant].service, tenant.clone())).collect();
         if planted_schedule(ScheduleBug::DeadlineBeforeWeight) {
             tenants
                 .iter_mut()
@@ -212,7 +211,7 @@ impl FairQueue {
     }
 
     /// The tenant's next request that has had no offer in this round.
-    fn next_of(&mut self, now: Instant, tenant: &Arc<str>) -> Option<RequestId> {
+    fn next_of(&mut self, now: Instant, tenant: &AccountId) -> Option<RequestId> {
         if !self.round.tenants.contains_key(tenant) {
             self.round.tenants.insert(tenant.clone(), (self.order(now, tenant), 0));
         }
@@ -221,8 +220,11 @@ impl FairQueue {
     }
 
     /// A tenant's waiting requests, last first. Once its oldest is overdue, that one takes turns with the others.
-    fn order(&self, now: Instant, tenant: &str) -> Vec<RequestId> {
+    fn order(&self, now: Instant, tenant: &AccountId) -> Vec<RequestId> {
         let (account, capacity) = (&self.accounts[tenant], &self.window.capacity);
+        if account.windowed.len() == account.waiting.len() {
+            return Vec::new();
+        }
         let with_due = |id: &RequestId| Some((*id, &self.entries[id], self.entries[id].due?));
         let mut waiting: Vec<_> = account.waiting.values().filter_map(with_due).collect();
         let overdue = waiting.first().filter(|(_, entry, _)| entry.is_overdue(now) && !account.took_oldest).map(|(id, ..)| *id);

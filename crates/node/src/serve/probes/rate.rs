@@ -1,6 +1,4 @@
 //! Measures the rate of a data connection with one stream, and tells a slow link from a host that lacks CPU time.
-//!
-//! A link limits every part of a stream alike. A busy host sends and reads in bursts, so it has fast parts however low its mean is.
 
 use std::time::Duration;
 
@@ -19,14 +17,13 @@ pub(super) const STREAM_TIME: Duration = Duration::from_millis(2_500);
 const PART_BYTES: u64 = 64 << 10;
 /// A thread is starved if it waits for a core for more than one part in so many of its time.
 const STARVED_ONE_IN: u32 = 5;
-/// Between starved hosts, only a link whose fastest part is below this rate is known to be the limit.
-const STARVED_BYTES_PER_S_MAX: u64 = 1_000_000;
 
 /// What the target saw of the later half of the stream. The earlier half opens the congestion window and uses up a limiter's burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Arrival {
     /// 0 if the target was starved.
     mean_bytes_per_s: u64,
+    /// The rate of the fastest part, which a sender of release 0.6 reads.
     peak_bytes_per_s: u64,
 }
 
@@ -54,13 +51,7 @@ impl Arrival {
 
     /// The rate of the link; 0 if the hosts were too busy to tell.
     pub(super) const fn link_bytes_per_s(self, was_sender_starved: bool) -> u64 {
-        if self.mean_bytes_per_s > 0 && !was_sender_starved {
-            self.mean_bytes_per_s
-        } else if self.peak_bytes_per_s < STARVED_BYTES_PER_S_MAX {
-            self.peak_bytes_per_s
-        } else {
-            0
-        }
+        if was_sender_starved { 0 } else { self.mean_bytes_per_s }
     }
 }
 
@@ -118,9 +109,9 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_link_is_measured_behind_its_burst_and_between_starved_hosts() {
+    fn a_slow_link_is_measured_behind_its_burst_unless_a_host_is_starved() {
         let limited = arrival([[10; 8], [125_000; 8], [125_000; 8]].concat());
-        assert_eq!([false, true].map(|is_starved| limited.link_bytes_per_s(is_starved)), [8 * PART_BYTES; 2]);
+        assert_eq!([false, true].map(|is_starved| limited.link_bytes_per_s(is_starved)), [8 * PART_BYTES, 0]);
     }
 
     #[test]

@@ -43,7 +43,7 @@ async fn an_image_beyond_a_nodes_memory_ends_no_node_and_goes_to_a_larger_one() 
     }
     nodes.iter().for_each(|node| limit(&fleet, node, 64));
     assert_never_fits(&ask(&fleet, &[flat_webp(2001, false)], None).await, "of 2001x2001");
-    let body = json!({"model": MODEL, "prompt": "Hi", "structured_outputs": {"regex": "a+"}});
+    let body = json!({"model": MODEL, "prompt": "Hi", "structured_outputs": {"regex": "a|".repeat(20_000) + "b"}});
     let reply = http::send(fleet.proxy, "POST", "/v1/completions", body.to_string()).await.unwrap();
     assert!(reply.status == 429 && reply.text.contains("not enough memory for the compiler's stack"), "{}", reply.text);
     fleet.node("prefill-large", (MODEL, data(MODEL).to_str().unwrap()), &[]);
