@@ -2,14 +2,17 @@
 //!
 //! It decides which gateway takes a request (ready ones first, followers before the leader, which has the log to write, in turn among
 //! equals), and hides the loss of one: what has no answer yet is sent again, and a stream goes on at another gateway where it stopped
-//! (`stream`, from what `kept` remembers). `health` knows which gateways are not worth waiting for. What a request or an answer
+//! (`stream`, from what `kept` remembers). `failover` decides which gateways are worth waiting for. What a request or an answer
 //! means it does not know; with a gateway it has in common how connections and bodies are taken, and `http::front`.
 
 mod bodies;
+mod failover;
 mod health;
 mod kept;
 mod metrics;
 mod probe;
+mod prompt;
+mod send;
 mod span;
 #[doc(hidden)]
 pub mod standalone;
@@ -18,7 +21,7 @@ mod stream;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::Router;
@@ -38,7 +41,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use self::health::{Health, Preference};
+use self::failover::{Preference, Waiter};
+use self::health::Health;
 #[doc(hidden)]
 pub use self::kept::{Boundary, whole_events};
 use self::kept::{Kept, Room};
@@ -46,7 +50,8 @@ use self::metrics::Metrics;
 #[doc(hidden)]
 pub use self::probe::is_ready;
 use self::span::ProxySpan;
-use self::stream::{Live, MOVE_WAIT_MAX};
+use self::stream::{FULL_WAIT_MAX, Live, MOVE_WAIT_MAX};
+use millrace_api::Rotation;
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
 use millrace_api::front::{ADAPTER_HEADER, FINGERPRINT_HEADER, HEADER, NOTED, Order, TENTATIVE_HEADER};
@@ -55,15 +60,18 @@ use millrace_api::server::Server;
 
 /// Time to connect to a gateway.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
-/// A connection whose bytes or keep-alives the gateway does not acknowledge for so long is given up. A gateway reads each body as it
-/// arrives, however busy it is, so this never limits the wait for an answer.
+/// A connection whose bytes or keep-alives the gateway does not acknowledge for so long is given up, if another gateway is ready.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
+/// The same without another. A gateway that lacks CPU time leaves large bodies unread.
+const UNACKNOWLEDGED_ALONE_MAX: Duration = Duration::from_secs(60);
 /// Silence before a TCP keep-alive, and between two.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Idle connections to one gateway.
 const IDLE_MAX: usize = 64;
 /// Pause before all gateways are tried again.
 const PAUSE: Duration = Duration::from_millis(100);
+/// The same if they are full.
+const FULL_PAUSE: Duration = Duration::from_secs(1);
 /// Gateways that one answer may lose.
 const MOVES_MAX: u32 = 16;
 /// An answer of one piece that is longer is passed on as it comes, and breaks with its gateway.
@@ -89,10 +97,14 @@ pub type HttpClient = Client<HttpConnector, Full<Bytes>>;
 /// A client that gives up a dead connection in time and sends small writes at once.
 #[doc(hidden)]
 pub fn http_client() -> HttpClient {
+    client_with(UNACKNOWLEDGED_MAX)
+}
+
+fn client_with(unacknowledged_max: Duration) -> HttpClient {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(CONNECT_WAIT_MAX));
-    connector.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
+    connector.set_tcp_user_timeout(Some(unacknowledged_max));
     connector.set_keepalive(Some(KEEPALIVE_INTERVAL));
     connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
     Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).pool_max_idle_per_host(IDLE_MAX).build(connector)
@@ -103,11 +115,13 @@ struct Front(Arc<Inner>);
 
 struct Inner {
     client: HttpClient,
+    /// For a gateway beside which no other is ready.
+    patient_client: HttpClient,
     gateways: watch::Receiver<Vec<Gateway>>,
-    health: Health,
+    health: Arc<Health>,
     room: Room,
     bodies: bodies::Bodies,
-    turn: AtomicUsize,
+    rotation: parking_lot::Mutex<Rotation>,
     metrics: Metrics,
 }
 
@@ -149,8 +163,19 @@ async fn carry(front: &Front, request: Request) -> Response {
     let seed = if parts.method == Method::POST { millrace_api::seeds::next() } else { 0 };
     let order = Order { id, created_s, seed, resume_bytes: 0 };
     let (method, uri, counted) = (parts.method, parts.uri, AtomicBool::new(false));
-    let wanted =
-        Wanted { arrived, method, uri, headers, body, order, fingerprint: None, adapter: None, span: span.clone(), counted };
+    let wanted = Wanted {
+        arrived,
+        method,
+        uri,
+        headers,
+        body,
+        order,
+        fingerprint: None,
+        adapter: None,
+        span: span.clone(),
+        counted,
+        was_taken: AtomicBool::new(false),
+    };
     let response = front.answer(wanted).await;
     span.responded(response.status());
     response
@@ -179,6 +204,8 @@ struct Wanted {
     span: Arc<ProxySpan>,
     /// A gateway has counted its refusal.
     counted: AtomicBool,
+    /// A gateway has had it, and was lost.
+    was_taken: AtomicBool,
 }
 
 /// No gateway takes a request.
@@ -192,6 +219,24 @@ struct Refusal {
     unknown: Option<Response<Incoming>>,
 }
 
+impl Refusal {
+    /// Whether a gateway has said that it will have room later.
+    fn is_full(&self) -> bool {
+        let is_full = |busy: &Response<Incoming>| busy.status() == StatusCode::TOO_MANY_REQUESTS;
+        self.busy.as_ref().is_some_and(|busy| is_full(busy) && busy.headers().contains_key(header::RETRY_AFTER))
+    }
+
+    /// Waits before the gateways are asked again. Returns false instead if the request has had none `since` too long.
+    async fn pause(&self, since: Instant) -> bool {
+        let (pause, wait_max) = if self.is_full() { (FULL_PAUSE, FULL_WAIT_MAX) } else { (PAUSE, MOVE_WAIT_MAX) };
+        let may_wait = since.elapsed() < wait_max;
+        if may_wait {
+            sleep(pause).await;
+        }
+        may_wait
+    }
+}
+
 /// Why a gateway gave no answer.
 struct Unanswered {
     reason: String,
@@ -202,15 +247,15 @@ struct Unanswered {
 impl Front {
     fn new(gateways: watch::Receiver<Vec<Gateway>>) -> Self {
         millrace_memory::keep_request_buffers();
-        let client = http_client();
-        let health = Health::watch(client.clone(), gateways.clone());
+        let health = Health::watch(gateways.clone());
         Self(Arc::new(Inner {
-            client,
+            client: http_client(),
+            patient_client: client_with(UNACKNOWLEDGED_ALONE_MAX),
             gateways,
             health,
             room: Room::default(),
             bodies: bodies::Bodies::default(),
-            turn: AtomicUsize::new(0),
+            rotation: parking_lot::Mutex::default(),
             metrics: Metrics::new(),
         }))
     }
@@ -220,15 +265,15 @@ impl Front {
     }
 
     async fn answer(&self, wanted: Wanted) -> Response {
-        let (mut moves, mut until) = (0, None);
-        // A gateway that was lost with the request knows its model, or it would have said 404 at once.
-        let (mut taken, mut probed) = (false, false);
+        let (mut moves, mut since) = (0, None);
+        let mut probed = false;
         loop {
             let asked = Instant::now();
             let (gateway, response) = match self.open(&wanted, None, None).await {
                 Ok(opened) => opened,
                 Err(refusal) => {
-                    taken |= refusal.failed.iter().any(|(_, why)| why.reached);
+                    // A gateway that was lost with the request knows its model, or it would have said 404 at once.
+                    let taken = wanted.was_taken.load(Relaxed);
                     if refusal.unknown.is_some() && refusal.busy.is_none() && !taken {
                         // Clients do not retry a 404, so it must not rest on a probe from before a restart.
                         if std::mem::replace(&mut probed, true) || !self.any_is_back(&refusal).await {
@@ -240,14 +285,14 @@ impl Front {
                     if taken || !refusal.failed.is_empty() {
                         if asked.elapsed() >= MOVE_WAIT_MAX && moves < MOVES_MAX {
                             // Who had it for so long had taken it: that is another trouble than the last.
-                            (moves, until) = (moves + 1, None);
+                            (moves, since) = (moves + 1, None);
                         }
-                        until.get_or_insert_with(|| Instant::now() + MOVE_WAIT_MAX);
+                        since.get_or_insert_with(Instant::now);
                     }
-                    if until.is_none_or(|until| Instant::now() >= until) {
+                    let Some(since) = since else { return wanted.refuse(refusal) };
+                    if !refusal.pause(since).await {
                         return wanted.refuse(refusal);
                     }
-                    sleep(PAUSE).await;
                     continue;
                 }
             };
@@ -257,7 +302,8 @@ impl Front {
             if length(&response).is_none_or(|length| length > WHOLE_BYTES_MAX) {
                 return pass(response);
             }
-            (moves, taken) = (moves + 1, true);
+            moves += 1;
+            wanted.was_taken.store(true, Relaxed);
             match self.collect(gateway.address, response).await {
                 Ok(response) => return response,
                 Err(reason) if moves >= MOVES_MAX => {
@@ -281,12 +327,14 @@ impl Front {
         after: Option<SocketAddr>,
     ) -> Result<(Gateway, Response<Incoming>), Refusal> {
         let mut refusal = Refusal::default();
-        let mut gateways = order(self.gateways(), self.0.turn.fetch_add(1, Relaxed));
+        let gateways = self.gateways();
+        let prompt = if gateways.len() > 1 && after.is_none() { prompt::hash(&wanted.body) } else { None };
+        let mut gateways = order(gateways, self.0.rotation.lock().next(Instant::now().into_std(), prompt));
         gateways.sort_by_cached_key(|gateway| (Some(gateway.address) == after, self.0.health.preference(gateway)));
         let not_now = |status: StatusCode| match status {
             StatusCode::SERVICE_UNAVAILABLE => true,
             // Each gateway has limits of its own: an answer that one had let in may find room at the next but one.
-            StatusCode::TOO_MANY_REQUESTS => after.is_some(),
+            StatusCode::TOO_MANY_REQUESTS => after.is_some() || wanted.was_taken.load(Relaxed),
             _ => false,
         };
         // One refusal is counted: that of the last gateway that is likely to answer.
@@ -294,13 +342,15 @@ impl Front {
         for (place, gateway) in gateways.into_iter().enumerate() {
             let tentative = after.is_none() && (place < counts || wanted.counted.load(Relaxed));
             let was_lost = self.0.health.is_lost(gateway.address);
-            let asked = tokio::select! {
-                asked = wanted.ask(self, &gateway, resume, tentative) => asked,
-                why = self.0.health.forsaken(gateway.address, Instant::now()) => Err(Unanswered { reason: why.into(), reached: true }),
+            let (gateway, asked) = if self.0.health.rules().is_worth_asking(gateway.address) {
+                self.await_answer(wanted, resume, wanted.send(self, gateway, resume, tentative)).await
+            } else {
+                (gateway, Err(Unanswered { reason: send::GONE.into(), reached: false }))
             };
             wanted.counted.fetch_or(!tentative && asked.is_ok(), Relaxed);
             match asked {
                 // It takes no requests now and has done nothing; another may.
+                Ok(response) if not_now(response.status()) && refusal.is_full() => {}
                 Ok(response) if not_now(response.status()) => refusal.busy = Some(response),
                 Ok(response) if response.status() == StatusCode::NOT_FOUND => refusal.unknown = Some(response),
                 Ok(response) if wanted.may_have_other_adapter(&response) => {
@@ -308,9 +358,9 @@ impl Front {
                 }
                 Ok(response) => return Ok((gateway, response)),
                 Err(why) => {
-                    self.0.metrics.gateway_errors.inc();
-                    wanted.span.unanswered(&gateway.name, &why.reason);
-                    refusal.failed.push((gateway, Unanswered { reached: why.reached && !was_lost, ..why }));
+                    self.note_unanswered(wanted, &gateway, &why.reason);
+                    wanted.was_taken.fetch_or(why.reached && !was_lost, Relaxed);
+                    refusal.failed.push((gateway, why));
                 }
             }
         }
@@ -330,16 +380,15 @@ impl Front {
 
     /// Whether new requests go to stale gateways.
     fn is_stale(&self) -> bool {
-        self.gateways().iter().any(|gateway| gateway.ready && self.0.health.of(gateway.address) == Some(health::State::Stale))
+        self.gateways().iter().any(|gateway| gateway.ready && self.0.health.of(gateway.address) == Some(failover::State::Stale))
     }
 
     /// Describes the error of a connection to the gateway at `address`, and avoids the gateway if the connection timed out.
     fn connection_failed(&self, address: SocketAddr, error: impl std::error::Error + Send + Sync + 'static) -> String {
         let error = anyhow::Error::new(error);
         let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
-        // A gateway that fails its probes too is used again as soon as they pass.
-        if causes.any(|cause| cause.kind() == ErrorKind::TimedOut) && !self.0.health.is_lost(address) {
-            self.0.health.avoid(address);
+        if causes.any(|cause| cause.kind() == ErrorKind::TimedOut) {
+            self.0.health.timed_out(address);
         }
         format!("{error:#}")
     }
@@ -363,8 +412,9 @@ impl Front {
         let (mut whole, mut heard) = (BytesMut::new(), Instant::now());
         loop {
             let frame = tokio::select! {
+                biased;
                 frame = body.frame() => frame,
-                why = self.0.health.forsaken(address, heard) => return Err(why.to_owned()),
+                _ = self.0.health.next_move(Waiter::new(heard, address)) => return Err(send::GONE.to_owned()),
             };
             match frame.transpose().map_err(|error| self.connection_failed(address, error))? {
                 Some(frame) => whole.extend_from_slice(&frame.into_data().unwrap_or_default()),
@@ -407,7 +457,7 @@ impl Wanted {
     async fn ask(
         &self,
         front: &Front,
-        gateway: &Gateway,
+        address: SocketAddr,
         resume: Option<&[u8]>,
         tentative: bool,
     ) -> Result<Response<Incoming>, Unanswered> {
@@ -415,7 +465,7 @@ impl Wanted {
         let body = resume.map_or_else(|| self.body.clone(), |resume| [resume, &self.body].concat().into());
         let mut request = hyper::Request::new(Full::new(body));
         *request.method_mut() = self.method.clone();
-        let uri = format!("http://{}{path}", gateway.address).parse::<Uri>();
+        let uri = format!("http://{address}{path}").parse::<Uri>();
         *request.uri_mut() = uri.map_err(|error| Unanswered { reason: error.to_string(), reached: false })?;
         *request.headers_mut() = self.headers.clone();
         // Its length may have been unknown; now it is not, and hyper writes it.
@@ -432,8 +482,10 @@ impl Wanted {
         if let Some(adapter) = &self.adapter {
             request.headers_mut().insert(ADAPTER_HEADER, adapter.clone());
         }
-        let answer = front.0.client.request(request).await;
-        answer.map_err(|error| Unanswered { reached: !error.is_connect(), reason: front.connection_failed(gateway.address, error) })
+        let is_other = |other: &Gateway| other.address != address && front.0.health.preference(other) < Preference::Late;
+        let client = if front.0.gateways.borrow().iter().any(is_other) { &front.0.client } else { &front.0.patient_client };
+        let answer = client.request(request).await;
+        answer.map_err(|error| Unanswered { reached: !error.is_connect(), reason: front.connection_failed(address, error) })
     }
 }
 

@@ -11,8 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use millrace_api::probes::{PADDING_BYTES, PADDING_HEADER, STALE_HEADER};
+use millrace_api::timeout::while_running;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::HttpClient;
 
@@ -36,7 +37,7 @@ pub(crate) enum Readiness {
 pub(crate) async fn readiness(client: &HttpClient, http: impl Display, wait_max: Duration) -> Result<Readiness, String> {
     let request = hyper::Request::get(format!("http://{http}/readyz")).body(Full::<Bytes>::default());
     let request = request.map_err(|error| format!("{http}: {error}"))?;
-    match timeout(wait_max, client.request(request)).await {
+    match while_running(wait_max, client.request(request)).await {
         Ok(Ok(answer)) if !answer.status().is_success() => Ok(Readiness::Unready(format!("answers {}", answer.status()))),
         Ok(Ok(answer)) if answer.headers().contains_key(STALE_HEADER) => Ok(Readiness::Stale),
         Ok(Ok(_)) => Ok(Readiness::Ready),
@@ -64,7 +65,7 @@ async fn drops_large_packets(client: &HttpClient, http: SocketAddr) -> bool {
 async fn padded_probe_times_out(client: &HttpClient, url: &str) -> bool {
     let request = hyper::Request::get(url).header(PADDING_HEADER, "0".repeat(PADDING_BYTES));
     let Ok(request) = request.body(Full::<Bytes>::default()) else { return false };
-    timeout(PADDED_WAIT_MAX, client.request(request)).await.is_err()
+    while_running(PADDED_WAIT_MAX, client.request(request)).await.is_err()
 }
 
 /// Sends padded probes to one gateway until it is dropped.

@@ -11,16 +11,20 @@ use futures_util::stream::{self, Stream};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
+use super::failover::{Move, Waiter};
 use super::kept::{Boundary, EVENT_BYTES_MAX, Kept, Stage, Taken};
-use super::{Front, Gateway, MOVES_MAX, PAUSE, Wanted, end_to_end, is_stream};
+use super::send::{GONE, SILENT};
+use super::{Front, Gateway, MOVES_MAX, Wanted, end_to_end, is_stream};
 use millrace_api::adapters::{Api, Head};
 use millrace_api::error::ApiError;
 use millrace_api::front::{ADAPTER_CHANGED, EVENTS_HEADER, HEADER, NOTED};
 
 /// How long what a gateway has lost waits for one that takes it: longer than gateways wait for nodes.
 pub const MOVE_WAIT_MAX: Duration = Duration::from_secs(15);
+/// How long it waits while gateways say that they are full: as long as the SDKs do.
+pub const FULL_WAIT_MAX: Duration = Duration::from_secs(600);
 /// How long it waits while gateways say that its adapter is gone: one may not have heard from the node that declares it yet.
 const ADAPTER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Time for the body of a refusal.
@@ -36,8 +40,6 @@ pub(super) struct Live {
     gateway: Gateway,
     body: Incoming,
     boundary: Boundary,
-    /// When its gateway last brought something.
-    heard: Instant,
     /// Its gateway will bring nothing more, and why.
     lost: Option<String>,
     moves: u32,
@@ -53,8 +55,7 @@ enum Step {
 
 impl Live {
     pub(super) fn new(front: Front, wanted: Wanted, kept: Option<Kept>, (gateway, body): (Gateway, Incoming)) -> Self {
-        let (boundary, heard) = (Boundary::default(), Instant::now());
-        Self { front, wanted, kept, gateway, body, boundary, heard, lost: None, moves: 0, events: 0 }
+        Self { front, wanted, kept, gateway, body, boundary: Boundary::default(), lost: None, moves: 0, events: 0 }
     }
 
     /// The events for the client, whole ones only.
@@ -95,15 +96,56 @@ impl Live {
         }
     }
 
-    /// What the gateway brings next; an error when it is lost. Cancel-safe.
+    /// What the gateway brings next; an error when it is lost. Meanwhile the stream may move to a better gateway.
     async fn piece(&mut self) -> Result<Option<Bytes>, String> {
-        let frame = tokio::select! {
-            frame = self.body.frame() => frame,
-            why = self.front.0.health.forsaken(self.gateway.address, self.heard) => return Err(why.to_owned()),
+        let mut waiter = Waiter::new(Instant::now(), self.gateway.address);
+        let frame = loop {
+            let health = &self.front.0.health;
+            let better = tokio::select! {
+                biased;
+                frame = self.body.frame() => break frame,
+                next = health.next_move(waiter) => match next {
+                    Move::Leave => return Err(GONE.into()),
+                    Move::Try(address) => self.front.gateway_at(address),
+                },
+            };
+            waiter.note_try(Instant::now());
+            let resume = match &self.kept {
+                Some(kept) if kept.stage() >= Stage::Closed => return Err(SILENT.into()),
+                Some(kept) if kept.can_resume() => kept.given().map(|given| json!(given).to_string()),
+                _ => continue,
+            };
+
+            // Whatever its own gateway sends first outdates the offer.
+            self.wanted.headers.insert(EVENTS_HEADER, self.events.into());
+            let offer = self.wanted.send(&self.front, better.clone(), resume.as_ref().map(String::as_bytes), true);
+            let offered = offer.waiter;
+            let answer = tokio::select! {
+                biased;
+                frame = self.body.frame() => break frame,
+                answer = offer.into_answer() => answer,
+                _ = health.settled(waiter, offered) => continue,
+            };
+            if self.wanted.is_taken(&answer)
+                && let Some(response) = answer.ok().filter(is_noted_stream)
+            {
+                self.wanted.span.lost(&self.gateway.name, SILENT);
+                waiter = Waiter::new(Instant::now(), better.address);
+                self.resume_at(better, response);
+            }
         };
-        self.heard = Instant::now();
+
         let frame = frame.transpose().map_err(|error| self.front.connection_failed(self.gateway.address, error))?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+
+    fn resume_at(&mut self, gateway: Gateway, response: Response<Incoming>) {
+        // Half an event is the next gateway's to write.
+        self.boundary = Boundary::default();
+        self.gateway = gateway;
+        self.body = end_to_end(response).1;
+        self.front.0.metrics.streams_resumed.inc();
+        self.wanted.span.log(|| tracing::info!(gateway = self.gateway.name, "stream resumed"));
     }
 
     fn take(&mut self, whole: Bytes) -> Bytes {
@@ -136,8 +178,6 @@ impl Live {
 
     /// Finds a gateway that goes on where this one stopped; the last event when there is none, or nothing is left to say.
     async fn move_on(&mut self, why: &str) -> Option<Bytes> {
-        // Half an event is the next gateway's to write.
-        self.boundary = Boundary::default();
         self.moves += 1;
         self.wanted.span.lost(&self.gateway.name, why);
         let api = self.wanted.api();
@@ -152,14 +192,12 @@ impl Live {
             Stage::Nothing | Stage::Begun => kept.given().map(|given| json!(given).to_string()),
         };
         self.wanted.headers.insert(EVENTS_HEADER, self.events.into());
-        let (until, mut changed_since) = (Instant::now() + MOVE_WAIT_MAX, None);
+        let (since, mut changed_since) = (Instant::now(), None);
         loop {
             let opened = self.front.open(&self.wanted, resume.as_ref().map(String::as_bytes), Some(self.gateway.address)).await;
             match opened {
-                Ok((gateway, response)) if is_stream(&response) && response.headers().get(&HEADER) == Some(&NOTED) => {
-                    (self.gateway, self.body, self.heard) = (gateway, end_to_end(response).1, Instant::now());
-                    self.front.0.metrics.streams_resumed.inc();
-                    self.wanted.span.log(|| tracing::info!(gateway = self.gateway.name, "stream resumed"));
+                Ok((gateway, response)) if is_noted_stream(&response) => {
+                    self.resume_at(gateway, response);
                     return None;
                 }
                 Ok((_, response)) => {
@@ -167,16 +205,20 @@ impl Live {
                     return Some(self.error(error));
                 }
                 Err(refusal) => {
+                    let may_wait = refusal.pause(since).await;
                     let changed = adapter_changed(refusal.busy).await;
                     changed_since = changed.as_ref().map(|_| changed_since.unwrap_or_else(Instant::now));
-                    if Instant::now() >= changed_since.map_or(until, |since| until.min(since + ADAPTER_WAIT_MAX)) {
+                    if !may_wait || changed_since.is_some_and(|since| since.elapsed() >= ADAPTER_WAIT_MAX) {
                         return Some(self.error(changed.unwrap_or_else(|| lost(api, &self.gateway.name, why))));
                     }
-                    sleep(PAUSE).await;
                 }
             }
         }
     }
+}
+
+fn is_noted_stream(response: &Response<Incoming>) -> bool {
+    is_stream(response) && response.headers().get(&HEADER) == Some(&NOTED)
 }
 
 /// The error that ends a stream whose gateway is lost, in the format of `api`.

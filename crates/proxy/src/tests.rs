@@ -228,6 +228,24 @@ async fn a_gateway_that_stands_still_before_its_first_byte_is_replaced() {
 }
 
 #[tokio::test]
+async fn a_late_gateway_keeps_its_requests_while_no_other_takes_them() {
+    for script in [STANDS_STILL, Script { say: "", ..STANDS_STILL }] {
+        let (late, full) = (upstream("c-1", script).await, upstream("c-2", FULL).await);
+        let (front, gateways, state) = observed_front(vec![late.gateway.clone()]).await;
+        let answer = tokio::spawn(async move { post(front, "{}").await });
+        until("the probe is late", || state.0.health.is_lost(late.gateway.address) && late.requests.lock().len() == 1).await;
+
+        gateways.send_replace(vec![late.gateway.clone(), full.gateway.clone()]);
+        until("the other gateway refuses", || !full.requests.lock().is_empty()).await;
+        assert_eq!((late.requests.lock().len(), *late.left.borrow()), (1, 0));
+
+        full.script.send_replace(GOES_ON);
+        assert!(answer.await.unwrap().1.ends_with("data: [DONE]\n\n"));
+        until("the first connection is dropped", || *late.left.borrow() == 1).await;
+    }
+}
+
+#[tokio::test]
 async fn a_client_cannot_give_the_order_of_a_front() {
     let healthy = upstream("c-1", WHOLE).await;
     let (front, _keep) = front(vec![healthy.gateway.clone()]).await;
@@ -266,8 +284,8 @@ async fn a_request_that_its_gateway_lost_waits_for_one_that_takes_it() {
     let answer = tokio::spawn(async move { post(front, "{}").await });
     dying.left.changed().await.unwrap();
     gateways.send_replace(Vec::new());
-    let rounds = state.0.turn.load(Relaxed);
-    until("the request has found no gateway and looked again", || state.0.turn.load(Relaxed) >= rounds + 2).await;
+    let rounds = state.0.rotation.lock().turns();
+    until("the request has found no gateway and looked again", || state.0.rotation.lock().turns() >= rounds + 2).await;
     gateways.send_replace(vec![busy.gateway.clone()]);
     while busy.requests.lock().is_empty() {
         sleep(PAUSE / 10).await;
@@ -369,8 +387,8 @@ async fn a_request_that_was_lost_with_the_only_gateway_of_its_model_waits_for_it
         let answer = tokio::spawn(async move { post(front, "{}").await });
         only.left.changed().await.unwrap();
         gateways.send_replace(vec![other.gateway.clone()]);
-        let rounds = state.0.turn.load(Relaxed);
-        until("the other gateway alone was asked", || answer.is_finished() || state.0.turn.load(Relaxed) >= rounds + 2).await;
+        let rounds = state.0.rotation.lock().turns();
+        until("the other gateway alone was asked", || answer.is_finished() || state.0.rotation.lock().turns() >= rounds + 2).await;
         only.script.send_replace(WHOLE);
         gateways.send_replace(vec![only.gateway.clone(), other.gateway.clone()]);
         assert_eq!(answer.await.unwrap(), (StatusCode::OK, "ok".into()));
