@@ -1,4 +1,4 @@
-//! A client of a server's OpenAI API, and the flags that name the server, for `chat` and `agent-config`.
+//! A client of a server's OpenAI API, and the flags that name the server, for `chat`, `agent-config` and `run-batch`.
 
 use std::time::Duration;
 
@@ -47,6 +47,10 @@ pub struct Server {
 
 impl Server {
     pub fn of(args: &ApiArgs) -> Result<Self> {
+        Self::with_timeout(args, READ_TIMEOUT)
+    }
+
+    pub fn with_timeout(args: &ApiArgs, read_timeout: Duration) -> Result<Self> {
         let dir = if args.url.is_none() { args.server.resolve(Access::Read)? } else { None };
         let local = dir.map(|dir| Endpoint::of(&dir)).transpose()?;
         let (url, client) = match (&args.url, &local) {
@@ -55,7 +59,7 @@ impl Server {
             (None, None) => (DEFAULT_URL.to_owned(), Client::builder().no_proxy()),
         };
         let base = format!("{}/v1", url.trim_end_matches('/').trim_end_matches("/v1"));
-        let client = client.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
+        let client = client.connect_timeout(CONNECT_TIMEOUT).read_timeout(read_timeout);
         let key = args.api_key.clone().map(|key| key.0).or(local.and_then(|local| local.key));
         Ok(Self { client: client.build()?, base, key: key.or_else(|| std::env::var("OPENAI_API_KEY").ok()) })
     }
@@ -72,8 +76,12 @@ impl Server {
         Ok(models.first().and_then(|model| model["id"].as_str()).context("the server lists no model")?.into())
     }
 
+    pub fn with_key(&self, request: RequestBuilder) -> RequestBuilder {
+        self.key.iter().fold(request, RequestBuilder::bearer_auth)
+    }
+
     pub async fn send(&self, request: RequestBuilder) -> Result<Response> {
-        let mut response = self.key.iter().fold(request, RequestBuilder::bearer_auth).send().await.map_err(|error| {
+        let mut response = self.with_key(request).send().await.map_err(|error| {
             let message = format!("{:#}", anyhow::Error::from(error));
             Exit::Unavailable.hinted(message, "start a server with `millctl serve MODEL`, or give its --url")
         })?;

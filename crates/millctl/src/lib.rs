@@ -43,6 +43,7 @@ mod output;
 mod prompt;
 mod requests;
 mod route;
+mod run_batch;
 mod running;
 pub mod saved;
 mod servers;
@@ -114,6 +115,9 @@ enum Command {
     Serve(local::serve::ServeArgs),
     /// Chat with a model in the terminal
     Chat(chat::ChatArgs),
+    /// Answer a file of requests in OpenAI's batch format on a running server; run it again to resume
+    #[command(mut_arg("model_name", |arg| arg.help("Send every request to this model [default: the one that each names]")))]
+    RunBatch(run_batch::RunBatchArgs),
     /// Print the settings that connect a coding agent to a running server
     AgentConfig(agent_config::AgentConfigArgs),
     /// Add this machine to a cluster as a node, and stay in the foreground; prints `ready NAME` when it serves
@@ -214,6 +218,7 @@ fn run(cli: Cli) -> Result<()> {
         match cli.command {
             Command::Serve(args) => local::up(args.with_defaults()).await,
             Command::Chat(args) => tokio::task::spawn_blocking(move || chat::run(&args)).await?,
+            Command::RunBatch(args) => run_batch::run(&args).await,
             Command::AgentConfig(args) => agent_config::run(&args).await,
             Command::Join(args) => local::join::run(args).await,
             Command::Token(command) => local::join::token::run(command),

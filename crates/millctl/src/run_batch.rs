@@ -1,0 +1,154 @@
+//! `millctl run-batch`: answers a file in OpenAI's batch format, as a client of the ordinary API at the flex tier.
+//!
+//! The output file is the only state, so a job can be killed at any time and run again.
+
+mod input;
+mod output;
+mod send;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, Interval, interval_at};
+
+use self::input::Input;
+use self::output::{Output, Row};
+use crate::api_client::{ApiArgs, Server};
+use crate::exit::Exit;
+
+/// The bytes of open requests at which no further one is sent.
+const OPEN_BYTES_MAX: usize = 128 << 20;
+/// The files that the process needs beside its connections.
+const OTHER_FILES: u64 = 64;
+/// A flex request waits for all other work, and a gateway ends it within a day.
+const READ_TIMEOUT: Duration = Duration::from_secs(25 * 3600);
+/// The time between two lines of progress where standard error is no terminal.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  millctl run-batch -i requests.jsonl -o results.jsonl")]
+pub struct RunBatchArgs {
+    /// The requests: a JSON object on each line, with custom_id, method, url and body
+    #[arg(short, long, value_name = "FILE")]
+    input_file: PathBuf,
+    /// The results, in the order in which they end. Its answers are kept, and its errors are tried again
+    #[arg(short, long, value_name = "FILE")]
+    output_file: PathBuf,
+    /// Requests that are open at a time
+    #[arg(long, default_value_t = 1024, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    max_concurrency: u16,
+    #[command(flatten)]
+    api: ApiArgs,
+}
+
+struct Job {
+    output: Output,
+    /// Each task gives its row, and the bytes of its request.
+    open: JoinSet<(Result<Row>, usize)>,
+    open_bytes: usize,
+    failed: u64,
+    bar: ProgressBar,
+    reports: Interval,
+}
+
+pub async fn run(args: &RunBatchArgs) -> Result<()> {
+    let total = input::count(&args.input_file)?;
+    let mut input = Input::open(&args.input_file, args.api.model_name.clone())?;
+    let server = Arc::new(Server::with_timeout(&args.api, READ_TIMEOUT)?);
+    // A wrong address or key fails here, before the output changes.
+    server.models().await?;
+
+    let mut job = Job::new(Output::open(&args.output_file, &args.input_file)?, total)?;
+    let open_max = connections_max(args.max_concurrency);
+    while let Some(line) = input.next()? {
+        match line {
+            Err(row) => job.write(&row)?,
+            Ok(request) if job.output.has_answer(&request)? => job.skip(),
+            Ok(request) => {
+                let server = server.clone();
+                job.open_bytes += request.body.len();
+                job.open.spawn(async move { (send::answer(&server, &request).await, request.body.len()) });
+            }
+        }
+        while job.open.len() >= open_max || job.open_bytes > OPEN_BYTES_MAX {
+            job.wait().await?;
+        }
+    }
+    while !job.open.is_empty() {
+        job.wait().await?;
+    }
+
+    job.output.sync()?;
+    job.bar.finish_and_clear();
+    job.report();
+    if job.failed > 0 {
+        let hint = format!("their rows in {} have an `error`; the same command tries them again", args.output_file.display());
+        return Err(Exit::Failed.hinted(format!("{} of {} lines failed", job.failed, job.bar.position()), hint));
+    }
+    Ok(())
+}
+
+impl Job {
+    fn new(output: Output, total: Option<u64>) -> Result<Self> {
+        let style = ProgressStyle::with_template("{wide_bar} {pos}/{len} done, {eta} left {msg}")?;
+        let bar = total.map_or_else(ProgressBar::no_length, ProgressBar::new).with_style(style);
+        bar.tick();
+        let reports = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
+        Ok(Self { output, open: JoinSet::new(), open_bytes: 0, failed: 0, bar, reports })
+    }
+
+    /// Waits until a request has ended, or progress is due.
+    async fn wait(&mut self) -> Result<()> {
+        tokio::select! {
+            Some(ended) = self.open.join_next() => {
+                let (row, bytes) = ended?;
+                self.open_bytes -= bytes;
+                self.write(&row?)?;
+            }
+            _ = self.reports.tick(), if self.bar.is_hidden() => self.report(),
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, row: &Row) -> Result<()> {
+        self.output.append(row)?;
+        self.bar.inc(1);
+        if let Some(error) = &row.error {
+            if self.failed == 0 {
+                self.bar.suspend(|| eprintln!("first failure: {}", millrace_files::escape::terminal(&error.message)));
+            }
+            self.failed += 1;
+            self.bar.set_message(format!("({} failed)", self.failed));
+        }
+        Ok(())
+    }
+
+    /// Counts a request that an earlier run has answered.
+    fn skip(&self) {
+        self.bar.inc(1);
+        self.bar.reset_eta();
+    }
+
+    fn report(&self) {
+        let total = self.bar.length().map_or(String::new(), |total| format!(" of {total}"));
+        eprintln!("{}{total} done, {} failed", self.bar.position(), self.failed);
+    }
+}
+
+/// Raises the limit on open files, and returns how many of the `wanted` connections it allows.
+fn connections_max(wanted: u16) -> usize {
+    let files = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let allowed = files.saturating_sub(OTHER_FILES).clamp(1, wanted.into());
+    if allowed < wanted.into() {
+        eprintln!("warning: the limit of {files} open files allows only {allowed} requests at a time");
+    }
+    allowed as usize
+}
