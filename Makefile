@@ -231,6 +231,9 @@ test-hosts: tested-programs #- inject faults of hosts and the network under long
 	tests/hosts/install-tools
 	MILLRACE_BIN="$(tested)" python3 -B tests/hosts/run.py $(selected)
 
+test-pressure: tested-programs #- serve thousands of requests and batch jobs with too little CPU time and memory (TESTS=)
+	MILLRACE_BIN="$(tested)" $(unittest) discover -v -s tests/pressure $(selected)
+
 test-nfs: tested-programs #- run shared storage on NFS 4.2 and on mounts that vanish; needs root and Debian (installs 150 MB once; TESTS=)
 	tests/nfs/install-tools
 	MILLRACE_BIN="$(tested)" tests/nfs/run $(selected)
