@@ -373,7 +373,8 @@ async fn a_miss_of_the_objective_is_refused_in_time_and_with_the_time_to_wait() 
     let refused = world.submit(wish(500)).unwrap_err();
     assert_eq!(refused, SubmitError::TooLate { ttft_us: 3_500_000, tpot_us: 21_000, retry_after_s: 3 });
     assert!(world.submit(wish(3_500)).is_ok());
-    assert!(world.submit(wish(50)).is_ok(), "no idle node could do it: to wait would not help");
+    let uncached = Prompt { ttft_max: Some(Duration::from_millis(50)), ..prompt(120) };
+    assert!(world.submit(uncached).is_ok(), "no idle node could do it: to wait would not help");
     let record = &world.dispatcher.decisions().list(0, 9, None)[0];
     assert!(matches!(record.placed, Err(NoPlace::Overloaded { .. })), "a refusal is a decision too");
     let set = vec![("slo.ttft_ms".to_owned(), Some(1_000))];

@@ -8,6 +8,8 @@ use crate::error::ApiError;
 
 /// JSON values that a body may hold beside prompts of token ids. A parsed value takes up to 200 bytes, and 2 in the text.
 const VALUES_MAX: usize = 1 << 18;
+/// What lists, objects and their keys may add to those values for each token of the context.
+const STRUCTURE_PER_TOKEN: usize = 32;
 /// Objects in one list. A chat has fewer messages than this, even where several items make one.
 const OBJECTS_MAX: usize = 4 * millrace_checkpoint::MESSAGES_MAX;
 /// A value in a list that has just doubled its capacity.
@@ -46,7 +48,10 @@ fn check_size(bytes: &[u8], context_max: usize) -> Result<(), ApiError> {
         return Ok(());
     }
     let (mut open, mut total, mut bytes) = (Vec::new(), 0, bytes.iter());
+    let structure_max = VALUES_MAX + context_max * STRUCTURE_PER_TOKEN;
+    let mut commas = 0;
     while let Some(byte) = bytes.next() {
+        commas += usize::from(*byte == b',');
         match byte {
             b'"' => skip_string(&mut bytes),
             // A container costs about as much memory as four numbers.
@@ -69,8 +74,9 @@ fn check_size(bytes: &[u8], context_max: usize) -> Result<(), ApiError> {
                 format!("a list in the body has over {list_max} items; the maximum context length is {context_max} tokens");
             return Err(ApiError { code: "context_length_exceeded", ..ApiError::invalid(None, message) });
         }
-        if total > total_max {
-            return Err(ApiError::invalid(None, format!("the body holds too many JSON values; the limit is about {total_max}")));
+        if total > total_max || total - commas > structure_max {
+            let limit = if total > total_max { total_max } else { structure_max };
+            return Err(ApiError::invalid(None, format!("the body holds too many JSON values; the limit is about {limit}")));
         }
     }
     Ok(millrace_memory::check(total as u64 * VALUE_BYTES)?)

@@ -115,7 +115,7 @@ enum Command {
     Serve(local::serve::ServeArgs),
     /// Chat with a model in the terminal
     Chat(chat::ChatArgs),
-    /// Answer a file of requests in OpenAI's batch format on a running server; run it again to resume
+    /// Run a file of requests in OpenAI's batch format on a running server; run it again to resume
     #[command(mut_arg("model_name", |arg| arg.help("Send every request to this model [default: the one that each names]")))]
     RunBatch(run_batch::RunBatchArgs),
     /// Print the settings that connect a coding agent to a running server

@@ -37,7 +37,7 @@ pub struct RunBatchArgs {
     /// The requests: a JSON object on each line, with custom_id, method, url and body
     #[arg(short, long, value_name = "FILE")]
     input_file: PathBuf,
-    /// The results, in the order in which they end. Its answers are kept, and its errors are tried again
+    /// The results, in the order in which they end. Its responses are kept, and its errors are tried again
     #[arg(short, long, value_name = "FILE")]
     output_file: PathBuf,
     /// Requests that are open at a time

@@ -18,6 +18,7 @@ use millrace_core::route::{Ask, Candidate};
 use millrace_core::version::Version;
 
 pub use self::reasons::Filter;
+use super::samples::SAMPLES_PER_COPY;
 use crate::gateway::Gateway;
 use crate::history::Holding;
 use crate::reads;
@@ -112,6 +113,7 @@ impl Gateway {
         self.filter_capabilities(subject, &mut list);
         self.filter_adapter_and_role(subject, &mut list);
         self.find_samples(subject, &mut list);
+        filter_other_choices(subject, &mut list);
         reads::find_memory_blocks(cluster, &mut list.nodes, names);
         if let Some(holder) = request.holder() {
             self.filter_migration(subject, holder, &mut list);
@@ -194,4 +196,23 @@ impl Gateway {
             list.disable(Filter::NoCapacity, |node| node.view.node != holder && free.binary_search(&node.view.node).is_err());
         }
     }
+}
+
+/// Keeps each run of [`SAMPLES_PER_COPY`] choices on the nodes of its first, if those are usable. A charge would not hold a short
+/// prompt there, or any under a baseline policy, and a prompt that crashes its node would then end one for each choice.
+fn filter_other_choices(Subject { request, .. }: &Subject, list: &mut Shortlist) {
+    let beside = &request.spec().beside;
+    let sample = request.spec().sample;
+    let begins_run = sample > 0 && sample.is_multiple_of(SAMPLES_PER_COPY);
+    let is_usable = |id: &NodeId| list.nodes.iter().any(|node| node.view.node == *id && node.view.usable);
+    if begins_run || !request.is_new() || beside.is_empty() || !beside.iter().all(is_usable) {
+        return;
+    }
+
+    list.remove(Filter::OtherChoice, |node| !beside.contains(&node.view.node));
+    for Candidate { view, .. } in &mut list.nodes {
+        // Their roles may have changed since the first choice was placed.
+        view.role = if beside.last() == Some(&view.node) { Role::Decode } else { Role::Prefill };
+    }
+    list.policy = if beside.len() == 1 { Policy::Whole } else { Policy::Split };
 }

@@ -1,10 +1,10 @@
 //! Whole requests at a gateway that is full, that stalls, or whose nodes are late.
 
-use millrace_core::cluster::{Command, NodeState, PolicyCommand};
+use millrace_core::cluster::{Command, Entry, PolicyCommand};
 use millrace_core::ids::RequestId;
 use millrace_core::message::{Role, SessionReport, SessionTurn};
 
-use super::world::{World, apply, join, load};
+use super::world::{Member, World, apply, join, load};
 use super::*;
 use crate::drive::{Request, RequestInput};
 use crate::models::{Models, Served, Weights};
@@ -27,6 +27,10 @@ impl World {
         Request::submit(self.now, self.gateway.clone(), RequestId(number.into()), spec, &mut ())
     }
 
+    fn leave(&self, Member { who: (node, epoch), .. }: Member) {
+        apply(&self.gateway, Command::Leave { node, epoch });
+    }
+
     fn wake(&mut self, after: Duration, requests: &mut [Request]) {
         self.now += after;
         self.gateway.tick(self.now);
@@ -46,8 +50,8 @@ fn a_queue_waits_while_its_nodes_hold_leases() {
     world.wake(3600 * SECOND, &mut requests);
     assert!(requests.iter().all(|request| request.state().is_queued()));
 
-    world.set_state(world.fast, NodeState::Left);
-    world.set_state(world.slow, NodeState::Left);
+    world.leave(world.fast);
+    world.leave(world.slow);
     world.wake(SECOND, &mut requests);
     world.wake(NODES_WAIT_MAX, &mut requests);
     assert!(requests.iter().all(|request| request.state().ended()));
@@ -71,7 +75,7 @@ fn a_gateway_that_stalled_gives_no_attempt_up_before_it_has_recovered() {
 #[test]
 fn a_request_outlasts_many_lost_connections_to_a_node_that_lives() {
     let mut world = World::with_queue();
-    world.set_state(world.slow, NodeState::Left);
+    world.leave(world.slow);
     let mut requests = [world.submit_new(0).unwrap()];
     for attempt in 1..20 {
         world.gateway.nodes.detach("fast", world.fast.link);
@@ -88,6 +92,8 @@ fn a_request_outlasts_many_lost_connections_to_a_node_that_lives() {
 #[test]
 fn one_model_leaves_places_to_another() {
     let mut world = World::with_queue();
+    let index = world.gateway.cluster.read().applied() + 1;
+    world.gateway.cluster.write().apply_entry(index, &Entry::RaiseVersion { to: 3 });
     let other = message::ModelIdentity { name: "other".into(), weights: [9; 32], ..world.gateway.model.clone() };
     world.gateway.models = Models::new([world.gateway.model.clone(), other].map(|model| Served::new(model, Weights::Local)).into());
     let set = vec![("request.running_max".into(), Some(32))];

@@ -17,7 +17,7 @@ use crate::types::RequestSpec;
 const RECOMPUTE_PERCENT: u32 = 200;
 const RESEND_PERCENT: u32 = 50;
 /// Once each node of a prompt decodes so many of its samples, a further copy is worth its cost, and is not charged for.
-const SAMPLES_PER_COPY: usize = 16;
+pub(super) const SAMPLES_PER_COPY: usize = 16;
 /// How long a report counts. Nodes repeat those of running prompts.
 const REPORT_LIFETIME: Duration = Duration::from_micros(2 * CacheUse::REPEAT_US);
 /// Reported prompts that are remembered. Further ones are not.

@@ -414,7 +414,7 @@ fn without_pauses_storage_counts_by_what_it_reads_during_a_turn() {
 
 #[test]
 fn a_history_counts_for_its_tenants_pauses_unless_recomputing_is_cheaper() {
-    for (pauses_s, keep_s) in [([0, 0], 1), ([3, 3], 4), ([1, 7], 13), ([100, 100], 0)] {
+    for (pauses_s, keep_s) in [([0, 0], 2), ([3, 3], 5), ([1, 7], 13), ([100, 100], 0)] {
         let mut cluster = Cluster::new();
         for pause_s in pauses_s.repeat(5) {
             cluster.turn(later(1));

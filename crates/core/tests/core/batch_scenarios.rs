@@ -348,7 +348,7 @@ fn headroom_is_kept_for_those_that_decode() {
 #[test]
 fn a_run_whose_cached_twin_was_evicted_is_offered_again() {
     let mut rig = Rig::new(config(12));
-    let (first, second) = (steady(1, (1..=8).collect(), 1), steady(2, (1..=8).collect(), 9));
+    let (first, second) = (steady(1, (1..=12).collect(), 1), steady(2, (1..=8).collect(), 9));
     let tokens = expected(&second, 1000);
     for t in [&first, &second] {
         let outputs = rig.give(Input::Reserve(t.clone()));
@@ -358,7 +358,8 @@ fn a_run_whose_cached_twin_was_evicted_is_offered_again() {
     rig.give(Input::Arrived { attempt: attempt(1), first_token: tokens[0], finished: true });
     rig.give(Input::Arrived { attempt: attempt(2), first_token: tokens[0], finished: false });
     let outputs = rig.give(Input::Add(steady(3, (40..72).collect(), 1)));
-    assert!(matches!(outputs[..], [Output::Block(BlockOp::Evicted(_))]), "the cached second block goes: {outputs:?}");
+    let evicted = outputs.iter().filter(|output| matches!(output, Output::Block(BlockOp::Evicted(_))));
+    assert_eq!(evicted.count(), 2, "the cached second and third blocks go: {outputs:?}");
     assert_eq!(answer(&rig.run(), attempt(2), 1).0, tokens[1..]);
     let known: Vec<_> = (1..=8).chain(tokens[..8].iter().copied()).collect();
     let outputs = rig.give(Input::Reserve(steady(4, known, 1)));
@@ -566,10 +567,13 @@ fn what_a_waiting_prompt_will_find_cached_is_not_queued() {
 
 #[test]
 fn prompts_with_one_beginning_are_queued_once() {
-    let mut rig = Rig::new(BatchConfig { rows_max: 2, ..config(32) });
-    for number in 1..=4 {
-        rig.give(Input::Add(steady(number, (1..=16).chain([100 + number as u32; 2]).collect(), 5)));
+    // Prompts that differ only after their last full block are samples, which lack no room.
+    for (own_tokens, waiting) in [(6, 3), (2, 0)] {
+        let mut rig = Rig::new(BatchConfig { rows_max: 2, ..config(32) });
+        for number in 1..=4 {
+            rig.give(Input::Add(steady(number, (1..=16).chain(vec![100 + number as u32; own_tokens]).collect(), 5)));
+        }
+        let load = rig.batch.load();
+        assert_eq!((load.waiting, load.queued_tokens), (waiting, 16 + 4 * own_tokens as u64));
     }
-    let load = rig.batch.load();
-    assert_eq!((load.waiting, load.queued_tokens), (3, 18 + 3 * 2), "three wait for what the first computes");
 }

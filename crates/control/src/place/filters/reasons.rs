@@ -46,6 +46,8 @@ pub enum Filter {
     EmbeddingRole,
     #[error("it would have to load the adapter, and a node that has it in memory is about as idle")]
     AdapterNotLoaded,
+    #[error("other nodes compute the same prompt for another choice of the request")]
+    OtherChoice,
     #[error("it has the prefill role, and the sequence that migrates is decoding")]
     PrefillRole,
     #[error("the node that the sequence leaves is of an older release, which sends KV only to decode nodes")]
@@ -85,6 +87,7 @@ impl Filter {
             Self::AdapterUndeclared => "adapter_undeclared",
             Self::EmbeddingRole => "embedding_role",
             Self::AdapterNotLoaded => "adapter_not_loaded",
+            Self::OtherChoice => "other_choice",
             Self::PrefillRole => "prefill_role",
             Self::OlderSource => "older_source",
             Self::MigrationTarget => "migration_target",

@@ -36,7 +36,7 @@ impl World {
 #[test]
 fn an_explanation_names_the_filter_and_the_node_that_a_placement_takes() {
     type Change = fn(&mut World);
-    let cases: [(&str, Change); 14] = [
+    let cases: [(&str, Change); 15] = [
         ("cordoned", |world| world.set_state(world.fast, NodeState::Cordoned)),
         ("draining", |world| world.set_state(world.fast, NodeState::Draining)),
         ("no_link", |world| world.gateway.nodes.detach("fast", world.fast.link)),
@@ -69,6 +69,7 @@ fn an_explanation_names_the_filter_and_the_node_that_a_placement_takes() {
             world.with_adapter(|_, _| {});
             world.describe(world.slow, |details, _| details.cached_adapters.push(adapter().digest));
         }),
+        ("other_choice", |world| world.spec.beside = vec![world.slow.who.0]),
         ("kv_pool", |world| world.heartbeat(world.fast, load(10_000, PROMPT_TOKENS / 16))),
     ];
     assert_eq!(World::new().explain_and_place(), (None, "fast".into()));

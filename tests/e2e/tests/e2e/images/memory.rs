@@ -68,6 +68,11 @@ async fn a_gateway_makes_work_wait_for_memory_and_refuses_what_never_fits() {
     let reply = http::send(fleet.gateways[0], "POST", "/v1/completions", large).await.unwrap();
     assert_never_fits(&reply, "the server cannot take this request");
     let _ = ask(&fleet, &[flat_webp(100, true)], None).await.ok();
+    let scored = |n: u32| {
+        let body = json!({"model": MODEL, "prompt": vec![70; 500], "max_tokens": 1, "prompt_logprobs": 20, "n": n});
+        http::send(fleet.proxy, "POST", "/v1/completions", body.to_string())
+    };
+    assert_never_fits(&scored(90).await.unwrap(), "the server cannot take this request");
     limit(&fleet, "coordinator-1", 370);
     assert_never_fits(&ask(&fleet, &[flat_webp(8000, false)], None).await, "image 1 (messages[0].content[0]) does not fit");
     // Each takes 190 MiB to decode. The damaged image after it shows that it was, and spares the nodes.
@@ -75,12 +80,7 @@ async fn a_gateway_makes_work_wait_for_memory_and_refuses_what_never_fits() {
     for reply in join_all(keys.iter().map(|key| ask(&fleet, &files, Some(key)))).await {
         assert!(reply.status == 400 && reply.text.contains("image 2 (messages[0].content[1]) is damaged"), "{}", reply.text);
     }
-    let scored = |n: u32| {
-        let body = json!({"model": MODEL, "prompt": vec![70; 500], "max_tokens": 1, "prompt_logprobs": 20, "n": n});
-        http::send(fleet.proxy, "POST", "/v1/completions", body.to_string())
-    };
-    assert_eq!(scored(16).await.unwrap().status, 200);
-    assert_never_fits(&scored(40).await.unwrap(), "the server cannot take this request");
+    assert_eq!(scored(40).await.unwrap().status, 200);
     let _ = ask(&fleet, &[flat_webp(100, true)], None).await.ok();
     fleet.usable(1, MODEL, 2).await;
 }
