@@ -81,7 +81,7 @@ impl Admin {
             if let Some((sender, receiver)) = results.passed.get(&(listed.from, listed.to))
                 && let Some((sender, receiver)) = id(sender).zip(id(receiver))
             {
-                gateway.note_passed_probe(sender, receiver);
+                gateway.note_probe(Instant::now(), sender, receiver, None);
             }
         }
         Value::Null

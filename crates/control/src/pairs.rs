@@ -28,7 +28,7 @@ const UNLINKED_ONE_IN: usize = 16;
 #[serde(tag = "fault", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum PairFault {
-    /// A KV transfer or a fetch failed.
+    /// A KV transfer, a fetch or a probe failed.
     Unreachable,
     /// A fetch was given up, because computing was faster.
     Slow { bytes_per_s: u64 },
@@ -107,9 +107,12 @@ impl Gateway {
         failed
     }
 
-    /// `from` has reached `to` on an operator's order.
-    pub fn note_passed_probe(&self, from: NodeId, to: NodeId) {
-        self.routing.pairs.paths.lock().clear(from, to);
+    /// `from` has probed `to` on an operator's order. Takes the state's lock.
+    pub fn note_probe(&self, now: Instant, from: NodeId, to: NodeId, fault: Option<PairFault>) {
+        match fault {
+            Some(fault) => _ = self.note_fault(now, from, to, fault),
+            None => self.routing.pairs.paths.lock().clear(from, to),
+        }
     }
 
     /// A node has given an attempt up, because it lost its decode node or the source of its fetch.
