@@ -378,7 +378,13 @@ pub fn agrees(plan: &Plan, rows: &[TraceRow], trace_block: u32) -> Result<()> {
 pub(crate) fn agrees_with_file(plan: &Plan, path: &Path, trace_block: u32) -> Result<Result<()>> {
     let mut recorded = Recorded::read(path, plan.requests.len())?;
     let scale = scale_of(plan, &recorded.requests, recorded.trace_block(trace_block)?);
-    let compared = recorded.assign_blocks(scale).and_then(|_| compare(plan, &recorded.requests, scale));
+    let compared = recorded.assign_blocks(scale).and_then(|source| {
+        // Sharing that is inferred from cached tokens differs between releases, so only the lengths are compared.
+        if source == Source::CachedTokens {
+            recorded.requests.iter_mut().for_each(|request| request.blocks.clear());
+        }
+        compare(plan, &recorded.requests, scale)
+    });
     if compared.is_ok() {
         return Ok(compared);
     }

@@ -237,12 +237,31 @@ fn a_plan_of_release_0_4_0_verifies_against_its_log() {
         fs::write(dir.path().join("other"), lines(&rows).replace(":600", ":900")).unwrap();
         for flags in ["", " --block-tokens 512", " --requests 2"] {
             run(&dir, 0, &format!("plan -o old trace lengths{flags}"));
-            assert!(run(&dir, 0, "plan verify old --against log").contains("as in millload 0.4.0"));
+            let has_other_requests = rows.len() > 2 && !flags.contains("--requests");
+            assert_eq!(run(&dir, 0, "plan verify old --against log").contains("as in millload 0.4.0"), has_other_requests);
             run(&dir, 1, "plan verify old --against other");
             run(&dir, 0, &format!("plan -o new trace log{flags}"));
             assert!(!run(&dir, 0, "plan verify new --against log").contains("0.4.0"));
         }
     }
+}
+
+#[test]
+fn a_plan_that_ignored_sub_agents_verifies_against_its_log() {
+    let mut rows = [
+        assistant(0, "a", [0, 9000, 9]),
+        assistant(5, "b", [0, 8800, 9]),
+        assistant(10, "c", [8704, 1000, 9]),
+        assistant(15, "d", [8704, 900, 9]),
+    ];
+    let dir = with_log(&lines(&rows));
+    run(&dir, 0, "plan -o old trace log --block-tokens 512");
+
+    for at in [1, 3] {
+        rows[at]["agentId"] = json!("sub");
+    }
+    fs::write(dir.path().join("log"), lines(&rows)).unwrap();
+    run(&dir, 0, "plan verify old --against log");
 }
 
 /// The pause of each request in the plan of `log`, by session.
