@@ -183,3 +183,9 @@ class Flags(Models):
             with cluster("L4", model, f"{flags} --weights={weights}") as running:
                 paths = node(running)["gpu"]["fast_paths"]
                 self.assertEqual(bool({"packed-matmul", "marlin"} & set(paths)), is_packed, paths)
+
+    def test_a_start_that_dequantised_weights_prevent_names_their_flag(self):
+        sizes = {"num_hidden_layers": 8, "vocab_size": 512, "eos_token_id": 1}
+        model = self.model(sparse_quantized.llama, LLAMA_8B | sizes, "fp8")
+        error = self.refusal(model, "--gpu-memory-utilization=0.15 --enforce-eager --weights=bf16")
+        self.assertRegex(error, "not enough GPU memory.*--weights file instead of --weights bf16")

@@ -5,7 +5,8 @@ use millrace_checkpoint::gpu::{HOST_POOL_RATIO, Target, layout_advice};
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 
 use super::sizing::{self, Beside};
-use super::{Chosen, Plan, Request};
+use super::{Chosen, Plan, Request, Weights};
+use crate::cpu::converts_weights;
 use crate::pool_size::{PoolError, Pools};
 
 /// What is wrong, and its cure.
@@ -22,6 +23,9 @@ pub(super) fn with_flags(error: PoolError, request: &Request<'_>, checkpoint: &C
         // The measurement has ruled the node's own layout out, whatever the estimate says.
         let tokens = |parallel| if parallel == current { 0 } else { plan.tokens_with(request, checkpoint, parallel) };
         let mut cures = plan.footprint.advice(&default_pool);
+        if request.compute.weights == Weights::Bf16 && converts_weights(checkpoint, Weights::Bf16, request.model.dtype) {
+            cures.insert(0, "--weights file instead of --weights bf16, which dequantises the weights".into());
+        }
         cures.extend(layout_advice(&checkpoint.spec(), current.world(), tokens));
         cures.push("a smaller or quantised model".into());
         format!("use {}", cures.join(", or "))
