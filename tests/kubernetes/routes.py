@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
-import cluster
 from configuration import MINIMAL, expect, items_in, render
-from release import CHART, Release
+from release import CHART
+from shell import run
 
-GATEWAY_API = "gateway.networking.k8s.io/v1"
+ON_GKE = "--api-versions=networking.gke.io/v1/GCPBackendPolicy"
 INGRESS = "ingress.enabled=true,ingress.hosts[0].host=llm.example.com"
 NGINX_SCHEME = "nginx.ingress.kubernetes.io/backend-protocol"
 TRAEFIK_SCHEME = "traefik.ingress.kubernetes.io/service.serversscheme"
 
 
 def rendering() -> None:
+    backend_schemes()
+    gateway_timeouts()
+
+
+def backend_schemes() -> None:
     """With api.tlsSecret, controllers learn that the Service speaks HTTPS."""
 
     def schemes(*settings: str) -> list[str | None]:
@@ -36,20 +40,15 @@ def is_api(item: Any) -> bool:
     return bool(item["metadata"]["name"] == "x-millrace")
 
 
-def gateway_timeouts(release: Release) -> None:
-    """A route for a Gateway of GKE has no timeouts, unless the values ask for them. No controller runs."""
+def gateway_timeouts() -> None:
+    """On GKE a route has no timeouts, unless the values ask for them."""
 
-    def timeouts(gateway: str, *settings: str) -> object:
-        route = f"--set=httpRoute.enabled=true,httpRoute.parentRefs[0].name={gateway}"
-        manifests = release.helm("template", "x", CHART, "--dry-run=server", MINIMAL, route, *settings)
+    def timeouts(*flags: str) -> object:
+        route = "--set=httpRoute.enabled=true,httpRoute.parentRefs[0].name=public"
+        manifests = run("helm", "template", "x", CHART, MINIMAL, route, *flags)
         [found] = [item for item in items_in(manifests) if item["kind"] == "HTTPRoute"]
         return found["spec"]["rules"][0].get("timeouts")
 
-    cluster.define(GATEWAY_API, "Gateway", "HTTPRoute")
-    cluster.define("networking.gke.io/v1", "GCPBackendPolicy")
-    for name, class_name in {"google": "gke-l7-rilb", "envoy": "eg"}.items():
-        gateway = cluster.item(GATEWAY_API, "Gateway", name, {"gatewayClassName": class_name})
-        release.kubectl("create", "-f-", stdin=json.dumps(gateway))
-    expect([timeouts(name) for name in ("google", "envoy", "absent")], [None, {"request": "0s"}, {"request": "0s"}])
-    expect(timeouts("google", "--set=httpRoute.requestTimeout=10m"), {"request": "10m"})
-    expect(timeouts("envoy", "--set=httpRoute.requestTimeout="), None)
+    expect([timeouts(ON_GKE), timeouts()], [None, {"request": "0s"}])
+    expect(timeouts(ON_GKE, "--set=httpRoute.requestTimeout=10m"), {"request": "10m"})
+    expect(timeouts("--set=httpRoute.requestTimeout="), None)

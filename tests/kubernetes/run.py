@@ -74,7 +74,6 @@ SCENARIOS = {
 # Each has a namespace of its own on three machines, and installs what it needs with mock nodes.
 ON_THREE_MACHINES = {
     "zones": placement.zones,
-    "gateway-timeouts": routes.gateway_timeouts,
     "keep-replicas": autoscaling.keep_replicas,
     "autoscale": autoscaling.follow_sessions,
     "vanished-machine": lost_machine.vanish,
@@ -230,7 +229,7 @@ def with_mock_nodes(args: argparse.Namespace, hub: Hub, names: list[str]) -> Non
 
 
 def keep(host_pid: str) -> None:
-    shell = f"env KUBECONFIG={KUBECONFIG} PATH={CACHE}/kubernetes/bin:$PATH bash"
+    shell = f"env KUBECONFIG={KUBECONFIG} PATH={CACHE}/helm/bin:{CACHE}/kubernetes/bin:$PATH bash"
     print("The cluster runs until Ctrl-C. For a shell with kubectl and helm:")
     print(f"  {sandbox.enter_command(host_pid)} {shell}")
     with contextlib.suppress(KeyboardInterrupt):
@@ -258,7 +257,7 @@ def main() -> int:
         raise Failure(f"{obstacle}; --kubeconfig runs on an existing cluster")
     if args.supported:
         return 0
-    os.environ["PATH"] = f"{CACHE / 'kubernetes/bin'}:{os.environ['PATH']}:/usr/sbin:/sbin"
+    os.environ["PATH"] = f"{CACHE / 'helm/bin'}:{CACHE / 'kubernetes/bin'}:{os.environ['PATH']}:/usr/sbin:/sbin"
     tools = ["helm", "kubectl", *([*cluster.TOOLS, str(agents.PYTHON)] if private else [])]
     missing = [tool for tool in tools if not shutil.which(tool)]
     check(not missing, f"missing {', '.join(missing)}: run tests/kubernetes/install-tools")

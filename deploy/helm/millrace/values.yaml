@@ -247,7 +247,7 @@ httpRoute:
   # Defaults to all paths.
   matches: []
   # 0s lifts the gateway's limit on the length of a response. Empty leaves that limit.
-  # auto is 0s, but empty for a Gateway of GKE, which rejects a route with timeouts.
+  # auto is 0s, but empty on GKE, whose Gateways reject a route with timeouts.
   requestTimeout: auto
 
 # For workload identity or image pull secrets. No pod calls the Kubernetes API, so none mounts a token.

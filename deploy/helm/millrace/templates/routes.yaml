@@ -42,14 +42,8 @@ spec:
 {{- if $route.enabled }}
 {{- $timeout := dig "requestTimeout" "auto" $route }}
 {{- if eq $timeout "auto" }}
-  {{- $timeout = "0s" }}
-  {{- /* GKE's Gateways reject a route with timeouts. Reading a Gateway needs a permission, so only GKE is asked. */}}
-  {{- if .Capabilities.APIVersions.Has "networking.gke.io/v1/GCPBackendPolicy" }}
-    {{- range $route.parentRefs }}
-      {{- $gateway := lookup "gateway.networking.k8s.io/v1" "Gateway" (.namespace | default $.Release.Namespace) .name }}
-      {{- if dig "spec" "gatewayClassName" "" $gateway | hasPrefix "gke-" }}{{ $timeout = "" }}{{ end }}
-    {{- end }}
-  {{- end }}
+  {{- /* GKE's Gateways reject a route with timeouts. The deployer may lack the permission to read a Gateway's class. */}}
+  {{- $timeout = ternary "" "0s" (.Capabilities.APIVersions.Has "networking.gke.io/v1/GCPBackendPolicy") }}
 {{- end }}
 ---
 apiVersion: gateway.networking.k8s.io/v1
