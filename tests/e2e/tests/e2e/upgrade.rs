@@ -33,6 +33,11 @@ mod quick {
 }
 
 #[tokio::test]
+async fn plans_settings_notes_kv_and_names_of_aff6652_still_work() {
+    check_release("aff6652", &[]).await;
+}
+
+#[tokio::test]
 async fn threads_weight_formats_port_records_and_names_of_45970d4_still_work() {
     check_release("45970d4", &[]).await;
 }
