@@ -96,7 +96,7 @@ def serve(cluster: Cluster, model: Path, flags: str = "") -> None:
     cluster.admin["MILLRACE_DIR"] = str(folder)
 
 
-def three_gateways(cluster: Cluster, model: Path, nodes: str, flags: str, timing: str = "") -> list[str]:
+def three_gateways(cluster: Cluster, model: Path | str, nodes: str, flags: str, timing: str = "") -> list[str]:
     """Starts three coordinators, the named mock nodes and `millproxy`, and gives the gateways' URLs."""
     served = f"--model={model} --served-model-name=model"
     urls = cluster.start_coordinators(3, served)

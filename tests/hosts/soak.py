@@ -22,7 +22,7 @@ from pathlib import Path
 
 from hosts import COORDINATORS, DATA_PORT, NODES, PROXY, Hosts, Layout
 from network import isolate
-from workload import Agents
+from workload import Agents, Script
 
 from rounds import argument_parser, head, row  # isort: skip
 
@@ -163,7 +163,7 @@ def main() -> None:
     isolate()
     with Hosts(f"soak-{args.seed}", LAYOUT, args.bin) as cluster:
         cluster.start_all()
-        agents = Agents(cluster, (args.pause / 2, args.pause * 3 / 2), SESSION_TOKENS_MAX)
+        agents = Agents(cluster, Script(pause_s=(args.pause / 2, args.pause * 3 / 2)), SESSION_TOKENS_MAX)
         complaints = soak(cluster, agents, Faults(cluster, args.seed), args.minutes * 60)
     sys.exit("\n".join(complaints) or None)
 

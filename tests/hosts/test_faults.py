@@ -254,9 +254,11 @@ class Paths(HostsTest):
         self.create(Layout())
         self.cluster.start_all()
         self.cluster.wait("three ready gateways", lambda: self.ready_gateways() == 3)
-        turns = [Turn(0) for _ in COORDINATORS]
+        turns = [Turn() for _ in COORDINATORS]
         with ThreadPoolExecutor(len(turns)) as pool:
-            streams = [pool.submit(turn.send, self.cluster, [5, 6, 7], 600) for turn in turns]
+            streams = [
+                pool.submit(turn.send, self.cluster.url, [5, 6, 7], 600, self.cluster.layout.layers) for turn in turns
+            ]
             self.cluster.wait("tokens", lambda: all(turn.stream.ids for turn in turns))
             for gateway in COORDINATORS[:2]:
                 # Events are larger than this, and the answers to small probes are not.
@@ -322,9 +324,9 @@ class LostNodes(HostsTest):
         self.cluster.start_all()
         stalls = []
         for number in range(3):
-            turn = Turn(0)
+            turn = Turn()
             with ThreadPoolExecutor(1) as pool:
-                stream = pool.submit(turn.send, self.cluster, [5 + number] * 200, 600)
+                stream = pool.submit(turn.send, self.cluster.url, [5 + number] * 200, 600, self.cluster.layout.layers)
                 self.cluster.wait("tokens", lambda turn=turn: len(turn.stream.ids) > 2)
                 node = self.cluster.wait("its node", self.decoding_node)
                 self.cluster.end(node)

@@ -3,96 +3,38 @@
 from __future__ import annotations
 
 import contextlib
-import http.client
 import json
-import random
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 # It extends the path for the modules below.
 from hosts import BLOCK_TOKENS, Hosts  # isort: skip
 
 import client
-import mock_answers
+import scripted_agent
+from scripted_agent import Script, Turn
 
 HISTORY_TOKENS = (60_000, 68_000, 76_000, 84_000, 92_000, 100_000)
-TURN_TOKENS = 700
-ANSWER_TOKENS = 4
-PAUSE_S = (1.0, 3.0)
+# The tests bound the tokens that a fault loses, so their turns are alike.
+STEADY = Script(outlier_share=0)
+ANSWER_TOKENS = STEADY.answer_tokens
 
 
-@dataclass
-class Turn:
-    """One streamed request and its outcome."""
+class Agent(scripted_agent.Agent):
+    """Notes its turns in the cluster's log."""
 
-    # The tokens that nodes must compute if no KV is lost.
-    needed_tokens: int
-    starts_session: bool = False
-    began: float = field(default_factory=time.monotonic)
-    stream: client.Stream = field(default_factory=client.Stream)
-    error: str = ""
-    is_wrong: bool = False
-
-    @property
-    def stall_s(self) -> float:
-        """The longest wait for a token."""
-        times = [self.began, *self.stream.times]
-        return max((later - earlier for earlier, later in zip(times, times[1:])), default=0)
-
-    def send(self, cluster: Hosts, prompt: list[int], tokens: int) -> None:
-        body = {**client.GREEDY, "prompt": prompt, "max_tokens": tokens, "millrace_timings": True}
-        try:
-            for event in client.events(f"{cluster.url}/v1/completions", body):
-                if "error" in event:
-                    raise client.ApiError(json.dumps(event))
-                self.stream.add(event)
-        except (client.ApiError, OSError, http.client.HTTPException) as error:
-            self.error = repr(error)
-        received = len(self.stream.ids)
-        if received < tokens and not self.error:
-            self.error = f"the stream ended after {received} of {tokens} tokens"
-        self.is_wrong = self.stream.ids != mock_answers.answer(prompt, tokens, cluster.layout.layers)[:received]
-
-
-class Agent:
-    """A session that adds some tokens to its history in each turn."""
-
-    def __init__(self, cluster: Hosts, name: str, history_tokens: int) -> None:
+    def __init__(self, cluster: Hosts, name: str, history_tokens: int, script: Script = STEADY) -> None:
+        super().__init__(name, replace(script, layers=cluster.layout.layers, block_tokens=BLOCK_TOKENS), history_tokens)
         self.cluster = cluster
-        self.name = name
-        self.random = random.Random(name)
-        self.first_tokens = history_tokens
-        self.turns: list[Turn] = []
         self.wake = threading.Event()
-        self.start_session()
 
-    def start_session(self) -> None:
-        self.history = self.text(self.first_tokens)
-        self.cached_tokens = 0
-
-    def rewind(self) -> None:
-        """Goes back to the history that the session began with."""
-        del self.history[self.first_tokens :]
-        self.cached_tokens = min(self.cached_tokens, self.first_tokens)
-
-    def text(self, tokens: int) -> list[int]:
-        return self.random.choices(mock_answers.TOKENS, k=tokens)
-
-    def take_turn(self, answer_tokens: int = ANSWER_TOKENS) -> None:
-        prompt = self.history + self.text(TURN_TOKENS)
-        # The last token of an answer is never computed.
-        known_tokens = len(prompt) + answer_tokens - 1
-        turn = Turn(known_tokens - self.cached_tokens, starts_session=self.cached_tokens == 0)
-        turn.send(self.cluster, prompt, answer_tokens)
-        if not turn.error:
-            self.history = prompt + turn.stream.ids
-            self.cached_tokens = known_tokens // BLOCK_TOKENS * BLOCK_TOKENS
+    def take_turn(self, answer_tokens: int | None = None) -> None:
+        turn = self.send_turn(self.cluster.url, answer_tokens)
         outcome = turn.error or json.dumps(turn.stream.timings)
-        self.cluster.note(f"{self.name}: {len(prompt)} tokens, stall {turn.stall_s:.1f} s, {outcome}")
-        self.turns.append(turn)
+        self.cluster.note(f"{self.name}: {len(self.history)} tokens, stall {turn.stall_s:.1f} s, {outcome}")
 
 
 @dataclass
@@ -112,7 +54,7 @@ class Outcome:
 
     def __str__(self) -> str:
         # A session's first turn waits for its whole prompt, with or without a fault.
-        stall_s = max(turn.stall_s for turn in self.turns if not turn.starts_session)
+        stall_s = max(turn.stall_s for turn in self.turns if turn.known_tokens > 0)
         return (
             f"{len(self.turns)} turns, {len(self.errors())} failed, {self.wrong_answers()} wrong, "
             f"stall {stall_s:.1f} s, {self.recomputed_tokens:,} tokens computed again"
@@ -122,13 +64,10 @@ class Outcome:
 class Agents:
     """Six agents. With `session_tokens_max`, one whose history is longer starts a new session."""
 
-    def __init__(
-        self, cluster: Hosts, pause_s: tuple[float, float] = PAUSE_S, session_tokens_max: int | None = None
-    ) -> None:
+    def __init__(self, cluster: Hosts, script: Script = STEADY, session_tokens_max: int | None = None) -> None:
         self.cluster = cluster
-        self.pause_s = pause_s
         self.session_tokens_max = session_tokens_max
-        self.all = [Agent(cluster, f"agent-{number}", tokens) for number, tokens in enumerate(HISTORY_TOKENS, 1)]
+        self.all = [Agent(cluster, f"agent-{at}", tokens, script) for at, tokens in enumerate(HISTORY_TOKENS, 1)]
         self.stopping = False
         self.newcomer = Agent(cluster, "newcomer", HISTORY_TOKENS[0])
         self.is_newcomer_waiting = False
@@ -206,5 +145,5 @@ class Agents:
             if self.session_tokens_max and len(agent.history) > self.session_tokens_max:
                 agent.start_session()
             agent.take_turn()
-            agent.wake.wait(agent.random.uniform(*self.pause_s))
+            agent.wake.wait(agent.pause_s())
             agent.wake.clear()

@@ -1,4 +1,4 @@
-"""One agent with a real SDK and its default timeouts and retries. It ends with its standard input.
+"""The scripted agent with a real SDK and its default timeouts and retries. It ends with its standard input.
 
 It prints a line of JSON for each turn, and fails if the SDK gives up or an answer is not the mock engine's. No SDK
 repeats a stream that breaks after it has begun, so the agent sends that turn once more, as coding agents do.
@@ -8,26 +8,24 @@ from __future__ import annotations
 
 import argparse
 import json
-import random
 import select
 import sys
 import time
 from pathlib import Path
 from typing import Any, Iterator
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "load"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 
 import httpx2
 import mock_answers
 import mock_model
+from scripted_agent import Agent, Script
 
-TURN_TOKENS = 700
 # Few, because the mock engine hashes the whole history for each.
 ANSWER_TOKENS = 8
-PAUSE_S = (1, 3)
 
 
-class Agent:
+class Conversation:
     def __init__(self, args: argparse.Namespace) -> None:
         self.args = args
         self.messages: list[Any] = []
@@ -101,13 +99,14 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, required=True, help="of the first turn")
     parser.add_argument("--seed", type=int, required=True)
     args = parser.parse_args()
-    agent = Agent(args)
-    source = random.Random(args.seed)
-    tokens = args.tokens
-    while not select.select([sys.stdin], [], [], source.uniform(*PAUSE_S))[0]:
-        text = mock_model.text_of(source.choices(mock_answers.TOKENS, k=tokens))
-        print(json.dumps(agent.take_turn(text)), flush=True)
-        tokens = TURN_TOKENS
+
+    # The scenarios wait for a turn of every agent during a fault, so no pause is long.
+    agent = Agent(f"agent-{args.seed}", Script(outlier_share=0), args.tokens)
+    conversation = Conversation(args)
+    tokens = agent.history
+    while not select.select([sys.stdin], [], [], agent.pause_s())[0]:
+        print(json.dumps(conversation.take_turn(mock_model.text_of(tokens))), flush=True)
+        tokens = agent.tool_result()
 
 
 if __name__ == "__main__":

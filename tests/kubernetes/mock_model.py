@@ -10,7 +10,7 @@ from typing import Any, Iterable
 
 from shell import CHECKOUT, run
 
-sys.path.append(str(CHECKOUT / "tests/load"))
+sys.path.append(str(CHECKOUT / "tests/harness"))
 
 import mock_answers
 

@@ -26,8 +26,6 @@ about.cuda-capacity = the KV tokens of DeepSeek-V3 on 16 null H100s, data parall
 run.cuda-capacity = MILLRACE_BIN="$(bin)" python3 -B tests/cuda/capacity.py $(ARGS)
 about.cuda-counts = launches and copies in a decode step on the null device (ARGS=models; fetches 2.8 GB once)
 run.cuda-counts = cargo build --release --workspace --example steps && MILLRACE_BIN="$(release)" python3 -B tests/cuda/counts.py $(ARGS)
-about.data-parallel = two data-parallel ranks against two tensor-parallel ranks, on a random MoE model (writes 2 GB)
-run.data-parallel = $(call script,data_parallel)
 about.disk = a node with up to 30 million blocks on its disk, and its disk rates beside fio's (needs fio; writes 7 GB)
 run.disk = cargo build --release --example fill_disk && \
 	$(call script,disk,--fill "$(release)/examples/fill_disk" --model '$(demo_model)')
@@ -42,8 +40,6 @@ run.engines = $(call install_peers,$(or $(own_model),HuggingFaceTB/SmolLM2-1.7B-
 about.goodput = requests/s within an SLO beside vLLM, as a table and a plot (TRACES=folder)
 run.goodput = $(call install_peers,$(demo_model)) --peers vllm && \
 	$(call script,peers/goodput,$(peers) --traces $(traces) --out "$(target_dir)/goodput" $(GOODPUT_ARGS))
-about.images = TTFT with an image, beside transformers (needs transformers, torch, torchvision and pillow)
-run.images = $(call script,images)
 about.isolation = one tenant's gaps between tokens while another does the worst that the limits allow
 run.isolation = $(call script,isolation,$(ISOLATION_ARGS))
 about.kv-quality = perplexity and speed in f32, in bf16 and with int8 KV (ARGS=text files, or --speed; MODEL=)
@@ -55,36 +51,23 @@ about.lora = decode steps with a LoRA adapter in each row, against the base mode
 run.lora = $(call example,lora,--model '$(demo_model)')
 about.matmul = matmul rates of the weight formats (ARGS=threads and columns)
 run.matmul = $(call example,matmul)
-about.memory = a coordinator's memory over several compactions of its log
-run.memory = $(call script,memory,$(MEMORY_ARGS))
 about.migration = the gap that a drain adds to a 32,000-token stream, on mock nodes at GPU speed
 run.migration = $(call script,migration,$(MIGRATION_ARGS))
 about.mock-cluster = SLO attainment of real processes with a mock engine, beside the simulator's (TRACES=folder)
 run.mock-cluster = $(call script,mock_cluster,--traces $(traces) --out "$(target_dir)/mock-cluster" $(MOCK_ARGS))
-about.mock-sessions = agent sessions in overfull pools on real processes, beside the simulator, also when a gateway or a node dies (TRACES=folder)
-run.mock-sessions = $(call script,mock_sessions,--traces $(traces) --out "$(target_dir)/mock-sessions")
 about.moe-timing = the timing model's error for MoE, MLA and sparse attention (ARGS=the wheel of aiconfigurator-core 0.12.0; needs pyarrow)
 run.moe-timing = $(call script,moe_timing,--out "$(target_dir)/moe-timing")
+about.overload = throughput at ten times the load that a mock cluster serves, and a gateway's CPU time for 4,000 waiting requests
+run.overload = $(call script,overload)
 about.parallel = speed and memory of two CPU ranks against one process, with SmolLM2-1.7B (fetches 3.4 GB once)
 run.parallel = $(call script,parallel)
 about.placement = a gateway's placement of one request among up to 1,000 nodes
 run.placement = $(call example,placement)
-about.pause = simulated TTFT of new questions with and without prefill during the pause (TRACES=folder)
-run.pause = $(if $(BIN),,cargo build --release --bin millload &&) \
-	$(call script,pause,--traces $(traces) --out "$(target_dir)/pause")
-about.responses = the TTFT that a chain of stored responses adds, and its space
-run.responses = $(call script,responses,$(RESPONSES_ARGS))
-about.roles = four mock nodes that start as 3 + 1 or 1 + 3, against four aggregated ones
-run.roles = $(call script,roles)
 about.routing = routing policies against each other (TRACES=folder; REQUESTS=)
 run.routing = cargo build --release && tests/load/routing.sh "$(release)" '$(model)' $(traces) "$(target_dir)/routing" $(EXPERIMENT_ARGS) $(ARGS)
-about.scale = placement, and then a coordinator with 100 mock node processes
-run.scale = cargo run --release --example placement && $(call script,fleet,$(SCALE_ARGS))
 about.sessions = simulated rollouts, coding agents and documents in full caches; TRACES=folder adds recorded sessions
 run.sessions = $(if $(BIN),,cargo build --release --bin millload &&) \
 	$(call script,sessions,$(if $(TRACES),--traces $(traces)) --out "$(target_dir)/sessions")
-about.shared-host = a node with all threads against one with a single thread, beside busy processes
-run.shared-host = $(call script,shared_host)
 about.sizing = simulated goodput per GPU of the default cluster and of the best static layout (TRACES=folder)
 run.sizing = cargo build --release --bin millload && \
 	python3 -B tests/load/sizing.py --bin "$(release)" --traces $(traces) --out "$(target_dir)/sizing" $(SIZING_ARGS) $(ARGS)
@@ -94,15 +77,8 @@ about.soak = wrong answers, memory and open files in 45 minutes of random faults
 run.soak = tests/hosts/install-tools && python3 -B tests/hosts/soak.py --bin "$(bin)" $(ARGS)
 about.speculation = speculative against plain decoding, with SmolLM2-1.7B (fetches 3.4 GB once)
 run.speculation = $(call script,speculation,$(SPECULATION_ARGS))
-about.states = simulated tokens computed and states stored by hybrid models, on agent sessions without their reasoning (TRACES=folder)
-run.states = $(if $(BIN),,cargo build --release --bin millload &&) \
-	$(call script,states,--traces $(traces) --out "$(target_dir)/states")
-about.structured = decode speed under a JSON schema against plain sampling (ARGS=the URL of a running cluster)
-run.structured = python3 -B tests/load/structured.py $(ARGS)
 about.sweep = memory and time of a sweep of shared storage, over a synthetic listing (RECORDS=)
 run.sweep = SWEEP_RECORDS=$(or $(RECORDS),4000000) cargo test --release --workspace --test sweep_memory -- --nocapture $(ARGS)
-about.tiers = cached prompt tokens with large pools, small pools, and small pools with disks (ARGS=a trace and a small pool's blocks)
-run.tiers = tests/load/tiers.sh "$(bin)" '$(model)' $(or $(ARGS),$(error set ARGS to a trace and the blocks of a small pool))
 about.tracing = the throughput that tracing every request costs (installs a collector)
 run.tracing = tests/observability/install-tools && \
 	MILLRACE_BIN="$(bin)" '$(cache)/observability/bin/python' -B tests/observability/overhead.py $(TRACING_ARGS) $(ARGS)
@@ -136,10 +112,10 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 
 cached: bench-cached
 
-$(addprefix bench-,cache-curve cuda-capacity data-parallel disk dozen engines goodput images isolation memory migration mock-cluster parallel): programs
-$(addprefix bench-,dualpath mock-sessions moe-timing responses roles scale shared-host soak speculation tiers tracing turns wan weights): programs
+$(addprefix bench-,cache-curve cuda-capacity disk dozen engines goodput isolation migration mock-cluster overload parallel): programs
+$(addprefix bench-,dualpath moe-timing soak speculation tracing turns wan weights): programs
 $(addprefix bench-,disk draft-head goodput lora matmul sparse sweep turns): setup
-$(addprefix bench-,cluster kv-quality routing tiers tracing): setup-q4
+$(addprefix bench-,cluster kv-quality routing tracing): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))
 

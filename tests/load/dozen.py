@@ -33,6 +33,7 @@ import mock_answers
 import mock_cluster
 from cluster import Cluster, ClusterError
 from rounds import argument_parser, head, row
+from scripted_agent import Agent, Script, Turn
 
 NODES = ("prefill-1", "decode-1", "decode-2")
 GATEWAYS = ("coordinator-1", "coordinator-2", "coordinator-3")
@@ -42,30 +43,9 @@ BLOCK_TOKENS = 16
 # These four are divided by --scale.
 ANSWER_TOKENS = 16
 STEP_TOKENS = 8192
-BRANCH_TOKENS = 2000
+BRANCH_TOKENS = 1300
 READ_BYTES_PER_S = 4_000_000
 SHORT_LOADS = re.compile(r"^millrace_node_cache_short_load_tokens_total\{(.*)\} ([1-9]\d*)$", re.MULTILINE)
-
-
-@dataclass
-class Turn:
-    name: str
-    prompt: list[int]
-    # The tokens that an unbounded cache would hit, from requests that had ended before this one began.
-    known_tokens: int
-    reply: Any = None
-    # The gateway's record of the attempts, if the turn lost history.
-    attempts: Any = None
-
-    @property
-    def ids(self) -> list[int]:
-        return list(self.reply["choices"][0]["token_ids"])
-
-    @property
-    def lost_tokens(self) -> int:
-        cached = self.reply["usage"]["prompt_tokens_details"]["cached_tokens"]
-        computed = max(0, self.known_tokens - cached) + self.reply["millrace"]["recomputed_tokens"]
-        return int(min(computed, self.known_tokens))
 
 
 @dataclass
@@ -76,6 +56,8 @@ class Run:
     arm: str
     cluster: Cluster
     turns: list[Turn] = field(default_factory=list)
+    # The gateway's record of the attempts of each turn that lost history.
+    attempts: dict[str, Any] = field(default_factory=dict)
     # Tokens by node, reason and source.
     short_loads: collections.Counter[str] = field(default_factory=collections.Counter)
 
@@ -117,46 +99,37 @@ class Run:
 
     def converse(self) -> None:
         args = self.args
-        generator = random.Random(args.seed)
-
-        def text(tokens: int) -> list[int]:
-            return generator.choices(mock_answers.TOKENS, k=self.scaled(tokens))
-
-        system = text(args.system_tokens)
+        script = Script(self.scaled(args.turn_tokens), self.answer_tokens, outlier_share=0, block_tokens=BLOCK_TOKENS)
+        system = random.Random(args.seed).choices(mock_answers.TOKENS, k=self.scaled(args.system_tokens))
         agents = []
         for number in range(args.agents):
             tokens = args.shortest + (args.longest - args.shortest) * number // max(1, args.agents - 1)
-            agents.append(Turn(f"agent {number}, turn 0", system + text(tokens - args.system_tokens), 0))
+            agents.append(
+                Agent(f"agent {args.seed}.{number}", script, self.scaled(tokens) - script.result_tokens, system)
+            )
+
         self.send(agents)
         for turn in range(1, args.rounds):
             time.sleep(args.pause)
-            branches = []
-            for number, last in enumerate(agents):
-                history = last.prompt + last.ids
-                # The last token of an answer has no KV.
-                known = whole_blocks(len(history) - 1)
-                agents[number] = Turn(f"agent {number}, turn {turn}", history + text(args.turn_tokens), known)
-                if self.has("branches") and number % 3 == turn % 3:
-                    prefix = history[: len(history) * 3 // 5]
-                    name = f"branch of agent {number}, turn {turn}"
-                    branches.append(Turn(name, prefix + text(BRANCH_TOKENS), whole_blocks(len(prefix))))
+            parents = agents[turn % 3 :: 3] if self.has("branches") else []
+            branches = [agent.branch(len(agent.history) * 3 // 5, self.scaled(BRANCH_TOKENS)) for agent in parents]
             self.send(agents + branches)
             if self.has("restart") and turn == 1:
                 self.restart()
         for name in NODES:
             self.count_short_loads(name)
 
-    def send(self, turns: list[Turn]) -> None:
-        def complete(turn: Turn) -> None:
-            turn.reply = client.complete(self.cluster.url, turn.prompt, self.answer_tokens, millrace_timings=True)
-
-        with ThreadPoolExecutor(len(turns)) as pool:
-            list(pool.map(complete, turns))
+    def send(self, agents: list[Agent]) -> None:
+        with ThreadPoolExecutor(len(agents)) as pool:
+            turns = list(pool.map(lambda agent: agent.send_turn(self.cluster.url), agents))
         self.turns += turns
         # A gateway's restart loses its records.
         for turn in turns:
+            if turn.error:
+                raise client.ApiError(f"{turn.name}: {turn.error}")
             if turn.lost_tokens > 0:
-                turn.attempts = self.cluster.query(f"requests show {turn.reply['id']}")["requests"][0]["attempts"]
+                record = self.cluster.query(f"requests show {turn.request_id}")["requests"][0]
+                self.attempts[turn.name] = record["attempts"]
 
     def restart(self) -> None:
         for name in (*NODES, *GATEWAYS):
@@ -183,7 +156,7 @@ class Run:
 
     def report(self, seconds: float) -> list[str]:
         """Prints the arm's row, and returns what is wrong."""
-        wrong = [turn.name for turn in self.turns if turn.ids != mock_answers.answer(turn.prompt, self.answer_tokens)]
+        wrong = [turn.name for turn in self.turns if turn.is_wrong]
         losers = [turn for turn in self.turns if turn.lost_tokens > 0]
         known = sum(turn.known_tokens for turn in self.turns)
         lost = sum(turn.lost_tokens for turn in losers)
@@ -196,23 +169,20 @@ class Run:
             faults.append(f"{self.arm}: nothing was read from storage; lower --pool")
         if lost > LOSS_MAX * known:
             faults.append(f"{self.arm}: {lost / known:.2%} of the history was lost")
-            faults += [describe_loss(turn) for turn in sorted(losers, key=lambda turn: -turn.lost_tokens)]
+            losers.sort(key=lambda turn: -turn.lost_tokens)
+            faults += [describe_loss(turn, self.attempts[turn.name]) for turn in losers]
             faults += [f"  short loads of {labels}: {tokens} tokens" for labels, tokens in self.short_loads.items()]
         return faults
 
     def hits(self, tier: str) -> int:
-        return sum(turn.reply["millrace"]["cache"][f"{tier}_tokens"] for turn in self.turns if turn.known_tokens > 0)
+        return sum(turn.stream.timings["cache"][f"{tier}_tokens"] for turn in self.turns if turn.known_tokens > 0)
 
 
-def whole_blocks(tokens: int) -> int:
-    return tokens // BLOCK_TOKENS * BLOCK_TOKENS
-
-
-def describe_loss(turn: Turn) -> str:
+def describe_loss(turn: Turn, attempts: Any) -> str:
     lines = [f"  {turn.name} lost {turn.lost_tokens} of {turn.known_tokens} tokens"]
-    if miss := turn.reply["millrace"].get("cache_miss"):
+    if miss := turn.stream.timings.get("cache_miss"):
         lines.append(f"    the gateway says: {miss['explanation']}")
-    for attempt in turn.attempts:
+    for attempt in attempts:
         lines.append(f"    prefill on {attempt['prefill']}, decode on {attempt['decode']}: {attempt['outcome']}")
         lines.append(f"    cached: {json.dumps(attempt['cached'])}")
         plan = {name: value for name, value in attempt["routing"].items() if name != "alternatives"}

@@ -8,13 +8,15 @@ from collections import Counter
 from pathlib import Path
 from typing import Sequence
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+sys.path.extend(str(Path(__file__).resolve().parents[1] / folder) for folder in ("harness", "load"))
 
 import client
 import pressure
 from cluster import Cluster
+from mock_cluster import write_model
+from scripted_agent import Agent, Script
 
-__all__ = ["ClusterTest", "client", "pressure"]
+__all__ = ["Agent", "ClusterTest", "Script", "client", "pressure", "write_model"]
 
 
 class ClusterTest(unittest.TestCase):

@@ -5,7 +5,7 @@ import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from common import ClusterTest, client, pressure
+from common import Agent, ClusterTest, Script, client, pressure, write_model
 
 STOP_S = 1.5
 NODES = "prefill-1 decode-1 decode-2"
@@ -63,6 +63,23 @@ class Stops(ClusterTest):
     def test_stops_of_each_process_behind_three_gateways(self):
         pressure.three_gateways(self.cluster, self.model, NODES, "--checksum-engine 50")
         self.assert_served_under_stops(sorted(pressure.pids(self.cluster) * 3))
+
+    def test_agents_with_long_pauses_and_large_tool_results_get_right_answers(self):
+        model = self.cluster.folder / "mock"
+        write_model(model)
+        pressure.three_gateways(self.cluster, f"{model} --dtype=bf16", NODES, "--checksum-engine 0 --kv-blocks 32768")
+        agents = [Agent(f"agent-{number}", Script(outlier_share=0.2, pause_s=(0.5, 1)), 20_000) for number in range(6)]
+        processes = itertools.cycle(pressure.pids(self.cluster))
+
+        def converse(agent):
+            for _ in range(6):
+                time.sleep(agent.pause_s())
+                agent.send_turn(self.cluster.url)
+
+        with pressure.repeatedly(lambda: pressure.stall([next(processes)], STOP_S), 1), ThreadPoolExecutor(6) as pool:
+            list(pool.map(converse, agents))
+        turns = [turn for agent in agents for turn in agent.turns]
+        self.assertEqual([turn for turn in turns if turn.error or turn.is_wrong], [])
 
     def test_stops_admit_no_held_session(self):
         timing = "llama-8b,time-scale=40,prompt-scale=0.005"

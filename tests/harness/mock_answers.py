@@ -32,7 +32,7 @@ def answer(prompt: Sequence[int], tokens: int, layers: int = LAYERS) -> list[int
     return ids
 
 
-@functools.cache
+@functools.lru_cache(maxsize=None)
 def extend(hashes: tuple[int, ...], start: int, tokens: tuple[int, ...]) -> tuple[int, ...]:
     """Each layer's hash of its KV, after these tokens at the positions from `start`."""
     inputs = [mix(token << 32 | position) for position, token in enumerate(tokens, start)]
