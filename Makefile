@@ -40,9 +40,8 @@ cargo_test := cargo test --profile $(PROFILE) --workspace --no-fail-fast
 # A thread for each test: tests/e2e/src/turns.rs decides how many clusters run at once.
 e2e := OMP_WAIT_POLICY=passive $(cargo_test) --test e2e -- --test-threads 1024
 pool = MILLRACE_BIN="$(built)" python3 -B tests/run.py --profile $(PROFILE)
-queue = python3 -Bu .ci/main.py --profile $(PROFILE) --repository '$(GIT_CLONE)'
 unittest := python3 -B -m unittest
-# TESTS= selects a Python suite's tests by parts of their names.
+# TESTS= selects a suite's tests by parts of their names.
 selected = $(addprefix -k ,$(TESTS))
 program_flags := $(addprefix --bin ,coordinator prefill-node decode-node millctl millproxy millload)
 
@@ -72,7 +71,13 @@ help:
 
 demo_programs := millctl coordinator prefill-node decode-node
 
-demo: $(if $(BIN),,setup) ## build, run a whole cluster on this machine and talk to it (DEMO_ARGS=; BIN=a folder of built programs)
+# A first build takes about 30 CPU minutes at 2 GHz, and its longest chain of crates about 6.
+demo-estimate:
+	@minutes=$$((30 / $$(nproc))); minutes=$$((minutes < 6 ? 6 : minutes)); \
+	echo "demo: a first run downloads 820 MB and compiles for about $$((minutes / 2)) to $$minutes minutes on $$(nproc) cores."; \
+	echo "demo: later runs compile only what has changed, and the demo itself takes about a minute."
+
+demo: $(if $(BIN),,demo-estimate setup) ## build, run a whole cluster on this machine and talk to it (DEMO_ARGS=; BIN=a folder of built programs)
 ifdef BIN
 	@for program in $(demo_programs); do \
 		test -x "$(BIN)/$$program" || { echo "demo: BIN=$(BIN) has no program $$program" >&2; exit 1; }; \
@@ -143,22 +148,24 @@ ifndef BIN
 endif
 
 test: test-programs ## run the quick tests and a few real clusters
-	$(pool) '$(unittest) discover -s deploy -p test_fetch.py' '$(unittest) discover -s .ci' '$(unittest) discover -s tests/sim' \
+	$(pool) '$(unittest) discover -s deploy -p test_fetch.py' '$(unittest) discover -s tests/sim' \
 		'$(unittest) discover -s tests -p test_run.py' '$(unittest) discover -s tests/harness' 'python3 -B docs/generate_cli.py --check'
 
-# ALSO= takes further commands for the queue, each in single quotes.
+# ALSO= takes further commands for the pool, each in single quotes.
 test-long: test-programs ## run the slow tests and the other clusters (SLICE=, TESTS=)
-	$(queue) long $(selected) $(ALSO)
+	$(pool) --tier long $(selected) '$(unittest) discover -s tests/agents -p test_cases.py' $(ALSO)
 
-test-affected: test-programs #- run test-long for MINUTES=20, starting with what your change can affect (CI_BASE=a commit)
-	$(queue) long --minutes $(or $(MINUTES),20) $(selected) $(AFFECTED_ARGS) $(ALSO)
+test-marked: test-programs #- run the part of test-long that CI runs: a test of each cluster module, fixed seeds and released files (TESTS=)
+	$(pool) --tier marked $(selected) $(ALSO)
+
+test-affected: test-marked
 
 test-all: ## run every test that needs no GPU on the release build; takes hours and needs root
 	$(MAKE) --keep-going PROFILE=release SLICE=all check test test-long test-released-api test-docs test-heavy \
 		$(if $(VOCABS),test-vocabs)
 
 test-heavy: #- run every case of the heavy suites (SKIP=suites)
-	$(queue) heavy --skip '$(SKIP)'
+	python3 -Bu .ci/main.py heavy --skip '$(SKIP)'
 
 test-packages: setup-test programs #- test the archive, `make install` and model downloads (TESTS=)
 	cd deploy && MILLRACE_BIN="$$(cd .. && realpath "$(bin)")" $(unittest) $(selected) test_packages test_downloads test_peer_weights
@@ -173,7 +180,7 @@ test-oldest-python: test-programs #- run `make test`'s scripts with Python 3.8 (
 	test -x '$(oldest_python)/bin/python3' || \
 		micromamba create --quiet --yes --prefix '$(oldest_python)' --override-channels --channel conda-forge python=3.8 pip
 	export PATH='$(oldest_python)/bin':"$$PATH" MILLRACE_BIN="$(built)"; \
-	$(unittest) discover -s deploy -p test_fetch.py && $(unittest) discover -s .ci && $(unittest) discover -s tests/harness && \
+	$(unittest) discover -s deploy -p test_fetch.py && $(unittest) discover -s tests/harness && \
 	python3 -B docs/generate_cli.py --check && $(unittest) discover -s tests -p test_run.py && $(unittest) discover -s tests/sim
 
 # The published models that are too large for `make test`, at the commits of their reference answers.
@@ -188,8 +195,8 @@ test-weights: build-tests #- compare Granite 3.1 and 4.0, OLMo 2 and SmolLM3 wit
 	"$(built)/millctl" model pull '$(hub_$(name))' --dir '$(cache)/models/$(name)' && \
 	MILLRACE_WEIGHTS=$(name) $(cargo_test) --test model -- --ignored a_larger_model &&) true
 
-test-released-api: setup #- type-check the tests, examples and programs of each release against today's crates
-	python3 -B tests/released/check_rust_api.py --repository '$(GIT_CLONE)'
+test-released-api: setup #- type-check the tests, examples and programs of each release against today's crates (RELEASES=)
+	python3 -B tests/released/check_rust_api.py --repository '$(GIT_CLONE)' $(if $(RELEASES),--only $(RELEASES))
 
 site: ## build the manual in target/site/html, and check its links
 	python3 -B docs/build.py
@@ -199,6 +206,10 @@ test-docs: site #- build the manual, and test its link checker
 
 docs: tested-programs #- regenerate the CLI reference from the programs' --help
 	MILLRACE_BIN="$(tested)" python3 -B docs/generate_cli.py
+
+test-chart: #- check what the Helm chart renders, without a cluster (installs Helm and kubectl with micromamba)
+	tests/kubernetes/install-tools --render
+	python3 -B tests/kubernetes/run.py --render
 
 test-kubernetes: programs #- test the images and the chart on a private Kubernetes; needs root (SCENARIOS=, KUBERNETES_ARGS=)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 gpt2

@@ -13,20 +13,14 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT / ".ci"))
 
-from suites import SUITES  # noqa: E402
-
-HEAVY = "test-heavy"
+from suites import HEAVY  # noqa: E402
 
 
 def commands() -> list[str]:
     [recipe] = re.findall(r"^test-all:.*\n.* SLICE=all ([a-z -]+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
     targets = recipe.split()
-    targets.remove(HEAVY)
-    found = [f"make {target}" for target in targets]
-    for suite in SUITES:
-        install = "" if suite.install == "true" else f"({suite.install}) && "
-        found += [install + command for command in suite.whole]
-    return found
+    targets.remove("test-heavy")
+    return [f"make {target}" for target in targets] + [command for suite in HEAVY.values() for command in suite]
 
 
 if __name__ == "__main__":

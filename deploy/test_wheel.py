@@ -135,9 +135,9 @@ class Tools(Installed):
         self.install(TOOLS / "uv", "tool", "install", f"git+{clone.as_uri()}", MILLRACE_BIN=str(BIN))
         self.assert_serves(self.dir / "bin/millctl")
 
-    def test_the_release_workflow_passes_actionlint(self):
+    def test_the_workflows_pass_actionlint(self):
         path = f"{CACHE / 'actionlint/bin'}:{os.environ['PATH']}"
-        self.command("actionlint", dist.CHECKOUT / ".github/workflows/release.yml", PATH=path)
+        self.command("actionlint", *dist.CHECKOUT.glob(".github/workflows/*.yml"), PATH=path)
 
 
 class CudaExtra(Installed):

@@ -1,4 +1,4 @@
-"""Runs the quick tests in one pool, for `make test`. The queue in .ci runs the others as jobs of this module.
+"""Runs a tier of the Rust tests in one pool, for `make test`, `make test-marked` and `make test-long`.
 
 Cargo runs one test executable at a time, so cores stand idle while clusters wait for elections and timeouts. Here the
 clusters run from the start, and the other jobs share the cores, longest first. Every job runs, whichever others fail.
@@ -22,13 +22,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import IO, Callable
+from typing import IO
 
 ROOT = Path(__file__).resolve().parents[1]
 SUPERVISE = [sys.executable, "-IS", str(ROOT / "tests/supervise.py")]
 # With every slice, a sweep takes many times as long.
 TIMEOUT_FACTOR = 9 if os.environ.get("MILLRACE_SLICE") == "all" or os.environ.get("MILLRACE_E2E") == "full" else 1
 JOB_TIMEOUT_S = 20 * 60 * TIMEOUT_FACTOR
+LONG_TIMEOUT_S = 6 * JOB_TIMEOUT_S
+LISTING_TIMEOUT_S = 120
 POLL_S = 0.02
 # Jobs that take longest, by the start of their names. The others follow in Cargo's order.
 LONGEST_FIRST = (
@@ -40,11 +42,13 @@ LONGEST_FIRST = (
     "crates/log",
     "crates/core",
 )
-CLUSTERS = "tests/e2e e2e"
+CLUSTERS = "clusters"
 # In-process tests are quick outside modules named `slow`, and cluster tests only inside modules named `quick`.
 SLOW = "slow::"
 QUICK = "::quick::"
 CLUSTER_TEST = "e2e::"
+# The slow tests that CI runs, by their executable and name: those named `ci_*`, the simulator's and the releases'.
+MARKED = re.compile(r"::ci_|^tests/sim | e2e::upgrade::")
 # Prints a test executable's command, folder and environment as Cargo would run it.
 DESCRIBE = "import json, os, sys; print(json.dumps([sys.argv[1], os.getcwd(), dict(os.environ)]))"
 # What Rust's harness and unittest print.
@@ -77,16 +81,14 @@ class Result:
     # Includes the processes that the job waited for.
     cpu_seconds: float
     output: str
-    # Whether the caller stopped the job before its own timeout.
-    was_stopped: bool = False
 
 
-def executables(profile: str, timeout_s: float | None = None) -> list[Job]:
+def executables(profile: str) -> list[Job]:
     """Cargo builds them first, if they are stale."""
     runner = f'target."cfg(unix)".runner = {json.dumps([sys.executable, "-Ic", DESCRIBE])}'
     command = ["cargo", "test", "--quiet", "--profile", profile, "--workspace", "--tests", "--config", runner]
     jobs = []
-    for line in subprocess.check_output(command, cwd=ROOT, text=True, timeout=timeout_s).splitlines():
+    for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines():
         path, cwd, env = json.loads(line)
         name = f"{Path(cwd).relative_to(ROOT)} {Path(path).name.rpartition('-')[0]}"
         # The harness reports each test's time only with RUSTC_BOOTSTRAP.
@@ -95,36 +97,52 @@ def executables(profile: str, timeout_s: float | None = None) -> list[Job]:
     return jobs
 
 
-def is_quick(test: str) -> bool:
-    """Whether `make test` runs the test of this name."""
-    return QUICK in test if CLUSTER_TEST in test else SLOW not in test
+def is_in_tier(tier: str, executable: str, test: str) -> bool:
+    is_quick = QUICK in test if test.startswith(CLUSTER_TEST) else SLOW not in test
+    if is_quick:
+        return tier == "quick"
+    return tier == "long" or tier == "marked" and bool(MARKED.search(f"{executable} {test}"))
 
 
-def in_process(executable: Job) -> Job:
-    flags = ["-Zunstable-options", "--report-time", "--skip", CLUSTER_TEST, "--skip", SLOW]
-    return replace(executable, command=[*executable.command, *flags])
+def is_selected(name: str, words: list[str]) -> bool:
+    return not words or any(word in name for word in words)
 
 
-def clusters(executable: Job) -> Job:
-    """Each test gets a thread, and tests/e2e/src/turns.rs decides how many clusters run at once."""
-    command = [*executable.command, "--test-threads", "1024", QUICK]
-    return replace(executable, name="clusters", command=command)
+def jobs_of(executable: Job, tier: str, words: list[str]) -> list[Job]:
+    """A job for the executable's in-process tests of a tier, and one for its cluster tests, if it has any."""
+    listing = subprocess.check_output([*executable.command, "--list"], env=executable.env, timeout=LISTING_TIMEOUT_S)
+    tests = re.findall(r"^(\S+): test$", listing.decode(), re.MULTILINE)
+    tests = [test for test in tests if is_in_tier(tier, executable.name, test)]
+    tests = [test for test in tests if is_selected(f"{executable.name} {test}", words)]
+
+    jobs = []
+    exact = [*executable.command, "--exact"]
+    if in_process := [test for test in tests if not test.startswith(CLUSTER_TEST)]:
+        jobs.append(replace(executable, command=[*exact, "-Zunstable-options", "--report-time", *in_process]))
+    if clusters := [test for test in tests if test.startswith(CLUSTER_TEST)]:
+        # Each test gets a thread, and tests/e2e/src/turns.rs decides how many clusters run at once.
+        jobs.append(replace(executable, name=CLUSTERS, command=[*exact, "--test-threads", "1024", *clusters]))
+    return jobs
+
+
+def fixed_seeds() -> list[Job]:
+    program = str(Path(os.environ["MILLRACE_BIN"], "millrace-sim"))
+    worlds = [line.partition("#")[0].split() for line in (ROOT / "tests/sim/seeds.txt").read_text().splitlines()]
+    return [Job(" ".join(["millrace-sim", *world]), [program, *world]) for world in worlds if world]
 
 
 def position(job: Job) -> int:
     return next((at for at, start in enumerate(LONGEST_FIRST) if job.name.startswith(start)), len(LONGEST_FIRST))
 
 
-def supervise(job: Job, log: IO[str], should_stop: Callable[[], bool]) -> Result:
+def supervise(job: Job, log: IO[str]) -> Result:
     started = time.monotonic()
     command = [*SUPERVISE, *job.command]
     process = subprocess.Popen(command, cwd=job.cwd, env=job.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     has_timed_out = False
-    was_stopped = False
     while not os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
         has_timed_out = time.monotonic() - started > job.timeout_s
-        was_stopped = not has_timed_out and should_stop()
-        if has_timed_out or was_stopped:
+        if has_timed_out:
             os.kill(process.pid, signal.SIGTERM)
             break
         time.sleep(POLL_S)
@@ -132,43 +150,37 @@ def supervise(job: Job, log: IO[str], should_stop: Callable[[], bool]) -> Result
     if has_timed_out:
         print(f"\ntimed out after {job.timeout_s:.0f} s", file=log)
     log.seek(0)
-    has_passed = process.returncode == 0
-    seconds = time.monotonic() - started
-    return Result(job.name, has_passed, seconds, usage.ru_utime + usage.ru_stime, log.read(), was_stopped)
+    output = log.read()
+    # Before Python 3.12, unittest passes when its filter matches no test.
+    has_passed = process.returncode == 0 and not has_timed_out and "\nRan 0 tests in " not in output
+    return Result(job.name, has_passed, time.monotonic() - started, usage.ru_utime + usage.ru_stime, output)
 
 
-def execute(job: Job, should_stop: Callable[[], bool] = lambda: False) -> Result:
-    """Runs the job until it exits, times out or `should_stop`. None of its processes outlives the call."""
+def execute(job: Job) -> Result:
+    """Runs the job until it exits or times out. None of its processes outlives the call."""
     with tempfile.TemporaryFile("a+", errors="replace") as log:
-        return supervise(job, log, should_stop)
-
-
-def show(result: Result, with_output: bool = True) -> None:
-    outcome = "passed" if result.has_passed else "FAILED"
-    if result.was_stopped:
-        outcome = "stopped"
-    with printing:
-        print(f"--- {result.name}: {outcome} in {result.seconds:.0f} s ({result.cpu_seconds:.0f} s of CPU)", flush=True)
-        if with_output:
-            print(result.output.strip(), end="\n\n", flush=True)
+        return supervise(job, log)
 
 
 def run(job: Job) -> Result:
     result = execute(job)
-    if not (result.has_passed and "\nrunning 0 tests\n" in result.output):
-        show(result)
+    outcome = "passed" if result.has_passed else "FAILED"
+    with printing:
+        print(f"--- {result.name}: {outcome} in {result.seconds:.0f} s ({result.cpu_seconds:.0f} s of CPU)")
+        print(result.output.strip(), end="\n\n", flush=True)
     return result
 
 
-def run_pool(jobs: list[Job], beside: Job) -> list[Result]:
-    """Holds a shared lock until `jobs` have ended. A cluster test that needs a quiet machine waits for it."""
+def run_pool(jobs: list[Job]) -> list[Result]:
+    """Holds a shared lock until only the clusters remain. A cluster test that needs a quiet machine waits for it."""
     with tempfile.NamedTemporaryFile() as lock, ThreadPoolExecutor(1) as apart:
         fcntl.flock(lock, fcntl.LOCK_SH)
-        last = apart.submit(run, replace(beside, env={**beside.env, "MILLRACE_TEST_LOCK": lock.name}))
+        variables = {"MILLRACE_TEST_LOCK": lock.name}
+        clusters = apart.map(run, [replace(job, env={**job.env, **variables}) for job in jobs if job.name == CLUSTERS])
         with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-            results = list(pool.map(run, sorted(jobs, key=position)))
+            results = list(pool.map(run, sorted((job for job in jobs if job.name != CLUSTERS), key=position)))
         fcntl.flock(lock, fcntl.LOCK_UN)
-        return [*results, last.result()]
+        return [*results, *clusters]
 
 
 def record_times(results: list[Result], path: Path) -> None:
@@ -200,11 +212,21 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commands", nargs="*", help="further jobs for the pool")
     parser.add_argument("--profile", default="local", help="Cargo's profile")
+    parser.add_argument("--tier", choices=["quick", "marked", "long"], default="quick", help="long includes marked")
+    parser.add_argument("-k", dest="words", action="append", default=[], help="only tests whose names contain this")
     args = parser.parse_intermixed_args()
-    found = executables(args.profile)
-    [e2e] = [job for job in found if job.name == CLUSTERS]
-    jobs = [Job(command, shlex.split(command)) for command in args.commands]
-    results = run_pool([*jobs, *map(in_process, found)], clusters(e2e))
+
+    others = [Job(command, shlex.split(command)) for command in args.commands]
+    if args.tier != "quick":
+        others += fixed_seeds()
+    jobs = [job for job in others if is_selected(job.name, args.words)]
+    jobs += [job for executable in executables(args.profile) for job in jobs_of(executable, args.tier, args.words)]
+    if not jobs:
+        parser.error(f"no {args.tier} test's name contains {' or '.join(args.words)}")
+    if args.tier == "long":
+        jobs = [replace(job, timeout_s=LONG_TIMEOUT_S) for job in jobs]
+
+    results = run_pool(jobs)
     if times := os.environ.get("MILLRACE_TIMES"):
         record_times(results, Path(times))
     print(summary(results))

@@ -17,7 +17,7 @@ def shell(name, script):
 class Pool(unittest.TestCase):
     def summary(self, jobs, beside):
         with contextlib.redirect_stdout(io.StringIO()):
-            return run.summary(run.run_pool(jobs, beside)).splitlines()
+            return run.summary(run.run_pool([*jobs, beside])).splitlines()
 
     def test_a_failure_hides_no_other_job(self):
         failing = "echo 'test a::b ... FAILED <0.1s>'; echo 'test result: FAILED. 2 passed; 1 failed'; exit 101"
@@ -36,16 +36,30 @@ class Pool(unittest.TestCase):
 
     def test_a_job_that_outlasts_the_timeout_fails_with_that_reason(self):
         result = run.execute(Job("endless", ["sleep", "600"], timeout_s=0.05))
-        self.assertFalse(result.was_stopped)
         self.assertFalse(result.has_passed)
         self.assertIn("timed out", result.output)
 
+    def test_a_filter_that_matches_no_test_fails(self):
+        self.assertFalse(run.execute(shell("python", r"printf '\nRan 0 tests in 0.0s\n\nOK\n'")).has_passed)
+
+    def test_every_test_is_quick_or_long_and_some_long_ones_are_marked(self):
+        for executable, test, expected in [
+            ("crates/core core", "route::a", ["quick"]),
+            ("crates/core core", "route::slow::a", ["long"]),
+            ("tests/sim sim", "slow::a", ["marked", "long"]),
+            ("tests/e2e e2e", "e2e::upgrade::quick::a", ["quick"]),
+            ("tests/e2e e2e", "e2e::upgrade::a", ["marked", "long"]),
+            ("tests/e2e e2e", "e2e::lora::ci_a", ["marked", "long"]),
+            ("tests/e2e e2e", "e2e::lora::a", ["long"]),
+        ]:
+            tiers = [tier for tier in ("quick", "marked", "long") if run.is_in_tier(tier, executable, test)]
+            self.assertEqual(tiers, expected, test)
+
     def test_an_orphan_in_another_session_ends_with_its_job(self):
-        for ending in ("true", "touch ready; sleep 600"):
+        for ending in ("true", "kill $PPID; sleep 600"):
             with self.subTest(ending), tempfile.TemporaryDirectory() as folder:
                 script = f"cd {folder}; (trap '' INT TERM; env -i setsid sleep 600 & echo $! >pid); {ending}"
-                result = run.execute(shell("job", script), Path(folder, "ready").exists)
-                self.assertEqual(result.was_stopped, ending != "true")
+                self.assertEqual(run.execute(shell("job", script)).has_passed, ending == "true")
                 self.assertFalse(Path("/proc", Path(folder, "pid").read_text().strip()).exists())
 
     def test_the_record_has_each_job_and_its_long_tests(self):

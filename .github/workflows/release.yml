@@ -92,6 +92,7 @@ jobs:
         run: |
           rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           docker run --rm --init --privileged --cgroupns private --volume /tmp --volume "$PWD:/src" --workdir /src \
+            --env MAKEFLAGS="PROFILE=release SLICE=all" \
             --volume "$RUNNER_TEMP/bin/micromamba:/usr/local/bin/micromamba" "docker.io/library/rust:$rust-bookworm" \
             .github/in-container "$COMMAND"
 

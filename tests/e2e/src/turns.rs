@@ -5,9 +5,6 @@
 //!
 //! Other test executables may run at the same time. Their runner holds a shared `flock` on the file that `MILLRACE_TEST_LOCK` names,
 //! and a test that runs alone holds an exclusive one.
-//!
-//! The test queue (`.ci/scheduler.py`) gives each test a process, and names the turn that it has reserved in `MILLRACE_TEST_TURN`.
-//! A test that needs a larger turn says so and stops. The queue starts it again when that turn is free, so no process waits for one.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -64,22 +61,6 @@ enum Place {
     Alone { _guard: MutexGuard<'static, ()>, _lock: Option<File> },
 }
 
-/// Whether the turn that the queue has `reserved` is at least the `needed` one.
-fn covers(reserved: &str, needed: &str) -> bool {
-    let size = |turn| {
-        let size = ["shared", "busy", "alone"].iter().position(|name| *name == turn);
-        size.unwrap_or_else(|| panic!("MILLRACE_TEST_TURN={turn}: expected shared, busy or alone"))
-    };
-    size(reserved) >= size(needed)
-}
-
-/// Stops the test if the queue has reserved too small a turn. The queue looks for this message.
-fn require(needed: &str) {
-    if let Ok(reserved) = std::env::var("MILLRACE_TEST_TURN") {
-        assert!(covers(&reserved, needed), "this test needs MILLRACE_TEST_TURN={needed}");
-    }
-}
-
 /// Waits for a place beside other tests.
 pub async fn shared() -> Turn {
     share(&SHARED).await
@@ -87,9 +68,6 @@ pub async fn shared() -> Turn {
 
 /// Waits for a place for a test that keeps every core busy.
 pub async fn busy() -> Turn {
-    if own().is_none() {
-        require("busy");
-    }
     share(&BUSY).await
 }
 
@@ -109,7 +87,6 @@ async fn alone_under(lock: Option<PathBuf>) -> Turn {
 
 /// Tests that share go first, also while this one waits for the file. Otherwise the machine would empty before each test that runs alone.
 pub(crate) async fn exclusive(path: Option<PathBuf>) -> (MutexGuard<'static, ()>, Option<File>) {
-    require("alone");
     loop {
         SHARERS.closed().await;
         let file = match path.clone() {
@@ -171,12 +148,6 @@ mod tests {
         assert!(runner.as_file().try_lock_shared().is_err());
         drop(turn);
         assert!(runner.as_file().try_lock_shared().is_ok());
-    }
-
-    #[test]
-    fn a_reserved_turn_covers_itself_and_smaller_ones() {
-        assert!(covers("busy", "busy") && covers("alone", "busy") && covers("alone", "alone"));
-        assert!(!covers("shared", "busy") && !covers("shared", "alone") && !covers("busy", "alone"));
     }
 
     #[test]

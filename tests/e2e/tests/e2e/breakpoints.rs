@@ -237,7 +237,7 @@ async fn sessions_have_ended(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dense_model_hits_every_shared_block() {
+async fn ci_a_dense_model_hits_every_shared_block() {
     let setup = Setup { model: "tiny-qwen3", ..Setup::new(0) };
     let (cluster, mut client) = setup.start("whole", &[]).await;
     client.fill_pool().await;

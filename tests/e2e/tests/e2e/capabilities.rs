@@ -97,7 +97,7 @@ async fn images_go_only_to_nodes_with_the_encoder() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn long_sequences_go_or_move_to_nodes_with_a_longer_context() {
+async fn ci_long_sequences_go_or_move_to_nodes_with_a_longer_context() {
     let (model, rows) = (tiny_model(), read(&tiny_model().join("golden.jsonl")));
     let short = &rows[0];
     let long = rows.iter().max_by_key(|row| row.prompt_ids.len()).unwrap();

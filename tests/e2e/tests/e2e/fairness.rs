@@ -99,7 +99,7 @@ async fn backlogged_tenants_get_service_within_a_tenth_of_their_weights_through_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_light_tenant_overtakes_a_flood_which_cannot_fill_the_queue() {
+async fn ci_a_light_tenant_overtakes_a_flood_which_cannot_fill_the_queue() {
     let cluster = start(1, 1500).await;
     let (light, heavy) = (Client::of(&cluster, "light").await, Client::of(&cluster, "heavy").await);
     let _ = light.ask("alone".into(), (400, 1)).await.ok();

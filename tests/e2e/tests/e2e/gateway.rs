@@ -165,7 +165,7 @@ async fn a_sampled_answer_without_a_seed_of_its_own(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_of_a_gateway_that_is_lost_go_on_and_clients_see_no_seam() {
+async fn ci_answers_of_a_gateway_that_is_lost_go_on_and_clients_see_no_seam() {
     let cluster = Cluster::start(Plan::checksum(TOKEN_US)).await;
     let asked = streams(&cluster).await;
     answers_of_one_piece(&cluster, &asked).await;

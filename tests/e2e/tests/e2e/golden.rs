@@ -103,7 +103,7 @@ async fn warm(cluster: &Cluster, rows: &[Row]) -> Vec<(u64, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_prefill_and_one_decode_node_give_the_reference_ids() {
+async fn ci_one_prefill_and_one_decode_node_give_the_reference_ids() {
     let rows = sliced(0);
     let cluster =
         Cluster::start(Plan { coordinators: 1, prefill: 1, decode: 1, kv_blocks: POOL_BLOCKS, ..Plan::of(real_model()) }).await;

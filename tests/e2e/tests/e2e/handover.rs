@@ -45,7 +45,7 @@ async fn read(events: &mut Events, answer: &mut Answer, tokens: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_leaves_frees_what_both_nodes_hold() {
+async fn ci_a_client_that_leaves_frees_what_both_nodes_hold() {
     const ROUNDS: usize = 12;
     let rounds = if full() { ROUNDS * 5 } else { ROUNDS };
     let mut parts = parts((3_000, 5_000), 16).await;

@@ -174,7 +174,7 @@ async fn recurrent_models_draft_over_ranks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_head_drafts_after_a_migration() {
+async fn ci_a_head_drafts_after_a_migration() {
     let plan = Plan { coordinators: 1, prefill: 1, decode: 2, route: "split", ..Plan::of(path(DEEPSEEK)) };
     let cluster = Cluster::start_with(plan, &[MTP]).await;
     let bodies = golden(DEEPSEEK).iter().take(4).map(|row| body(&cluster.model, row, 90)).collect();

@@ -90,7 +90,7 @@ async fn grammars_and_thinking_budgets_give_the_same_tokens_with_transfer_drafts
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_coordinator_that_has_missed_a_deletion_never_accepts_the_key() {
+async fn ci_a_coordinator_that_has_missed_a_deletion_never_accepts_the_key() {
     let cluster = Cluster::start(Plan { prefill: 0, decode: 1, ..Plan::checksum(0) }).await;
     let key = cluster.tenant("gone").await;
     let member = cluster.rests().await.members.pop().unwrap();

@@ -79,7 +79,7 @@ async fn lose_kv(matrix: &mut Matrix, asked: &Asked) -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn where_no_port_for_kv_can_be_reached_the_log_says_so_and_no_request_hangs() {
+async fn ci_where_no_port_for_kv_can_be_reached_the_log_says_so_and_no_request_hangs() {
     let mut matrix = cluster().await;
     matrix.parts.relays.set(|weather| weather.lanes_lost = true);
     let mut lines = matrix.parts.follow();

@@ -359,6 +359,24 @@ fn no_test_is_where_it_would_not_run() {
     }
 }
 
+#[test]
+fn every_cluster_module_has_a_test_that_ci_runs() {
+    let listed = |flags: &[&str]| -> BTreeSet<String> {
+        let output = std::process::Command::new(std::env::current_exe().unwrap()).arg("--list").args(flags).output().unwrap();
+        String::from_utf8(output.stdout).unwrap().lines().filter_map(|line| line.strip_prefix("e2e::")).map(String::from).collect()
+    };
+    let ignored = listed(&["--ignored"]);
+
+    let mut modules = BTreeMap::<String, bool>::new();
+    for test in listed(&[]) {
+        let is_marked = test.contains("::quick::") || test.contains("::ci_");
+        *modules.entry(test.split("::").next().unwrap().into()).or_default() |= is_marked && !ignored.contains(&test);
+    }
+    assert!(modules.contains_key("lora"), "the tests were not listed");
+    modules.retain(|_, is_covered| !*is_covered);
+    assert!(modules.is_empty(), "begin the name of a test with `ci_` in each of {:?}", modules.keys());
+}
+
 fn has_doctest(text: &str) -> bool {
     let fences = text.lines().map(str::trim).filter_map(|line| line.strip_prefix("/// ```").or(line.strip_prefix("//! ```")));
     fences.step_by(2).any(|tags| tags.split(',').any(|tag| ["", "rust", "no_run", "should_panic", "compile_fail"].contains(&tag)))

@@ -10,7 +10,7 @@ use millrace_e2e::{process, turns};
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
 #[tokio::test]
-async fn nobody_notices_that_the_leader_is_lost() {
+async fn ci_nobody_notices_that_the_leader_is_lost() {
     let _turn = turns::shared().await;
     let ended = process::run("millbench", &["--only", "faults", "--quick"], WAIT_MAX).await;
     println!("{}", ended.stdout);

@@ -145,7 +145,7 @@ async fn no_lease_ends_because_all_coordinators_do_again_and_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_answers_go_on_and_nobody_loses_its_place() {
+async fn ci_without_a_quorum_answers_go_on_and_nobody_loses_its_place() {
     let cluster = Cluster::start(Plan::checksum(8000)).await;
     let before = epochs(&cluster).await;
     let body = json!({

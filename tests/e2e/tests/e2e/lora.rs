@@ -68,7 +68,7 @@ async fn listed(at: SocketAddr, key: Option<Header>) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn adapters_keep_their_ids_in_one_batch_from_the_cache_and_when_the_decode_node_is_killed() {
+async fn ci_adapters_keep_their_ids_in_one_batch_from_the_cache_and_when_the_decode_node_is_killed() {
     let cluster = start(2, &[]).await;
     assert_eq!(listed(cluster.http, None).await, [BASE, "patterns", "plain"]);
     check_all(&cluster).await;

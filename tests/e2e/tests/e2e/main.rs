@@ -12,7 +12,7 @@ mod layout;
 mod tiny;
 
 /// Gives the tests that start processes one prefix, by which the Makefile selects them. They count as slow, unless they
-/// are in a module named `quick`.
+/// are in a module named `quick`. Of the slow ones, CI runs those named `ci_*`.
 #[path = "."]
 mod e2e {
     mod agents;

@@ -29,7 +29,7 @@ async fn whoever_is_lost_in_whichever_state_the_answer_is_the_same_and_nothing_s
 }
 
 #[tokio::test]
-async fn a_model_in_f32_goes_on_with_the_same_tokens_when_its_decode_node_is_killed() {
+async fn ci_a_model_in_f32_goes_on_with_the_same_tokens_when_its_decode_node_is_killed() {
     let _turn = turns::busy().await;
     run("--share 0 --migrate-each 0 --model-migrate-each 22", WAIT_MAX, "answers equal").await;
 }

@@ -124,7 +124,7 @@ async fn sparse_and_compressed_kv_moves_live() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sequences_move_live_with_int8_an_adapter_and_penalties() {
+async fn ci_sequences_move_live_with_int8_an_adapter_and_penalties() {
     let adapter = format!("--lora-modules=plain={}", data("lora/plain").display());
     let sampled = json!({"model": "plain", "temperature": 0.8, "frequency_penalty": 0.5});
     check(Plan { kv_dtype: Some("int8"), ..Plan::of(data("tiny-llama-heads-128")) }, &PLAIN, TOKENS, json!({})).await;

@@ -265,7 +265,7 @@ async fn a_recording_of_short_chats_simulates_their_hit_rate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lookup_reads_a_body_as_its_route_does() {
+async fn ci_a_lookup_reads_a_body_as_its_route_does() {
     let model = long_chat_model();
     let cluster = Cluster::start_with(
         Plan { model: model.path().into(), coordinators: 1, prefill: 0, decode: 1, kv_blocks: 64, ..Plan::checksum(0) },

@@ -177,7 +177,7 @@ async fn without_weights_a_coordinator_checks_the_config_and_follows_a_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_api_and_millctl_tell_models_apart() {
+async fn ci_the_api_and_millctl_tell_models_apart() {
     let mut fleet = Fleet::new(1).await;
     let (at, b) = (fleet.gateways[0], format!("--serve=org/b={NEW},block-tokens=32"));
     fleet.coordinator(1, &[&b, &b]).await;

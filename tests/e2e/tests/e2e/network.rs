@@ -28,7 +28,7 @@ async fn doctor_finds(parts: &Parts, wanted: &[&str]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_names_the_nodes_and_the_port_before_any_traffic() {
+async fn ci_doctor_names_the_nodes_and_the_port_before_any_traffic() {
     let parts = Parts::start(&plan()).await.unwrap();
     parts.relays.set(|weather| weather.lanes_lost_of = parts.find("decode-2"));
     let to_it = "decode-1, prefill-1, prefill-2 cannot reach decode-2 on the data port";

@@ -70,7 +70,7 @@ async fn a_drain_into_full_nodes_stops_no_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_with_many_inputs_is_admitted_once() {
+async fn ci_a_request_with_many_inputs_is_admitted_once() {
     let cluster = Cluster::start_with(alone(1, 1000), &["--max-num-batched-tokens=256"]).await;
     let complete = async |prompt: Value| {
         let body = json!({"model": cluster.model, "prompt": prompt, "max_tokens": 2});

@@ -261,7 +261,7 @@ async fn a_deleted_tenant_is_gone(cluster: &Cluster, key: &str) {
 }
 
 #[tokio::test]
-async fn operators_decide() {
+async fn ci_operators_decide() {
     let cluster = Cluster::start(Plan { kv_blocks: POOL, ..Plan::checksum(500) }).await;
     let key = tenants_share_nothing(&cluster).await;
     limits_are_held(&cluster, &key).await;

@@ -70,7 +70,7 @@ async fn together(cluster: &Cluster, alone: &[Answer]) -> Status {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pool_of_three_fifths_of_what_is_needed_changes_no_answer() {
+async fn ci_a_pool_of_three_fifths_of_what_is_needed_changes_no_answer() {
     let needed: usize = (0..STREAMS).map(blocks).sum();
     let kv_blocks = (needed * POOL_PERCENT / 100) as u32;
     // Under `auto` the prefill node would decode too, and two pools hold all streams.

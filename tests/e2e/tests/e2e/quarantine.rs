@@ -54,7 +54,7 @@ async fn a_fatal_request_ends_two_nodes(plan: Plan, token: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_crashes_its_node_is_quarantined_after_two() {
+async fn ci_a_request_that_crashes_its_node_is_quarantined_after_two() {
     a_fatal_request_ends_two_nodes(Plan { prefill: 0, decode: 5, ..Plan::checksum(2000) }, ABORTS).await;
 }
 

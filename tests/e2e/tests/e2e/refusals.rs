@@ -107,7 +107,7 @@ async fn a_model_that_cannot_be_served_is_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_in_use_is_refused_by_its_number() {
+async fn ci_a_port_in_use_is_refused_by_its_number() {
     let scratch = Scratch::new().await;
     let (udp, tcp) = (UdpSocket::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let (quic, http) = (udp.local_addr().unwrap().to_string(), tcp.local_addr().unwrap().to_string());

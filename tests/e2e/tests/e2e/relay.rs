@@ -64,7 +64,7 @@ async fn packets_go_both_ways_and_in_order() {
 }
 
 #[tokio::test]
-async fn what_is_held_comes_later_and_what_is_cut_off_is_lost_and_counted() {
+async fn ci_what_is_held_comes_later_and_what_is_cut_off_is_lost_and_counted() {
     let _turn = turns::shared().await;
     let (from, to, relays) = pair().await;
     relays.set(|weather| weather.held = vec![WAY]);

@@ -72,7 +72,7 @@ async fn a_decoder_reranker_scores_as_transformers_does_and_its_documents_share_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_embedding_model_scores_by_cosine() {
+async fn ci_an_embedding_model_scores_by_cosine() {
     let (cluster, golden) = start("embedding-qwen3").await;
     let (texts, embedding) = (&golden["texts"], |index: usize| numbers(&golden["embeddings"][index]));
     let cosine = |(a, b): (usize, usize)| embedding(a).iter().zip(embedding(b)).map(|(a, b)| a * b).sum::<f64>();

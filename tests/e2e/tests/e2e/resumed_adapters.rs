@@ -55,7 +55,7 @@ async fn last_event(mut response: Response) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_resumed_stream_keeps_its_adapter_or_fails_by_name_in_every_api() {
+async fn ci_a_resumed_stream_keeps_its_adapter_or_fails_by_name_in_every_api() {
     let model = model();
     let plan = Plan { coordinators: 1, prefill: 0, decode: 1, kv_blocks: 8192, ..Plan::of(model.path().into()) };
     let cluster = Cluster::start(plan).await;

@@ -21,7 +21,7 @@ async fn stays_out(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revocation_outlasts_the_leader_and_a_restart_until_it_is_taken_back() {
+async fn ci_a_revocation_outlasts_the_leader_and_a_restart_until_it_is_taken_back() {
     let mut cluster = Cluster::start(Plan { prefill: 0, ..Plan::checksum(100) }).await;
     let code = async |cluster: &Cluster, line: &str| cluster.millctl(&line.split(' ').collect::<Vec<_>>()).await.code;
     for line in ["nodes revoke gone", "nodes unrevoke decode-2"] {

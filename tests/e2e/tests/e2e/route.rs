@@ -74,7 +74,7 @@ async fn a_miss_is_refused_at_once(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn decisions_are_explained_kept_and_foretell_misses() {
+async fn ci_decisions_are_explained_kept_and_foretell_misses() {
     let plan = Plan { coordinators: 1, prefill: 1, decode: 1, ..Plan::checksum(TOKEN_US) };
     let cluster = Cluster::start(plan).await;
     decisions_are_kept(&cluster).await;

@@ -109,7 +109,7 @@ async fn cluster_version(cluster: &Cluster) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn priority_preempts_another_tenant_only_with_a_grant_which_outlives_a_restart() {
+async fn ci_priority_preempts_another_tenant_only_with_a_grant_which_outlives_a_restart() {
     let blocked = tempfile::tempdir().unwrap();
     let (dir, env) = (blocked.path(), [("MILLRACE_CHECKSUM_BLOCK_DIR", blocked.path().to_str().unwrap())]);
     let mut cluster = Cluster::start(Plan { kv_blocks: 32, ..plan(0, (0, 1), &env) }).await;

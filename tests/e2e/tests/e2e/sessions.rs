@@ -178,7 +178,7 @@ async fn assert_operators_see_overload(cluster: &Cluster, gateways: &[SocketAddr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_working_set_holds_only_new_sessions_at_every_gateway() {
+async fn ci_a_full_working_set_holds_only_new_sessions_at_every_gateway() {
     let cluster = start().await;
     let other_tenant = bearer(&cluster.tenant("other").await);
     let members = cluster.rests().await.members;

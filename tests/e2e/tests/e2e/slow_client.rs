@@ -44,7 +44,7 @@ fn heap_kib(pid: u32) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_does_not_read_loses_its_request_and_is_told_why() {
+async fn ci_a_client_that_does_not_read_loses_its_request_and_is_told_why() {
     // The node must fill the buffers before the waits end, and the test must sip in time.
     let _turn = turns::alone().await;
     // The model's log probabilities make events of 1 KB, which soon fill the sockets' buffers.

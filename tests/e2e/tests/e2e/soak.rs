@@ -52,7 +52,7 @@ async fn index(cluster: &Cluster, replica: usize) -> Result<Vec<(String, u64, St
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_process_that_dies_again_and_again_leaves_nothing_behind_and_all_replicas_agree() {
+async fn ci_a_process_that_dies_again_and_again_leaves_nothing_behind_and_all_replicas_agree() {
     let cluster = Cluster::start(Plan::checksum(300)).await;
     let stop = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(ask((cluster.http, cluster.model.clone()), n, stop.clone()))).collect();

@@ -31,7 +31,7 @@ async fn answers_are_those_of_plain_decoding_across_a_migration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn timings_and_metrics_count_drafts_across_a_transfer_and_a_migration() {
+async fn ci_timings_and_metrics_count_drafts_across_a_transfer_and_a_migration() {
     let env = vec![("MILLRACE_CHECKSUM_ACCEPTANCE".into(), "1".into())];
     let plan = Plan { coordinators: 1, prefill: 1, decode: 2, route: "split", env, ..Plan::checksum(3_000) };
     let config = ["--speculative-config.method", "deepseek_mtp", "--speculative-config.num_speculative_tokens", "2"];

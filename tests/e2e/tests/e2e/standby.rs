@@ -11,7 +11,7 @@ const RECOMMENDED: (&str, &str) = ("millrace_pool_recommended_nodes", "pool=\"de
 const HELD: (&str, &str) = ("millrace_model_held_requests", "model=\"m\"");
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_model_without_nodes_is_listed_reports_its_demand_and_holds_requests() {
+async fn ci_a_model_without_nodes_is_listed_reports_its_demand_and_holds_requests() {
     let (mut fleet, path) = (Fleet::new(1).await, tiny_model().display().to_string());
     // Without the weights, the coordinator cannot even bind a request to a fingerprint.
     let bare = fleet.bed.path("bare");

@@ -109,7 +109,7 @@ async fn any_gateway_continues_a_chain_with_its_cached_prefix_also_after_one_has
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn responses_belong_to_their_tenant_and_are_served_when_they_cannot_be_stored() {
+async fn ci_responses_belong_to_their_tenant_and_are_served_when_they_cannot_be_stored() {
     let cluster = start(1, &["--response-quota=8KiB"]).await;
     let (at, directory) = (cluster.http, cluster.dir().join("responses"));
     let key = cluster.ctl("tenants create acme").await["key"].as_str().map(http::bearer);

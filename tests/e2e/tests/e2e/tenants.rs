@@ -36,7 +36,7 @@ async fn belongings(cluster: &Cluster, key: &Option<Header>) -> [usize; 7] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_tenant_of_the_same_name_inherits_nothing() {
+async fn ci_a_new_tenant_of_the_same_name_inherits_nothing() {
     let cluster = Cluster::start(Plan { coordinators: 1, prefill: 0, decode: 1, ..Plan::checksum(100) }).await;
     let body = json!({"prompt": prompt(1, 100), "max_tokens": 2});
     let old = create(&cluster, "--prompt-tokens-per-minute 100 --weight 5 --priority-grant 3 --kv-quota 1GiB").await;

@@ -77,7 +77,7 @@ async fn moved_pages(cluster: &Cluster, name: &str, prompt: &[u32]) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn at_eight_windows_a_quarter_is_held_and_sent() {
+async fn ci_at_eight_windows_a_quarter_is_held_and_sent() {
     for (name, window, full_layers) in [("tiny-gemma3", 24, 1), ("tiny-mistral", 32, 0)] {
         // Each pool has the full layers' pages of the whole sequence and a quarter of the others, rounded up to whole blocks.
         let (tokens, blocks) = (8 * window, u64::from(8 * window / 16));

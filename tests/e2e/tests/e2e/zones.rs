@@ -86,7 +86,7 @@ async fn a_distant_site_keeps_its_leases_and_cutting_its_link_fails_no_stream() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn millctl_passes_on_a_zone_and_a_cap_and_refuses_bad_ones() {
+async fn ci_millctl_passes_on_a_zone_and_a_cap_and_refuses_bad_ones() {
     let plan = cluster::Plan { coordinators: 1, prefill: 0, decode: 1, ..cluster::Plan::checksum(0) };
     let cluster = Cluster::start_with(plan, &["--zone", "eu-1a", "--max-cross-zone-gbps", "0.5"]).await;
     cluster.until("cluster status", |status| status["nodes"][0]["zone"] == "eu-1a").await;

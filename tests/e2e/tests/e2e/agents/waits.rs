@@ -85,7 +85,7 @@ async fn a_waiting_stream_gets_events_whose_numbers_survive_the_loss_of_its_gate
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_names_the_predicted_wait() {
+async fn ci_a_refusal_names_the_predicted_wait() {
     let model = tiny_chat_model();
     let cluster = start(&model, 1).await;
     let _long = Stream::long(cluster.http).await;

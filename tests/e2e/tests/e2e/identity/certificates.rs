@@ -9,7 +9,7 @@ fn openssl(pods: &Pods, script: &str) {
 }
 
 #[tokio::test]
-async fn nodes_share_a_role_certificate_and_all_take_its_rotation() {
+async fn ci_nodes_share_a_role_certificate_and_all_take_its_rotation() {
     let mut pods = Pods::new(1).await;
     pods.start(&["c-1", "prefill-a", "decode-a", "decode-b"]);
     for name in ["decode-a", "decode-b"] {

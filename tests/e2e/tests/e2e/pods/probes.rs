@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use super::harness::{Client, Site, assert_serves, completion, finish, status};
 
 #[tokio::test]
-async fn readiness_follows_the_node() {
+async fn ci_readiness_follows_the_node() {
     let site = Site::new(1).await;
     let (proxy, node) = (site.proxy(""), site.node("--checksum-engine 20000"));
     node.unready("not joined").await;

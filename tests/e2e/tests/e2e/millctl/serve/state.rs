@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{Machine, SERVE, give_model};
 
 #[tokio::test]
-async fn a_restart_keeps_tenants_settings_and_responses_and_another_server_has_its_own() {
+async fn ci_a_restart_keeps_tenants_settings_and_responses_and_another_server_has_its_own() {
     let (_turn, machine, http) = (turns::shared().await, Machine::new(None), address(home()));
     give_model(&machine);
     let (line, dir) =
