@@ -10,7 +10,7 @@ from conftest import MODEL
 
 
 def test_lm_eval_gives_the_scores_of_transformers():
-    with pressure.CappedCluster(2048) as cluster:
+    with pressure.CappedCluster(3072) as cluster:
         pressure.serve(cluster, Path.home() / ".cache/millrace/models" / MODEL, "--dtype f32")
         arguments = f"model=model,base_url={cluster.url}/v1/completions,max_retries=1"
         results = evaluation.evaluate("local-completions", arguments)
