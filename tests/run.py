@@ -162,12 +162,16 @@ def execute(job: Job) -> Result:
         return supervise(job, log)
 
 
-def run(job: Job) -> Result:
-    result = execute(job)
+def show(result: Result) -> None:
     outcome = "passed" if result.has_passed else "FAILED"
     with printing:
         print(f"--- {result.name}: {outcome} in {result.seconds:.0f} s ({result.cpu_seconds:.0f} s of CPU)")
         print(result.output.strip(), end="\n\n", flush=True)
+
+
+def run(job: Job) -> Result:
+    result = execute(job)
+    show(result)
     return result
 
 

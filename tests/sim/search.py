@@ -54,13 +54,13 @@ class Search:
                 world = min(self.seconds, key=lambda world: self.seconds[world])
                 line = f"{world} --seed {self.next_seed} --steps {self.args.steps}".strip()
                 self.next_seed += 1
-            job = run.Job(line, [self.args.simulator, *line.split()], timeout_s=WORLD_TIMEOUT_S)
-            result = run.execute(job, self.is_over)
+            timeout_s = min(WORLD_TIMEOUT_S, self.deadline - time.monotonic())
+            result = run.execute(run.Job(line, [self.args.simulator, *line.split()], timeout_s=timeout_s))
             with self.lock:
                 self.seconds[world] += result.seconds
                 if result.has_passed:
                     self.passed += 1
-                elif not result.was_stopped:
+                elif not self.is_over():
                     self.add_failure(result)
 
     def add_failure(self, result: run.Result) -> None:

@@ -500,13 +500,15 @@ fn a_turn_that_two_gateways_have_keeps_its_room_when_either_cancels_it() {
         }
         let copies = [0, 1].map(|gateway| {
             let sent = cluster.send(Ask { gateway, ..first(10) });
+            cluster.running.push(sent);
             cluster.pass(SECOND);
             sent
         });
         let held = [0, 1, 2].map(|gateway| cluster.send(Ask { gateway, ..first(11 + gateway as u64) }));
-        cluster.running.push(copies[1 - cancelled]);
         cluster.pass(SECOND);
 
+        cluster.running.retain(|sent| *sent != copies[cancelled]);
+        cluster.report(copies[cancelled], Some(0));
         cluster.close(copies[cancelled]);
         cluster.pass(15 * SECOND);
         assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 3], "{cancelled}");
