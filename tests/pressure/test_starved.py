@@ -91,8 +91,10 @@ class Stops(ClusterTest):
             return asyncio.ensure_future(sent)
 
         def stop_each():
+            # The longer stop always outlasts QUIC's idle timeout.
+            lengths_s = itertools.cycle([STOP_S, STOP_S + 0.4])
             for pid in sorted(pressure.pids(self.cluster) * 2):
-                pressure.stall([pid], STOP_S)
+                pressure.stall([pid], next(lengths_s))
                 time.sleep(1)
 
         async def run():

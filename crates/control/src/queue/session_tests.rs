@@ -493,13 +493,14 @@ fn flex_histories_give_their_room_to_the_sessions_of_any_tenant() {
 
 #[test]
 fn a_turn_that_two_gateways_have_keeps_its_room_when_either_cancels_it() {
-    for cancelled in [0, 1] {
+    // The copy of a stream has a longer prompt.
+    for (cancelled, added_blocks) in [(0, 0), (1, 0), (0, 1), (1, 1)] {
         let mut cluster = Cluster::new();
         for chain in 1..=9 {
             cluster.start(first(chain));
         }
         let copies = [0, 1].map(|gateway| {
-            let sent = cluster.send(Ask { gateway, ..first(10) });
+            let sent = cluster.send(Ask { gateway, own: HISTORY_BLOCKS - 5 + added_blocks * gateway as u32, ..first(10) });
             cluster.running.push(sent);
             cluster.pass(SECOND);
             sent
@@ -511,6 +512,31 @@ fn a_turn_that_two_gateways_have_keeps_its_room_when_either_cancels_it() {
         cluster.report(copies[cancelled], Some(0));
         cluster.close(copies[cancelled]);
         cluster.pass(15 * SECOND);
-        assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 3], "{cancelled}");
+        assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 3], "{cancelled}, {added_blocks}");
+    }
+}
+
+#[test]
+fn a_turn_that_its_node_drops_keeps_its_room_until_its_gateway_has_had_time_to_retry() {
+    for is_retried in [true, false] {
+        let mut cluster = Cluster::new();
+        for chain in 1..=10 {
+            cluster.start(first(chain));
+        }
+        let held = cluster.send(Ask { gateway: 1, ..first(11) });
+
+        let dropped = cluster.running.pop().unwrap();
+        let turn = cluster.gateways[0].turn(dropped.1).unwrap();
+        let mut cache = CacheUse::default();
+        cache.sessions.push(SessionReport::new(turn.owner, turn.announcement().unwrap(), Some(0)));
+        cache.sessions[0].turn.keep_s = 0;
+        cache.session_ranks.push(turn.rank);
+        cluster.broadcast(&cache);
+        cluster.pass(SECOND);
+        assert!(!cluster.is_admitted(held));
+
+        cluster.running.extend(is_retried.then_some(dropped));
+        cluster.pass(3 * SECOND);
+        assert_eq!(cluster.is_admitted(held), !is_retried);
     }
 }

@@ -103,7 +103,35 @@ impl History {
         let order = |history: &Self| {
             (history.record.turn, history.request.is_some(), history.request.is_some() || history.waited.is_none())
         };
-        order(self) >= order(known)
+        let may_be_copy = self.is_copy_of(known) || known.waited.is_some() && known.record.turn > 0;
+        let outlives_copy = may_be_copy && self.stage != Stage::Idle && known.stage == Stage::Idle;
+        order(self) >= order(known) || outlives_copy
+    }
+
+    /// Whether this is another request for the turn that is `known`. A resumed stream has a longer prompt than its original, which
+    /// shows by being reported long after it.
+    fn is_copy_of(&self, known: &Self) -> bool {
+        let is_overtaken = self.record.turn < known.record.turn && self.entered > known.entered + Duration::from_secs_f64(STALL_S);
+        is_overtaken || self.record.turn != known.record.turn && self.record.marks.first() == known.record.marks.first()
+    }
+
+    /// A node drops a turn when its gateway stalls, and reports it without a time to keep it if its prompt was not computed. It counts
+    /// as running for [`STALL_S`] more, in which that gateway places it again.
+    fn await_retry(&mut self, known: &Self) {
+        let is_dropped = self.stage == Stage::Idle && self.request.is_none() && self.waited.is_none() && self.record.keep_s == 0;
+        let is_same_prompt = self.record.marks.first() == known.record.marks.first();
+        if is_dropped && is_same_prompt && known.stage == Stage::Running && known.record.keep_s > 0 {
+            self.stage = Stage::Running;
+            self.since = self.since.checked_sub(SILENCE_MAX - Duration::from_secs_f64(STALL_S)).unwrap_or(self.since);
+            self.record.keep_s = 1;
+        }
+
+        // A later turn that is withdrawn may be a copy, and the request that remains is reported again within this time.
+        let had_room = known.is_active && known.stage != Stage::Held && !known.rank.is_outside;
+        if had_room && self.stage == Stage::Idle && self.waited.is_some() && self.record.turn > 0 {
+            self.is_active = true;
+            self.record.keep_s = self.record.keep_s.min(SILENCE_MAX.as_secs() as u32);
+        }
     }
 
     /// Takes the state of another request with the same prompt. The history is idle only when both have ended.
@@ -263,14 +291,15 @@ impl Table {
         if let Some(mut known) = self.remove(history.record.session) {
             known.has_run |= history.has_run;
             history.has_run = known.has_run;
-            let is_same_turn = history.record.turn == known.record.turn;
-            if !is_same_turn && known.stage != Stage::Idle && history.record.marks.first() == known.record.marks.first() {
+            history.await_retry(&known);
+            if known.stage != Stage::Idle && history.is_copy_of(&known) {
                 return self.insert(known.with_copy(history));
             }
             if !history.replaces(&known) {
                 return self.insert(known);
             }
 
+            let is_same_turn = history.record.turn == known.record.turn;
             history.original = known.original.take().filter(|_| is_same_turn);
             if history.record.turn > known.record.turn && history.record.is_continued && known.waited.is_none() {
                 self.measure(&known, &history);
