@@ -27,6 +27,8 @@ const HISTORIES_MAX: u64 = 1 << 16;
 const MARKS: [usize; 5] = [0, 1, 4, 16, 64];
 /// How long the KV index may lack the blocks of a turn that has ended.
 const INDEX_LAG: Duration = Duration::from_millis(500);
+/// After a stall, every turn that still runs has been reported again within this time.
+const RESYNC: Duration = Duration::from_secs(5);
 /// A prompt is short if it has under a quarter of the tokens of a typical history. That quarter is kept within these bounds.
 const SHORT_TOKENS: [u64; 2] = [2048, 8192];
 
@@ -149,6 +151,8 @@ pub(crate) struct Sessions {
     room_blocks: Option<u64>,
     /// The highest [`SessionRank::began`] that this gateway has given out or heard of.
     clock: u64,
+    /// Set during a stall and for [`RESYNC`] after it. No history expires then, and no node counts as idle.
+    unsure_until: Option<Instant>,
     turns: u64,
     evicted: u64,
 }
@@ -222,12 +226,12 @@ impl Sessions {
     /// Takes the nodes' state and each tenant's weight, and acts on the time.
     pub fn update(&mut self, now: Instant, capacity: Capacity, weights: &BTreeMap<Owner, u32>) {
         self.capacity = capacity;
+        self.unsure_until = if capacity.is_stale { Some(now + RESYNC) } else { self.unsure_until.filter(|until| now < *until) };
         self.usage = Usage::default();
         self.tenants.retain(|owner, table| {
             let Some(weight) = weights.get(owner) else { return false };
             table.weight = *weight;
-            // After a stall, the next turn of a history may only wait to be read.
-            if !capacity.is_stale {
+            if self.unsure_until.is_none() {
                 table.expire(now);
             }
             self.usage.add(&table.usage);

@@ -475,7 +475,9 @@ fn neither_an_unknown_capacity_nor_a_stall_admits_a_session() {
     assert!(!cluster.is_admitted(held));
 
     cluster.capacity.is_stale = false;
-    cluster.pass(SECOND);
+    cluster.pass(4 * SECOND);
+    assert!(!cluster.is_admitted(held));
+    cluster.pass(2 * SECOND);
     assert!(cluster.is_admitted(held), "the sessions that paused have not come back");
 }
 
