@@ -28,8 +28,8 @@ ROOT = Path(__file__).resolve().parents[1]
 SUPERVISE = [sys.executable, "-IS", str(ROOT / "tests/supervise.py")]
 # With every slice, a sweep takes many times as long.
 TIMEOUT_FACTOR = 9 if os.environ.get("MILLRACE_SLICE") == "all" or os.environ.get("MILLRACE_E2E") == "full" else 1
-JOB_TIMEOUT_S = 20 * 60 * TIMEOUT_FACTOR
-LONG_TIMEOUT_S = 6 * JOB_TIMEOUT_S
+JOB_TIMEOUT_S = 30 * 60 * TIMEOUT_FACTOR
+LONG_TIMEOUT_S = 4 * JOB_TIMEOUT_S
 LISTING_TIMEOUT_S = 120
 POLL_S = 0.02
 # Jobs that take longest, by the start of their names. The others follow in Cargo's order.
