@@ -61,14 +61,21 @@ pub async fn identify(mut config: ReplicaConfig, endpoint: &Endpoint, shutdown: 
     Ok(Some(config))
 }
 
-/// Asks for one membership change after another until this replica is a voter, or until shutdown.
+/// Asks for one membership change after another until this replica is a voter or the learner that it should be, or until shutdown.
 pub async fn become_voter(config: ReplicaConfig, proposer: Proposer, shutdown: Shutdown) {
     let address = config.address(&proposer.cluster.read());
+    let is_learner = config.flags.is_learner(config.flags.id);
     let applicant = Applicant { id: config.me.0, name: config.flags.name, address };
-    let query = json!({"q": "members", "op": "admit", "applicant": applicant}).to_string();
-    let mut waiting = Waiting::new("not a voter yet");
+    // An older leader would promote a learner, so that has a request which it does not know.
+    let query =
+        json!({"q": "members", "op": if is_learner { "admit_learner" } else { "admit" }, "applicant": applicant}).to_string();
+    let mut waiting = Waiting::new(if is_learner { "not a member yet" } else { "not a voter yet" });
     for turn in 0_usize.. {
-        if proposer.raft.status().members.is_voter(applicant.id) || shutdown.has_begun() {
+        let members = proposer.raft.status().members;
+        if is_learner && members.is_voter(applicant.id) {
+            warn!("--voters does not demote this voter; remove it with `millctl members remove`, and empty its --dir");
+        }
+        if members.is_voter(applicant.id) || is_learner && members.is_learner(applicant.id) || shutdown.has_begun() {
             return;
         }
         let linked = proposer.replicas.linked_ids();

@@ -115,9 +115,16 @@ pub struct Flags {
     /// With an empty --dir, bootstrap the cluster if all --peers are empty too; otherwise join it as a new Raft member, replacing any member of the same --name
     #[arg(long, conflicts_with = "join", help_heading = "Cluster")]
     pub auto_join: bool,
+    /// With --auto-join, replicas whose --id is above this number join as learners: they serve the API, and do not vote
+    #[arg(long, requires = "auto_join", value_name = "N", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Cluster")]
+    pub voters: Option<u64>,
 }
 
 impl Flags {
+    pub(crate) fn is_learner(&self, ordinal: u64) -> bool {
+        self.voters.is_some_and(|voters| ordinal > voters)
+    }
+
     pub(crate) fn scale_to_zero(&self) -> Option<ScaleToZero> {
         let idle_s = self.scale_to_zero_after.unwrap_or(300);
         ScaleToZero::new(Duration::from_secs(self.scale_from_zero_timeout), Duration::from_secs(idle_s))

@@ -10,7 +10,7 @@ use millrace_net::address::HostPort;
 use crate::cli::Flags;
 #[allow(deprecated)]
 pub use crate::compat::cli::{Args, Config};
-use millrace_log::{CLUSTER_ID_BYTES_MAX, VOTERS_MAX};
+use millrace_log::{CLUSTER_ID_BYTES_MAX, LEARNERS_MAX, VOTERS_MAX};
 
 /// Longest name of a process, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -40,7 +40,11 @@ impl ReplicaConfig {
         for (id, address) in flags.peers.iter().cloned() {
             ensure!(all.insert(ReplicaId(id), address).is_none(), "--peers names replica {id} twice");
         }
-        ensure!(all.len() <= VOTERS_MAX, "--peers: at most {VOTERS_MAX} replicas");
+        let learners = all.keys().filter(|id| flags.is_learner(id.0)).count();
+        ensure!(all.len() - learners <= VOTERS_MAX, "--peers: at most {VOTERS_MAX} replicas that vote");
+        // A voter that is replaced is a learner at first.
+        ensure!(learners < LEARNERS_MAX, "--peers: at most {} replicas above --voters", LEARNERS_MAX - 1);
+        ensure!(learners == 0 || learners < all.len(), "--voters: every replica of --peers has a higher id");
         let me = ReplicaId(flags.id);
         ensure!(me.0 != 0, "--id: replica numbers start at 1; in a StatefulSet, set `ordinals.start: 1`");
         if flags.auto_join {

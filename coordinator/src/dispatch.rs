@@ -60,6 +60,9 @@ pub const EVENTS_MAX: usize = 1024;
 /// See [`EVENTS_MAX`].
 pub const CLIENT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
 
+/// The memory limit allows one open request for so many bytes. Large prompts also count in the memory budget.
+const MEMORY_PER_REQUEST_BYTES: u64 = 256 << 10;
+
 /// Takes requests. Clones share one table of running requests.
 #[derive(Clone)]
 pub struct Dispatcher(Arc<Inner>);
@@ -120,6 +123,7 @@ impl Dispatcher {
     ) -> Self {
         let routing = Routing::new(Instant::now(), Decisions::with_clock(unix_ms));
         let gateway = Gateway::serving(me, models, cluster, nodes.table.clone(), routing);
+        gateway.registry.raise_capacity((millrace_memory::Limit::tightest().bytes / MEMORY_PER_REQUEST_BYTES) as usize);
         let wakers = Arc::<Wakers>::default();
         let woken = wakers.clone();
         gateway.enable_queue(move |id| woken.wake(id));

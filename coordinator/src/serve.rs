@@ -198,7 +198,7 @@ fn start(
     let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), checkpoints, http.to_string());
     let admin = Arc::new(admin.with_responses(responses.clone()));
     let (reports, inbox) = mpsc::channel(REPORTS_MAX);
-    dispatcher.lifecycle().catch_up(raft.clone(), config.flags.auto_join);
+    dispatcher.lifecycle().catch_up(raft.clone(), config.flags.auto_join && !config.flags.is_learner(config.flags.id));
     let instance = rand::random();
     let links = Arc::new(Links {
         config: config.clone(),
@@ -226,6 +226,7 @@ fn start(
         tokio::spawn(auto_join::become_voter(config.clone(), proposer.clone(), shutdown.clone()));
     }
     tokio::spawn(links.accept(endpoint.clone()));
+    millrace_api::resources::watch();
     let app = App { config, dispatcher, cluster, nodes, raft, responses, shutdown };
     Ok((Arc::new(app), admin, endpoint, listener))
 }

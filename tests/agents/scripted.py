@@ -48,7 +48,9 @@ def as_pieces(text: str) -> str:
 class Model:
     """Writes the model into `folder`. Without `template`, it has SmolLM2's. `markup` may repeat in a script."""
 
-    def __init__(self, folder: Path, context: int, template: Path | None, markup: Sequence[str] = MARKUP) -> None:
+    def __init__(
+        self, folder: Path, context: int, template: Path | None, markup: Sequence[str] = MARKUP, heads: int = 1
+    ) -> None:
         if not SMOL.exists():
             raise FileNotFoundError(f"{SMOL} is missing; `make setup-test` fetches it")
         self.folder = folder
@@ -57,12 +59,12 @@ class Model:
         self.vocab: dict[str, int] = tokenizer["model"]["vocab"]
         add_spare_pieces(self.vocab, markup)
         config = json.loads((SMOL / "config.json").read_text())
-        config.update(hidden_size=WIDTH, intermediate_size=WIDTH, num_attention_heads=1, num_key_value_heads=1)
+        config.update(hidden_size=WIDTH, intermediate_size=WIDTH, num_attention_heads=heads, num_key_value_heads=1)
         config.update(num_hidden_layers=1, vocab_size=len(self.vocab), max_position_embeddings=context)
         config.update(tie_word_embeddings=False, torch_dtype="float32")
         (folder / "config.json").write_text(json.dumps(config))
         (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
-        (folder / "model.safetensors").write_bytes(weights(len(self.vocab)))
+        (folder / "model.safetensors").write_bytes(weights(len(self.vocab), WIDTH // heads))
         for name in ("generation_config.json", "tokenizer_config.json"):
             shutil.copy(SMOL / name, folder)
         if template:
@@ -109,7 +111,7 @@ def add_spare_pieces(vocab: dict[str, int], markup: Sequence[str]) -> None:
         vocab[f"ĉĉ{len(vocab)}"] = len(vocab)
 
 
-def weights(size: int) -> bytes:
+def weights(size: int, kv_width: int = WIDTH) -> bytes:
     """A safetensors file whose LM head is zero."""
     source, layer = random.Random(1), "model.layers.0."
 
@@ -121,7 +123,8 @@ def weights(size: int) -> bytes:
     for name in ("model.norm", layer + "input_layernorm", layer + "post_attention_layernorm"):
         tensors[name] = ([WIDTH], struct.pack("<f", 1) * WIDTH)
     for name in ("self_attn.q", "self_attn.k", "self_attn.v", "self_attn.o", "mlp.gate", "mlp.up", "mlp.down"):
-        tensors[f"{layer}{name}_proj"] = ([WIDTH, WIDTH], noise(WIDTH * WIDTH))
+        rows = kv_width if name.endswith((".k", ".v")) else WIDTH
+        tensors[f"{layer}{name}_proj"] = ([rows, WIDTH], noise(rows * WIDTH))
     header, data = {}, b""
     for name, (shape, values) in tensors.items():
         header[name + ".weight"] = {

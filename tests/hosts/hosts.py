@@ -192,9 +192,10 @@ class Hosts(Cluster):
         return findings
 
     def unexpected_findings(self) -> list[str]:
-        """The findings of a cluster without a fault. On an overloaded machine, nodes and links really are slow."""
+        """The findings of a cluster without a fault. On an overloaded machine, processes and links really are slow."""
         is_overloaded = max(os.getloadavg()[:2]) > 2 * (os.cpu_count() or 1)
-        return [finding for finding in self.findings() if not (is_overloaded and " is slow: " in finding)]
+        true_of_machine = (" is slow: ", "short of CPU time") if is_overloaded else ()
+        return [finding for finding in self.findings() if not any(words in finding for words in true_of_machine)]
 
     def note(self, event: str) -> None:
         with open(self.logs / "events.log", "a") as file:

@@ -107,6 +107,17 @@ def rendering() -> None:
     for group in (*groups, gpu_options, zones, options, protection, external_autoscaler, cluster_autoscaler):
         group()
     tolerations()
+    learners()
+
+
+def learners() -> None:
+    """Only one of three voters may be evicted, however many coordinators there are."""
+    specs = specs_of("coordinator.learners=4")
+    coordinators = specs["StatefulSet/coordinator"]
+    expect(coordinators["replicas"], 7)
+    check("--voters=3" in main_container(coordinators)["args"], coordinators)
+    expect(specs["PodDisruptionBudget/coordinator"]["minAvailable"], 6)
+    check(re.search(r"coordinators: .*,7=[^,]*\n", render("coordinator.learners=4")), "--peers lacks the learners")
 
 
 def check_refused(setting: str, pattern: str) -> None:

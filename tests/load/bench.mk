@@ -37,6 +37,8 @@ about.dualpath = DualPath's rollouts on simulated DeepSeek-V3.2 by one storage p
 run.dualpath = $(call script,dualpath,--out "$(target_dir)/dualpath")
 about.engines = our engine beside vLLM, llama.cpp and OpenVINO on SmolLM2-1.7B (MODEL=; installs 28 GB once)
 run.engines = $(call install_peers,$(or $(own_model),HuggingFaceTB/SmolLM2-1.7B-Instruct)) && $(call script,peers/engines,$(peers) $(ENGINES_ARGS))
+about.fleet = 2,000 agents with long histories on real gateways and mock nodes, through a killed gateway and a drain (needs 12 GiB)
+run.fleet = $(call script,fleet)
 about.goodput = requests/s within an SLO beside vLLM, as a table and a plot (TRACES=folder)
 run.goodput = $(call install_peers,$(demo_model)) --peers vllm && \
 	$(call script,peers/goodput,$(peers) --traces $(traces) --out "$(target_dir)/goodput" $(GOODPUT_ARGS))
@@ -79,6 +81,8 @@ about.speculation = speculative against plain decoding, with SmolLM2-1.7B (fetch
 run.speculation = $(call script,speculation,$(SPECULATION_ARGS))
 about.sweep = memory and time of a sweep of shared storage, over a synthetic listing (RECORDS=)
 run.sweep = SWEEP_RECORDS=$(or $(RECORDS),4000000) cargo test --release --workspace --test sweep_memory -- --nocapture $(ARGS)
+about.tokens = CPU time of a streamed token at 100 and 1,000 streams (ARGS='--dynamo PYTHON' adds Dynamo)
+run.tokens = $(call script,tokens)
 about.tracing = the throughput that tracing every request costs (installs a collector)
 run.tracing = tests/observability/install-tools && \
 	MILLRACE_BIN="$(bin)" '$(cache)/observability/bin/python' -B tests/observability/overhead.py $(TRACING_ARGS) $(ARGS)
@@ -113,8 +117,8 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity disk dozen engines goodput isolation migration mock-cluster overload parallel): programs
-$(addprefix bench-,dualpath moe-timing soak speculation tracing turns wan weights): programs
-$(addprefix bench-,disk draft-head goodput lora matmul sparse sweep turns): setup
+$(addprefix bench-,dualpath fleet moe-timing soak speculation tokens tracing turns wan weights): programs
+$(addprefix bench-,disk draft-head fleet goodput lora matmul sparse sweep tokens turns): setup
 $(addprefix bench-,cluster kv-quality routing tracing): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))

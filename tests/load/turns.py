@@ -98,10 +98,10 @@ def cells(own: list[list[float]], peer: list[list[float]] | None = None) -> list
     return [*medians, f"{statistics.median(frontend):.1f}", spread(ratios)]
 
 
-def start_millrace(cluster: Cluster, model: Path, has_millproxy: bool) -> Server:
+def start_millrace(cluster: Cluster, model: Path, has_millproxy: bool, engine: str = "--checksum-engine 0") -> Server:
     """The server's processes are the proxy, the gateway and the node."""
     flags = f"--coordinators 1 --prefill 0 --decode 1 --kv-blocks {CONTEXT // 12} --model-name model"
-    cluster.up(model, f"{flags} --dtype f32 --checksum-engine 0 --speculative-tokens 0")
+    cluster.up(model, f"{flags} --dtype f32 {engine} --speculative-tokens 0")
     status = cluster.query("cluster status")
     gateway = status["members"][0]
     proxy = cluster.named("millctl")[0]
@@ -113,14 +113,16 @@ def start_millrace(cluster: Cluster, model: Path, has_millproxy: bool) -> Server
 
 
 @contextlib.contextmanager
-def dynamo_frontend(cluster: Cluster, python: str, model: Path) -> Iterator[Server]:
+def dynamo_frontend(cluster: Cluster, python: str, model: Path, speedup: float = 1e6) -> Iterator[Server]:
     hosts = ["DYN_TCP_RPC_HOST", "DYN_TCP_RESPONSE_STREAM_HOST", "DYN_EVENT_PLANE_HOST"]
     env = {**os.environ, **dict.fromkeys(hosts, "127.0.0.1"), "HF_HUB_OFFLINE": "1", "DYN_LOG": "error"}
-    env["DYN_FILE_KV"] = str(cluster.folder / "kv")
+    env["DYN_FILE_KV"] = str(cluster.folder / f"kv-{speedup}")
+    env["DYN_TOKENIZER_CACHE_BYTES"] = str(8 << 30)
     port, found = reserve_port(), ["--discovery-backend", "file"]
     flags = ["--router-mode", "kv", "--http-host", "127.0.0.1", "--http-port", port]
     frontend = [python, "-m", "dynamo.frontend", *found, *flags]
-    flags = ["--model-path", model, "--model-name", "model", "--speedup-ratio", 1e6, "--num-gpu-blocks-override", 40000]
+    flags = ["--model-path", model, "--model-name", "model", "--speedup-ratio", speedup]
+    flags += ["--num-gpu-blocks-override", 400_000, "--max-num-seqs", 4096]
     url = f"http://127.0.0.1:{port}"
 
     def serves() -> bool:

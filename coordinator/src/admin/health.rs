@@ -93,6 +93,7 @@ impl Admin {
             "troubles": self.dispatcher.gateway().troubles(Instant::now()),
             "failed_pairs": self.dispatcher.gateway().failed_pairs(Instant::now()),
             "response_store": self.response_store(),
+            "shortages": millrace_api::resources::shortages(),
             "auth_required": auth_required,
             "route": self.config.flags.route.word(),
             "usable_nodes": self.epochs(|node| self.proposer.nodes.is_usable(Instant::now(), node)),

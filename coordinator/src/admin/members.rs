@@ -54,6 +54,10 @@ pub(super) enum MembersOp {
     Admit {
         applicant: Applicant,
     },
+    /// The same for one that stays a learner.
+    AdmitLearner {
+        applicant: Applicant,
+    },
     /// Checks these steps in order and changes nothing. Not a flag, which an older leader would ignore.
     DryRun {
         steps: Vec<MembersOp>,
@@ -116,7 +120,7 @@ impl Admin {
                 },
             };
             // An applicant retries with the next peer: this replica may be waiting to be admitted too.
-            if Instant::now() >= until || matches!(op, MembersOp::Admit { .. }) {
+            if Instant::now() >= until || matches!(op, MembersOp::Admit { .. } | MembersOp::AdmitLearner { .. }) {
                 return Err(error);
             }
             tokio::time::sleep(PAUSE).await;
@@ -298,7 +302,12 @@ impl Admin {
             MembersOp::Promote { member } => MemberChange::Promote { replica: self.replica(member)? },
             MembersOp::Remove { member } => MemberChange::Remove { replica: self.replica(member)? },
             MembersOp::Replace { old, new } => MemberChange::Replace { old: self.replica(old)?, new: self.replica(new)? },
-            MembersOp::Admit { applicant } => applicant
+            MembersOp::AdmitLearner { applicant }
+                if self.incumbent(&applicant.name).is_some_and(|member| member.id.0 == applicant.id) =>
+            {
+                return Err(Refused::ForGood(format!("conflict: {} is a member already", applicant.name)));
+            }
+            MembersOp::Admit { applicant } | MembersOp::AdmitLearner { applicant } => applicant
                 .next_change(self.incumbent(&applicant.name))
                 .map_err(|reason| Refused::ForGood(format!("conflict: {reason}")))?,
             MembersOp::TransferLeader { .. } | MembersOp::DryRun { .. } => {

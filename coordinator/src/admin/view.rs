@@ -140,7 +140,9 @@ impl Admin {
         let cached = |node| cluster.holders().tally(node).map_or(0, |tally| tally.blocks);
         let role = |node| super::roles::of_node(self.dispatcher.gateway(), node);
         let own = |node: &Node| with(self.node(node, cached(node.node), now), self.group_view(&cluster, node));
-        let all = cluster.nodes().map(|node| with(own(node), role(node)));
+        let heard = &self.dispatcher.gateway().nodes;
+        let changes = |node| json!({"drain": millrace_control::drain::DrainStatus::of(heard, node), "recent_rejoins": heard.recent_rejoins(now, node)});
+        let all = cluster.nodes().map(|node| with(with(own(node), role(node)), changes(node)));
         let all = all.map(|node| with(node.clone(), health::unusable_at(members, &node)));
         all.map(|node| with(node.clone(), health::requests(members, &node["name"]))).collect()
     }

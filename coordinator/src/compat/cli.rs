@@ -217,6 +217,7 @@ fn flags(Cli { args, peers, options }: Cli) -> Flags {
         admin_key_file,
         log,
         auto_join,
+        voters: None,
     }
 }
 

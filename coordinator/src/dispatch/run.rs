@@ -62,6 +62,12 @@ impl Task {
     }
 
     async fn generate(&mut self) {
+        // These waits outlive a token, because beginning one takes a lock that all requests share.
+        let mut timer = std::pin::pin!(sleep_until(self.request.deadline().into()));
+        let mut link_change = std::pin::pin!(next_change(self.links_changed.clone()));
+        let outputs = self.outputs.clone();
+        let mut client_gone = std::pin::pin!(outputs.closed());
+
         loop {
             while let Some(output) = self.request.poll_output() {
                 self.deliver(output).await;
@@ -69,18 +75,26 @@ impl Task {
             if self.request.state().ended() {
                 return;
             }
+
+            let deadline = self.request.deadline().into();
+            if timer.deadline() != deadline {
+                timer.as_mut().reset(deadline);
+            }
             let input = tokio::select! {
                 // What has arrived is read before any timeout counts.
                 biased;
-                () = self.outputs.closed() => CLIENT_GONE,
+                () = &mut client_gone => CLIENT_GONE,
                 event = self.inbox.recv() => match event {
                     Some((from, event)) => RequestInput::Event(from, event),
                     None if self.inner.gateway.registry.stopping() => RequestInput::Cancel(FailureKind::Stopping, "the replica is stopping"),
                     None => self.overrun(),
                 },
-                _ = self.links_changed.changed(), if !self.request.state().is_queued() => RequestInput::Tick,
+                links = &mut link_change, if !self.request.state().is_queued() => {
+                    link_change.set(next_change(links));
+                    RequestInput::Tick
+                }
                 () = self.turn.notified(), if self.request.state().is_queued() => RequestInput::Tick,
-                () = sleep_until(self.request.deadline().into()) => RequestInput::Tick,
+                () = &mut timer => RequestInput::Tick,
             };
             self.feed(input);
         }
@@ -112,7 +126,8 @@ impl Task {
             return;
         }
         self.inner.record(|call| call.delivered(Instant::now(), self.request.state().id(), &output));
-        match while_running(CLIENT_WAIT_MAX, self.outputs.send(output)).await {
+        let Err(unsent) = self.outputs.try_send(output) else { return };
+        match while_running(CLIENT_WAIT_MAX, self.outputs.send(unsent.into_inner())).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => self.feed(CLIENT_GONE),
             Err(_) => {
@@ -140,6 +155,11 @@ impl Task {
         }
         RequestInput::Cancel(FailureKind::SlowClient, DOES_NOT_READ)
     }
+}
+
+async fn next_change(mut links: watch::Receiver<u64>) -> watch::Receiver<u64> {
+    let _ = links.changed().await;
+    links
 }
 
 impl Inner {

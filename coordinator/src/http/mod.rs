@@ -21,7 +21,6 @@ mod respond;
 mod retry;
 mod scores;
 mod scrape;
-mod session;
 mod standby;
 mod stored;
 mod streaming;
@@ -45,6 +44,7 @@ use millrace_api::key_file::KeyFile;
 use millrace_api::options::{ApiArgs, openapi};
 use millrace_api::probes::{HealthServer, Probe, STALE_HEADER, padding_of, ready_response};
 use millrace_api::server::Server;
+use millrace_api::session;
 pub use millrace_api::{auth, front, request, stop};
 use millrace_api::{body, error, generation, listen};
 use millrace_control::models::Served;
@@ -383,6 +383,7 @@ impl Gateway {
             }
             let context = gateway.context(&asker, served);
             let keeps_states = gateway.prefix_caching && gateway.app.dispatcher.gateway().keeps_states(served);
+            let excerpt = kept.as_ref().and_then(|_| millrace_api::pause::Excerpt::of(api, &mut body));
             let mut accepted = api.take(&context, &mut body, keeps_states)?;
             if !gateway.prefix_caching {
                 accepted.0.extras.retained.limit(0);
@@ -390,7 +391,8 @@ impl Gateway {
             state.announce(accepted.1.as_mut());
             target.apply(&mut accepted.0.extras.options, &mut accepted.0.cache_salt);
             let grammar = GrammarCheck::of(&context, &body, &accepted.0)?;
-            let turn = pause::Turn { api, client: &asker, served, body: kept, images: &described, generation: &accepted.0 };
+            let turn =
+                pause::Turn { api, client: &asker, served, body: kept, excerpt, images: &described, generation: &accepted.0 };
             let is_followed = resume.is_none() && millrace_api::pause::may_be_continued(api, &body, &accepted.0);
             let pause = if is_followed { gateway.follow(turn) } else { None };
             let mut begin = Begin::new((context.rules.checkpoint, target.name()), (api, accepted), order, resume)?;
@@ -467,7 +469,11 @@ fn ttft_max(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     ms.filter(|ms| (Duration::from_millis(1)..=REQUEST_BUDGET).contains(ms)).map(Some).ok_or_else(wrong)
 }
 
-async fn ready(State(gateway): State<Gateway>, headers: HeaderMap) -> Response {
+async fn ready(State(gateway): State<Gateway>, extensions: axum::http::Extensions, headers: HeaderMap) -> Response {
+    if let Some(peer) = extensions.get::<millrace_api::listen::Peer>() {
+        millrace_api::resources::hear(peer.ip(), &headers);
+    }
+
     let lacks_leader = gateway.app.raft.status().leader.is_none().then_some("true");
     let lacks_links = || gateway.app.dispatcher.gateway().lacks_links(Instant::now()).then_some("links");
     let stale = lacks_leader.or_else(lacks_links).map(|reason| [(STALE_HEADER, reason)]);

@@ -26,8 +26,8 @@ use crate::tenant::{Client, TenantId};
 
 /// The largest body that is rendered again: about a million tokens.
 pub(super) const BODY_BYTES_MAX: usize = 4 << 20;
-/// The bodies and prompts that are kept take this much, or a sixteenth of the memory if that is less.
-const KEPT_BYTES_MAX: u64 = 512 << 20;
+/// The bodies and prompts that are kept take this share of the memory. Of the first GiB they take half as much.
+const KEPT_PARTS: u64 = 8;
 /// A request counts for at least this much, which bounds the number that wait for a thread.
 const KEPT_BYTES_MIN: usize = 16 << 10;
 /// One history is rendered at a time for so many processors.
@@ -63,6 +63,7 @@ pub(super) struct Turn<'a> {
     pub served: &'a Arc<Served>,
     /// With its stored history, and without its images. `None` beyond [`BODY_BYTES_MAX`].
     pub body: Option<Bytes>,
+    pub excerpt: Option<pause::Excerpt>,
     pub images: &'a Images,
     pub generation: &'a Generation,
 }
@@ -74,6 +75,7 @@ pub(super) struct Pause {
     client: Client,
     served: Arc<Served>,
     body: Bytes,
+    excerpt: Option<pause::Excerpt>,
     images: Images,
     /// The next question's request, without its prompt.
     next: RequestSpec,
@@ -87,7 +89,8 @@ pub(super) struct Pause {
 
 impl Renderer {
     pub(super) fn new(processors: usize) -> Self {
-        let bytes_max = KEPT_BYTES_MAX.min(millrace_memory::Limit::tightest().bytes / 16) as usize;
+        let memory_bytes = millrace_memory::Limit::tightest().bytes;
+        let bytes_max = ((memory_bytes - memory_bytes.min(1 << 30) / 2) / KEPT_PARTS) as usize;
         let threads = Arc::new(Semaphore::new((processors / PROCESSORS_PER_THREAD).max(1)));
         Self { threads, bytes_max, tenants: Mutex::default() }
     }
@@ -120,13 +123,14 @@ impl Drop for Kept {
 impl Gateway {
     /// Keeps what the next question's history is rendered from, if there is memory for it.
     pub(super) fn follow(&self, turn: Turn) -> Option<Box<Pause>> {
-        let Turn { api, client, served, body, images, generation } = turn;
+        let Turn { api, client, served, body, excerpt, images, generation } = turn;
         let rules = self.app.dispatcher.gateway();
         if !self.prefix_caching || !rules.prefills_during_pauses() {
             return None;
         }
         let prompt = &generation.prompts[0];
-        let bytes = |body: &Bytes| (body.len() + size_of_val(prompt.as_slice())).max(KEPT_BYTES_MIN);
+        let excerpt_bytes = excerpt.as_ref().map_or(0, |excerpt| excerpt.json().len());
+        let bytes = |body: &Bytes| (body.len() + excerpt_bytes + size_of_val(prompt.as_slice())).max(KEPT_BYTES_MIN);
         let kept = body.as_ref().and_then(|body| self.renderer.keep(&client.id, bytes(body)));
         let Some((body, kept)) = body.zip(kept) else {
             rules.routing.pauses.count(Outcome::Busy);
@@ -141,6 +145,7 @@ impl Gateway {
             client: client.clone(),
             served: served.clone(),
             body,
+            excerpt,
             images: images.clone(),
             next,
             prompt: prompt.clone(),
@@ -188,6 +193,7 @@ impl Pause {
             client,
             served,
             body,
+            excerpt,
             images,
             mut next,
             prompt,
@@ -213,6 +219,11 @@ impl Pause {
         let answered = Answered { prompt: &prompt, images: &prompt_images, answer: &tokens, has_reasoning, is_marked, timings };
         let asked = Asked { api, context: &context, prompt: &prompt, keeps_states: rules.keeps_states(&served) };
         let is_rewritten = |next: &[TokenId]| answered.is_rewritten(next, context.block_tokens as usize);
+        let excerpt = excerpt.and_then(|excerpt| gateway.parse(excerpt.json()).ok());
+        if excerpt.and_then(|excerpt| pause::grown_prompt(asked, excerpt, &answer)).is_some_and(|next| !is_rewritten(&next)) {
+            return rules.routing.pauses.count(Outcome::Unchanged);
+        }
+
         let Some(history) = pause::history(asked, read_body, &answer, is_rewritten) else {
             return rules.routing.pauses.count(outcome);
         };

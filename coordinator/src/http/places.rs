@@ -52,7 +52,7 @@ impl Places {
     pub(super) fn new(dispatcher: &Dispatcher, parts_max: usize) -> Self {
         let cluster = dispatcher.gateway().cluster.read();
         let shares = if cluster.policy().tenants().nth(1).is_some() { 2 } else { 1 };
-        let count = (cluster.config().running_max() / shares).max(1);
+        let count = (dispatcher.gateway().running_max(&cluster) / shares).max(1);
         let crowded_at = count - count / SPARE_ONE_IN;
         Self(Arc::new(Shared {
             dispatcher: dispatcher.clone(),

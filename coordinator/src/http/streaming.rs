@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::fmt::Write;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use futures_util::stream::{self, BoxStream, Peekable, SelectAll, Stream, StreamE
 use millrace_api::adapters::Event;
 use millrace_api::transcript::{Counts, End, Token};
 use millrace_control::types::RequestStats;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::answer::{Choice, Piece};
 use super::error::ApiError;
@@ -24,6 +25,8 @@ use super::respond::{INLINE_ITEMS_MAX, Reply, scores_of};
 
 /// The longest silence of a stream, from the request on. Many load balancers close a connection that is idle for a minute.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// Tokens that have piled up are written together, up to about this size.
+const BATCH_BYTES: usize = 16 << 10;
 /// The comment that begins each keep-alive.
 const PING: &str = ": ping\n\n";
 
@@ -34,6 +37,8 @@ struct EventStream {
     open: BTreeMap<usize, Counts>,
     /// Only events postpone the keep-alive. A token has none while the parser holds its text back.
     keep_alive_at: Instant,
+    /// Moved to `keep_alive_at` and not made anew, which would take the runtime's lock for each token.
+    timer: Pin<Box<Sleep>>,
     is_over: bool,
 }
 
@@ -46,7 +51,14 @@ pub(super) async fn respond(reply: Reply, choices: Vec<(usize, Choice)>) -> Resu
     let pieces = stream::select_all(choices.into_iter().map(each));
     let pieces = if reply.resumed { pieces.peekable() } else { begun(pieces, SILENCE_MAX).await? };
     reply.hold.begin_response();
-    let mut events = Box::new(EventStream { reply, pieces, open, keep_alive_at: Instant::now() + SILENCE_MAX, is_over: false });
+    let mut events = Box::new(EventStream {
+        reply,
+        pieces,
+        open,
+        keep_alive_at: Instant::now() + SILENCE_MAX,
+        timer: Box::pin(sleep(SILENCE_MAX)),
+        is_over: false,
+    });
     let opening = events.opening();
     // The request's permit and record are released before the client has the last event.
     let rest = stream::unfold(Some(events), |events| async move {
@@ -79,17 +91,36 @@ impl EventStream {
     }
 
     async fn next_text(mut self: Box<Self>) -> Option<(String, Box<Self>)> {
-        let text = match timeout_at(self.keep_alive_at, self.pieces.next()).await {
-            Err(_) => self.keep_alive(),
-            Ok(Some((index, Piece::Token(token)))) if scores_of(&token) > INLINE_ITEMS_MAX => {
-                return self.large_token(index, token).await;
+        self.timer.as_mut().reset(self.keep_alive_at);
+        let piece = tokio::select! {
+            biased;
+            piece = self.pieces.next() => piece,
+            () = &mut self.timer => return Some((self.keep_alive(), self)),
+        };
+
+        let text = match piece {
+            Some((index, Piece::Token(token))) if scores_of(&token) > INLINE_ITEMS_MAX => {
+                return Box::pin(self.large_token(index, token)).await;
             }
-            Ok(Some((index, Piece::Token(token)))) => self.token(index, token),
-            Ok(Some((index, Piece::End(end, stats)))) => self.end(index, end, &stats).await,
-            Ok(Some((_, Piece::Failed(error)))) => self.failure(error),
-            Ok(None) => self.closing(),
+            Some((index, Piece::Token(token))) => self.tokens(index, token).await,
+            Some((index, Piece::End(end, stats))) => Box::pin(self.end(index, end, &stats)).await,
+            Some((_, Piece::Failed(error))) => self.failure(error),
+            None => self.closing(),
         };
         Some((text, self))
+    }
+
+    /// Writes a token, and those that have arrived behind it. It waits for none.
+    async fn tokens(&mut self, choice: usize, token: Token) -> String {
+        let is_small_token =
+            |(_, piece): &(usize, Piece)| matches!(piece, Piece::Token(token) if scores_of(token) <= INLINE_ITEMS_MAX);
+        let mut text = self.token(choice, token);
+        while text.len() < BATCH_BYTES {
+            let next = futures_util::future::poll_immediate(Pin::new(&mut self.pieces).next_if(is_small_token)).await;
+            let Some(Some((choice, Piece::Token(token)))) = next else { break };
+            text += &self.token(choice, token);
+        }
+        text
     }
 
     fn keep_alive(&mut self) -> String {
@@ -165,14 +196,24 @@ impl EventStream {
         if !events.is_empty() {
             self.keep_alive_at = Instant::now() + SILENCE_MAX;
         }
-        let events: Vec<String> = events.into_iter().map(|event| event.0).collect();
-        let events = events.join(if self.reply.noted { JOINT } else { "\n\n" });
-        match (note.filter(|_| self.reply.noted), events.is_empty()) {
-            (Some(note), true) => format!("{note}\n{NO_EVENT}\n\n"),
-            (Some(note), false) => format!("{note}\n{events}\n\n"),
-            (None, true) => events,
-            (None, false) => events + "\n\n",
+
+        let mut text = String::with_capacity(events.iter().map(|event| event.0.len() + JOINT.len()).sum::<usize>() + 64);
+        if let Some(note) = note.filter(|_| self.reply.noted) {
+            writeln!(text, "{note}").expect("a string takes any text");
+            if events.is_empty() {
+                text += NO_EVENT;
+            }
         }
+        for (index, event) in events.iter().enumerate() {
+            if index > 0 {
+                text += if self.reply.noted { JOINT } else { "\n\n" };
+            }
+            text += &event.0;
+        }
+        if !text.is_empty() {
+            text += "\n\n";
+        }
+        text
     }
 }
 

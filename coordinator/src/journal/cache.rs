@@ -26,10 +26,8 @@ use crate::models::Checkpoints;
 use crate::state::SharedCluster;
 use crate::tenant::TenantId;
 
-/// The token cache has this size, or a sixteenth of the memory if that is less.
-const TOKEN_CACHE_BYTES_MAX: u64 = 256 << 20;
-/// The cache of block hashes has this size, or a thirty-second of the memory if that is less.
-const HASH_CACHE_BYTES_MAX: u64 = 128 << 20;
+/// The caches of tokens and of block hashes each have this size, or a sixteenth of the memory if that is less.
+const CACHE_BYTES_MAX: u64 = 2 << 30;
 /// Summaries that wait for the other gateways, by the tokens of their prompts. Each counts for at least a thousand.
 const UNSENT_TOKENS_MAX: u64 = 16 << 20;
 
@@ -89,8 +87,8 @@ impl Default for CacheLog {
         let memory_bytes = millrace_memory::Limit::tightest().bytes;
         Self {
             history: Mutex::default(),
-            tokens: TokenCache::new(TOKEN_CACHE_BYTES_MAX.min(memory_bytes / 16) as usize),
-            hashes: HashCache::new(HASH_CACHE_BYTES_MAX.min(memory_bytes / 32) as usize),
+            tokens: TokenCache::new(CACHE_BYTES_MAX.min(memory_bytes / 16) as usize),
+            hashes: HashCache::new(CACHE_BYTES_MAX.min(memory_bytes / 16) as usize),
             recording: Mutex::default(),
             totals: Mutex::default(),
             speeds: Mutex::default(),

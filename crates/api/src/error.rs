@@ -4,8 +4,8 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use millrace_checkpoint::TextError;
-use millrace_core::message::IMAGE_MEMORY_PREFIX;
-use millrace_memory::{SHORTAGE_PREFIX, Shortage};
+use millrace_control::failure::FailureReason;
+use millrace_memory::Shortage;
 use serde_json::{Value, json};
 
 use millrace_control::models::Unbound;
@@ -53,19 +53,26 @@ impl ApiError {
 
     /// A request that was accepted and has no whole answer.
     pub fn failed(kind: FailureKind, detail: &str) -> Self {
+        let advised_s = split_advice(detail).map_or(1, |(_, seconds)| seconds);
+        let temporary = |status, code, seconds| Self { retry_after_s: Some(seconds), ..Self::new(status, code, detail) };
+        match FailureReason::of(detail).filter(|reason| reason.kind() == kind) {
+            Some(FailureReason::ImageMemory) => return Self::no_memory(detail, true),
+            Some(FailureReason::MemoryShortage) => return Self::no_memory(detail, false),
+            Some(FailureReason::SloMissed) => return temporary(StatusCode::TOO_MANY_REQUESTS, "objective", advised_s),
+            Some(FailureReason::SessionsFull) => {
+                return temporary(
+                    StatusCode::TOO_MANY_REQUESTS,
+                    "session_capacity",
+                    millrace_control::types::SESSION_RETRY_AFTER_S,
+                );
+            }
+            Some(FailureReason::Suspended) => return temporary(StatusCode::SERVICE_UNAVAILABLE, "nodes_lost", advised_s),
+            _ => {}
+        }
+
         let (status, code) = match kind {
-            FailureKind::TooLarge if detail.starts_with(IMAGE_MEMORY_PREFIX) => return Self::no_memory(detail, true),
-            // A node ends a grammar that has run out of memory like one that has failed.
-            FailureKind::Rejected if detail.contains(SHORTAGE_PREFIX) => return Self::no_memory(detail, false),
             FailureKind::Deadline => (StatusCode::GATEWAY_TIMEOUT, "deadline_exceeded"),
             FailureKind::NoNodes => (StatusCode::SERVICE_UNAVAILABLE, "no_nodes"),
-            FailureKind::NoCapacity if detail.starts_with(millrace_control::types::SLO_MISSED_PREFIX) => {
-                (StatusCode::TOO_MANY_REQUESTS, "objective")
-            }
-            FailureKind::NoCapacity if detail.starts_with(millrace_control::types::SESSIONS_FULL_PREFIX) => {
-                let error = Self::new(StatusCode::TOO_MANY_REQUESTS, "session_capacity", detail);
-                return Self { retry_after_s: Some(millrace_control::types::SESSION_RETRY_AFTER_S), ..error };
-            }
             FailureKind::NoCapacity => (StatusCode::TOO_MANY_REQUESTS, "capacity"),
             FailureKind::Attempts => (StatusCode::BAD_GATEWAY, "attempts_failed"),
             FailureKind::Rejected => (StatusCode::BAD_REQUEST, "rejected"),
@@ -82,7 +89,7 @@ impl ApiError {
             FailureKind::TenantGone => (StatusCode::UNAUTHORIZED, "tenant_deleted"),
         };
         let is_temporary = matches!(kind, FailureKind::NoCapacity | FailureKind::NoNodes | FailureKind::Stopping);
-        let retry_after_s = is_temporary.then(|| split_advice(detail).map_or(1, |(_, seconds)| seconds));
+        let retry_after_s = is_temporary.then_some(advised_s);
         Self { retry_after_s, ..Self::new(status, code, detail) }
     }
 
@@ -126,6 +133,9 @@ impl From<SubmitError> for ApiError {
                 Self { retry_after_s: Some(1), ..error }
             }
             SubmitError::TooLong { .. } => Self { code: "context_length_exceeded", ..Self::invalid(None, message) },
+            SubmitError::Invalid(detail) if FailureReason::of(&detail) == Some(FailureReason::Suspended) => {
+                Self::failed(FailureKind::Rejected, &detail)
+            }
             SubmitError::Invalid(_) => Self::invalid(None, message),
         }
     }
@@ -143,6 +153,9 @@ impl From<Unbound> for ApiError {
 
 impl From<Shortage> for ApiError {
     fn from(shortage: Shortage) -> Self {
+        if !shortage.is_final {
+            crate::resources::note(crate::resources::Resource::Memory);
+        }
         Self::no_memory(format!("the server cannot take this request: {shortage}"), shortage.is_final)
     }
 }
@@ -171,6 +184,10 @@ impl ApiError {
         let mut response = (self.status, Json(body)).into_response();
         if let Some(seconds) = self.retry_after_s {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+            if self.code == "nodes_lost" {
+                // The proxy leaves such a retry to the client.
+                response.headers_mut().insert("x-should-retry", HeaderValue::from_static("true"));
+            }
         } else if matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::BAD_REQUEST) {
             // No wait helps, and OpenAI's clients try again after any 429 that does not say so.
             response.headers_mut().insert("x-should-retry", HeaderValue::from_static("false"));

@@ -28,10 +28,10 @@ use tokio::time::{Instant, sleep};
 use crate::adapters::Api;
 use crate::connection::{Connection, idle_for, idle_in_a_crowd};
 use crate::error::ApiError;
-use crate::listen::{CONNECTIONS_MAX, Peer};
+use crate::listen::{Peer, connections_in_memory};
 
-/// More than the proxy has places, so that a stream too many is refused and does not wait unseen in its client.
-const STREAMS_MAX: u32 = CONNECTIONS_MAX as u32 + 100;
+/// Streams beyond the proxy's limit of connections, so that a stream too many is refused and does not wait unseen in its client.
+const EXTRA_STREAMS: u32 = 100;
 /// The unread bytes of all bodies of a connection. Handlers read a body as it arrives.
 const CONNECTION_BUFFER_BYTES: u32 = 100 * STREAM_BUFFER_BYTES;
 /// The bytes of a request's headers, and of its unread body. It is the size of hyper's read buffer for HTTP/1.1.
@@ -97,7 +97,7 @@ pub(crate) async fn serve(
 fn builder(unread_max: Duration) -> Builder<Streams> {
     let mut builder = Builder::new(Streams { unread_max });
     builder
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(connections_in_memory() + EXTRA_STREAMS)
         .max_header_list_size(STREAM_BUFFER_BYTES)
         .initial_stream_window_size(STREAM_BUFFER_BYTES)
         .initial_connection_window_size(CONNECTION_BUFFER_BYTES)

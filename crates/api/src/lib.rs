@@ -40,11 +40,15 @@ pub mod probes;
 mod reload;
 pub mod request;
 #[doc(hidden)]
+pub mod resources;
+#[doc(hidden)]
 pub mod response_store;
 #[doc(hidden)]
 pub mod seeds;
 #[doc(hidden)]
 pub mod server;
+#[doc(hidden)]
+pub mod session;
 pub mod stop;
 #[doc(hidden)]
 pub mod timeout;
@@ -55,4 +59,6 @@ pub mod traffic;
 pub mod transcript;
 
 #[doc(hidden)]
-pub use millrace_control::rotation::Rotation;
+pub use millrace_control::drain::DrainStatus;
+#[doc(hidden)]
+pub use millrace_control::rotation::{GatewayLoad, Rotation};

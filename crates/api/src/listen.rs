@@ -19,8 +19,9 @@ use crate::server::Server;
 #[allow(deprecated)]
 pub use crate::compat::serve;
 
-/// Connections at a time, where the process may have files enough.
-pub(crate) const CONNECTIONS_MAX: u64 = 8192;
+/// Connections at a time, where the process may have files enough: so many, or one for so much of the memory limit if that is more.
+const CONNECTIONS_MIN: u64 = 8192;
+const MEMORY_PER_CONNECTION_BYTES: u64 = 128 << 10;
 /// Time in which the head of a request must have come, also of the next one on an open connection: longer than fronts and balancers keep
 /// idle connections (Google's 600 s), or they would ask on one that is just being closed.
 const HEAD_WAIT_MAX: Duration = Duration::from_secs(620);
@@ -87,7 +88,7 @@ async fn serve_within(
     stop: impl Future<Output = ()>,
 ) {
     // The default backlog of 128 would drop most connections of a burst. The kernel caps this one at `net.core.somaxconn`.
-    if let Err(error) = SockRef::from(&listener).listen(CONNECTIONS_MAX as i32) {
+    if let Err(error) = SockRef::from(&listener).listen(CONNECTIONS_MIN as i32) {
         tracing::warn!(%error, "cannot raise the listen backlog");
     }
     let places = Places::new(connections_max);
@@ -132,7 +133,12 @@ fn connections_max() -> u32 {
     // The lower of the two limits is for programs that call `select`.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    (files / 3).clamp(1, CONNECTIONS_MAX) as u32
+    (files / 3).clamp(1, connections_in_memory().into()) as u32
+}
+
+pub(crate) fn connections_in_memory() -> u32 {
+    static MEMORY_BYTES: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| millrace_memory::Limit::tightest().bytes);
+    (*MEMORY_BYTES / MEMORY_PER_CONNECTION_BYTES).clamp(CONNECTIONS_MIN, 1 << 24) as u32
 }
 
 #[cfg(test)]

@@ -14,6 +14,9 @@ use crate::chat::Delta;
 use crate::fields::Object;
 use crate::generation::{Context, Generation};
 
+#[doc(hidden)]
+pub use self::excerpt::{Excerpt, grown_prompt};
+
 /// They differ in their first token.
 const PROBES: [&str; 2] = ["Why?", "1 + 1?"];
 /// The names under which a message of Chat Completions carries reasoning.
@@ -84,18 +87,14 @@ pub fn may_be_continued(api: Api, body: &Object, generation: &Generation) -> boo
 }
 
 /// The history after a request has got `answer`. `None` if the next request would be refused, or unless `is_wanted` holds for a prompt
-/// that begins with the history. Renders the body once unless an excerpt of it decides, and again if the history is wanted.
+/// that begins with the history. Renders the body once, and again if the history is wanted.
 pub fn history(
     asked: Asked,
     mut read_body: impl FnMut() -> Option<Object>,
     answer: &Answer,
     is_wanted: impl Fn(&[TokenId]) -> bool,
 ) -> Option<History> {
-    let mut body = read_body()?;
-    if excerpt::grown_prompt(asked, &mut body, answer).is_some_and(|next| !is_wanted(&next)) {
-        return None;
-    }
-    let mut first = with_question(asked, body, answer, PROBES[0])?;
+    let mut first = with_question(asked, read_body()?, answer, PROBES[0])?;
     let mut tokens = first.prompts.pop().filter(|tokens| is_wanted(tokens))?;
     let second = with_question(asked, read_body()?, answer, PROBES[1])?;
     tokens.truncate(tokens.iter().zip(&second.prompts[0]).take_while(|(own, other)| own == other).count());

@@ -1,6 +1,7 @@
 //! What one gateway has served since it started, in counters that only grow: who wants rates asks twice and divides. The histograms for
 //! monitoring are `coordinator::http::metrics`'s; these are the few figures that an operator watches live.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -8,7 +9,11 @@ use serde::{Deserialize, Serialize};
 
 /// The counters.
 #[derive(Debug, Default)]
-pub struct Traffic(Mutex<Figures>);
+pub struct Traffic {
+    figures: Mutex<Figures>,
+    /// Apart from the others, so that a token takes no lock.
+    output_tokens: AtomicU64,
+}
 
 /// Their values at a moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +38,7 @@ pub struct Figures {
 impl Traffic {
     /// An answer reached its end.
     pub fn ended(&self, prompt_tokens: u32, cached_tokens: u32) {
-        let mut figures = self.0.lock();
+        let mut figures = self.figures.lock();
         figures.ended += 1;
         figures.prompt_tokens += u64::from(prompt_tokens);
         figures.cached_tokens += u64::from(cached_tokens);
@@ -41,17 +46,17 @@ impl Traffic {
 
     /// A request was refused, or its answer failed.
     pub fn failed(&self) {
-        self.0.lock().failed += 1;
+        self.figures.lock().failed += 1;
     }
 
     /// A token was written.
     pub fn token(&self) {
-        self.0.lock().output_tokens += 1;
+        self.output_tokens.fetch_add(1, Ordering::Relaxed);
     }
 
     /// It was the first of its answer.
     pub fn first_token(&self, after: Duration) {
-        let mut figures = self.0.lock();
+        let mut figures = self.figures.lock();
         figures.first_tokens += 1;
         figures.first_token_us += after.as_micros() as u64;
     }
@@ -59,7 +64,7 @@ impl Traffic {
     /// The values now.
     #[must_use]
     pub fn figures(&self) -> Figures {
-        *self.0.lock()
+        Figures { output_tokens: self.output_tokens.load(Ordering::Relaxed), ..*self.figures.lock() }
     }
 }
 

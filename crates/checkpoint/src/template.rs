@@ -5,7 +5,7 @@
 //! Settings: transformers `chat_template_utils.py`.
 
 use crate::template_effort::Efforts;
-use crate::template_fit::{Fit, Misfit, last_text};
+use crate::template_fit::{Fit, LONG_CHAT_MESSAGES, Misfit, last_text, shows_all};
 use crate::template_python::{self, value_of};
 use crate::{TextError, call_arguments, normalize_with_parts, python_json, strftime, template_file, template_kimi};
 use minijinja::syntax::SyntaxConfig;
@@ -142,12 +142,23 @@ impl ChatTemplate {
     }
 
     pub(crate) fn render(&self, messages: &Json, options: &ChatOptions<'_>) -> Result<String, TextError> {
+        let traits = self.traits();
+        let long_chat = messages.as_array().filter(|all| all.len() >= LONG_CHAT_MESSAGES && !options.continue_final_message);
+        let mut rendered = None;
+        if let Some(all) = long_chat {
+            rendered = Some(self.run(traits.fit.apply(normalize_with_parts(messages)?), traits.calls, options));
+            if let Some(prompt) = rendered.take_if(|prompt| prompt.as_ref().is_ok_and(|prompt| shows_all(prompt, all))) {
+                return prompt;
+            }
+        }
+
         let mut messages = normalize_with_parts(messages)?;
         if let Some(content) = messages.last_mut().and_then(last_text).filter(|_| options.continue_final_message) {
             content.push_str(CONTINUE_TAG);
         }
         let fit = self.fit(&messages, options)?;
-        let prompt = self.run(fit.apply(messages), self.traits().calls, options)?;
+        let prompt =
+            rendered.filter(|_| fit == traits.fit).unwrap_or_else(|| self.run(fit.apply(messages), traits.calls, options))?;
         if options.continue_final_message { cut_at_tag(prompt) } else { Ok(prompt) }
     }
 

@@ -10,6 +10,10 @@ use std::collections::HashSet;
 const ROLES: [&str; 4] = ["system", "user", "assistant", "tool"];
 /// Surrounds a message's index in a probe.
 const MARK: &str = "@@";
+/// From so many messages on, a chat is rendered with marks only if [`shows_all`] is in doubt.
+pub(crate) const LONG_CHAT_MESSAGES: usize = 32;
+/// A text is searched for by so many of its first bytes.
+const SEARCHED_BYTES: usize = 32;
 
 /// Renders messages as they are; `None` if the template fails.
 pub(crate) type Render<'a> = &'a dyn Fn(Vec<Value>) -> Option<String>;
@@ -244,6 +248,25 @@ pub(crate) fn last_text(message: &mut Value) -> Option<&mut String> {
     if let Value::String(text) = text { Some(text) } else { None }
 }
 
+/// Whether a prompt has the texts of all messages, unchanged and in their order. An assistant's may be missing. O(prompt + texts).
+pub(crate) fn shows_all(prompt: &str, messages: &[Value]) -> bool {
+    let mut rest = prompt;
+    for message in messages {
+        let parts = message["content"].as_array().into_iter().flatten().map(|part| part.get("text").unwrap_or(part));
+        for text in parts.chain([&message["content"]]).filter_map(Value::as_str).map(str::trim) {
+            let is_optional = message["role"] == "assistant";
+            let searched = if is_optional { &rest[..rest.floor_char_boundary(8 * SEARCHED_BYTES)] } else { rest };
+            let start = searched.find(&text[..text.floor_char_boundary(SEARCHED_BYTES)]);
+            match start.and_then(|start| rest[start..].strip_prefix(text)) {
+                Some(after) => rest = after,
+                None if is_optional => {}
+                None => return false,
+            }
+        }
+    }
+    true
+}
+
 fn has_text(message: &Value) -> bool {
     let mut parts = message["content"].as_array().into_iter().flatten().map(|part| &part["text"]).chain([&message["content"]]);
     parts.any(|text| text.as_str().is_some_and(|text| !text.trim_start().is_empty()))
@@ -258,4 +281,27 @@ fn with_mark(message: &Value, index: usize) -> Value {
 
 fn chat_of(roles: &[&str]) -> Vec<Value> {
     roles.iter().map(|role| json!({"role": role, "content": "Hi"})).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prompt_shows_a_chat_only_with_every_input_in_its_order() {
+        let chat = [
+            json!({"role": "user", "content": " größer? "}),
+            json!({"role": "assistant", "content": "I expect 42"}),
+            json!({"role": "tool", "content": "42"}),
+            json!({"role": "user", "content": [{"type": "text", "text": "one"}, {"type": "text", "text": "two 42"}]}),
+        ];
+        for (prompt, is_whole) in [
+            ("[größer?][I expect 42][42][one two 42]", true),
+            ("[größer?][][42][one two 42]", true),
+            ("[größer?][I expect 42][one two 42]", false),
+            ("[größer?][I expect 42][42][one]", false),
+        ] {
+            assert_eq!(shows_all(prompt, &chat), is_whole, "{prompt}");
+        }
+    }
 }

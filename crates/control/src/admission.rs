@@ -37,9 +37,19 @@ impl Gateway {
         self.check_protocol(spec)
     }
 
+    /// The requests that may be open here. Older replicas take no `request.running_max` above its default, so that stands for as many as
+    /// memory holds.
+    #[doc(hidden)]
+    pub fn running_max(&self, cluster: &millrace_core::cluster::Cluster) -> usize {
+        match cluster.config().running_max() {
+            crate::types::REQUESTS_MAX => self.registry.capacity(),
+            lowered => lowered,
+        }
+    }
+
     /// Whether `request.running_max` allows another request of this model and tier.
     fn has_capacity(&self, is_flex: bool) -> bool {
-        let running_max = self.cluster.read().config().running_max();
+        let running_max = self.running_max(&self.cluster.read());
         let running = self.registry.running();
         let free = running_max.saturating_sub(running);
         if free > running_max.div_ceil(RESERVED_ONE_IN) {

@@ -17,7 +17,11 @@ pub mod decisions;
 #[doc(hidden)]
 pub mod deltas;
 #[doc(hidden)]
+pub mod drain;
+#[doc(hidden)]
 pub mod drive;
+#[doc(hidden)]
+pub mod failure;
 #[doc(hidden)]
 pub mod fallback;
 #[doc(hidden)]
@@ -43,6 +47,7 @@ pub mod models;
 pub mod nodes;
 #[doc(hidden)]
 pub mod observe;
+mod outage;
 #[doc(hidden)]
 pub mod pairs;
 #[doc(hidden)]

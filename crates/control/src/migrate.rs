@@ -12,6 +12,7 @@ use tracing::{debug, info};
 
 #[allow(deprecated)]
 pub use crate::compat::take;
+use crate::failure::FailureReason;
 use crate::gateway::Gateway;
 use crate::nodes::Seen;
 use crate::place::NotPlaced;
@@ -19,7 +20,7 @@ use crate::place::holder::measured_speed;
 use crate::request::moving::Stage;
 use crate::request::{RequestState, Running};
 use crate::standby::Availability;
-use crate::types::{FailureKind, RETRY_ADVICE, SLO_MISSED_PREFIX};
+use crate::types::{FailureKind, RETRY_ADVICE};
 
 /// The log target that operators filter by.
 pub(crate) const LOG: &str = "coordinator::dispatch::run";
@@ -37,7 +38,7 @@ pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotP
         Err(NotPlaced::NoTenant(name)) => request.cancel(FailureKind::TenantGone, &tenant_gone(&name)),
         Err(NotPlaced::NoPlace(error @ NoPlace::Overloaded { retry_after_us, .. })) if request.was_just_released() => {
             let seconds = retry_after_us.div_ceil(1_000_000).max(1);
-            request.cancel(FailureKind::NoCapacity, &format!("{SLO_MISSED_PREFIX}{error}{RETRY_ADVICE}{seconds} s"));
+            request.refuse(FailureReason::SloMissed, &format!("{error}{RETRY_ADVICE}{seconds} s"));
         }
         Err(NotPlaced::NoPlace(error @ NoPlace::TooBig { .. })) if request.was_just_released() => {
             request.cancel(FailureKind::TooLarge, &error.to_string());
@@ -78,6 +79,7 @@ impl Gateway {
         } else {
             self.continue_move(now, request);
         }
+        request.checked_tokens = request.delivered();
     }
 
     fn begin_move(&self, now: Instant, request: &mut RequestState) {
@@ -116,7 +118,7 @@ impl Gateway {
             Some(target) if self.migrates_live(&target.peer) => request.copy_to(target),
             Some(_) => request.drained(now),
             // The router would not read the KV at the source. A drain must still empty the node.
-            None if has_place && request.moving.is_drain && !request.moving.was_declined => request.drained(now),
+            None if has_place && request.moving.is_drain && request.moving.may_stop_first(now) => request.drained(now),
             None => request.withdraw(now),
         }
     }

@@ -25,6 +25,9 @@ pub const FRESH: Duration = Duration::from_secs(1);
 pub const SILENT_MAX: Duration = Duration::from_secs(5);
 /// Processes under one name that this replica remembers; the longest silent one is forgotten.
 pub const INSTANCES_MAX: usize = 4;
+/// How long it is remembered that a process has joined again.
+#[doc(hidden)]
+pub const REJOIN_WINDOW: Duration = Duration::from_secs(60);
 /// A process that is gone is forgotten after this time.
 pub const FORGET_AFTER: Duration = Duration::from_secs(600);
 
@@ -85,6 +88,7 @@ pub(crate) struct Look<'a> {
     /// With its age.
     pub work: Option<(&'a Work, Duration)>,
     pub cache: Option<millrace_core::message::CacheLoad>,
+    pub traffic: Option<millrace_core::message::NodeTraffic>,
     pub group: Option<u64>,
     pub kv_offload: Option<millrace_core::device::KvOffload>,
 }
@@ -126,6 +130,8 @@ struct Process {
     /// Without its sessions and storage faults.
     cache: Option<millrace_core::message::CacheUse>,
     storage_faults: Vec<millrace_core::message::StorageFault>,
+    /// When it has lately joined again after its lease had ended.
+    rejoins: Vec<Instant>,
     loaded: Instant,
     heard: Instant,
     answered: Instant,
@@ -161,6 +167,15 @@ impl Table {
 }
 
 impl Process {
+    fn set_member(&mut self, (node, epoch): (NodeId, Epoch)) {
+        if self.epoch != Epoch(0) && epoch > self.epoch {
+            self.rejoins.retain(|at| self.heard < *at + REJOIN_WINDOW);
+            self.rejoins.push(self.heard);
+        }
+        self.node = node;
+        self.epoch = epoch;
+    }
+
     fn seen(&self, now: Instant) -> Seen {
         let since = |then| now.saturating_duration_since(then);
         let (load_age, silent, deaf) = (since(self.loaded), since(self.heard), since(self.answered));
@@ -229,6 +244,7 @@ impl Nodes {
                     work: None,
                     cache: None,
                     storage_faults: Vec::new(),
+                    rejoins: Vec::new(),
                     linked,
                     load,
                     loaded,
@@ -300,6 +316,7 @@ impl Nodes {
                     role: process.role,
                     work,
                     cache: process.cache.as_ref().map(|cache| cache.load),
+                    traffic: process.cache.as_ref().and_then(|cache| cache.traffic),
                     group,
                     kv_offload: process.details.kv_offload,
                 }
@@ -320,7 +337,7 @@ impl Nodes {
 
     /// Something came over a link.
     pub fn heard(&self, now: Instant, name: &str, link: LinkId) {
-        self.with_link(name, link, |process| process.heard = now);
+        self.with_link(name, link, |process| process.heard = process.heard.max(now));
     }
 
     /// The process on a link has acknowledged something since it was last asked.
@@ -331,7 +348,7 @@ impl Nodes {
     /// A heartbeat came over a link.
     pub fn heartbeat(&self, now: Instant, name: &str, link: LinkId, who: (NodeId, Epoch), load: Load) {
         self.with_link(name, link, |process| {
-            (process.node, process.epoch) = who;
+            process.set_member(who);
             (process.load, process.loaded, process.heard) = (Some(load), now, now);
         });
     }
@@ -417,7 +434,14 @@ impl Nodes {
 
     /// The process on this link is a member from now on.
     pub fn joined(&self, name: &str, link: LinkId, who: (NodeId, Epoch)) {
-        self.with_link(name, link, |process| (process.node, process.epoch) = who);
+        self.with_link(name, link, |process| process.set_member(who));
+    }
+
+    /// How often a member's process has lost its lease and joined again within [`REJOIN_WINDOW`].
+    #[doc(hidden)]
+    pub fn recent_rejoins(&self, now: Instant, node: &Node) -> usize {
+        let is_recent = |at: &&Instant| now < **at + REJOIN_WINDOW;
+        self.table.read().process(&node.name, node.epoch).map_or(0, |process| process.rejoins.iter().filter(is_recent).count())
     }
 
     /// The process on this link reported the digest of its model's config.

@@ -106,7 +106,8 @@ impl Watch {
         if self.newest.is_some_and(|(index, _)| token.index <= index) {
             return learned;
         }
-        self.observed.tokens += 1;
+        // Links report only some tokens of a steady stream.
+        self.observed.tokens += self.steady.and(self.newest).map_or(1, |(index, _)| token.index - index);
         if self.newest.is_none() {
             self.observed.ttft_us = Some(us(self.placed, now));
             learned.observed = Some((self.plan.no, self.observed));
@@ -150,7 +151,8 @@ impl Watch {
     /// The first steady tokens tell how right the prediction was. Later ones tell how the load has changed since, which the node's own figures
     /// have in them already.
     fn step(&self, index: u32, now: Instant) -> Option<Observation> {
-        let (from, since) = self.steady.filter(|(from, _)| index - from == STEP_TOKENS)?;
+        let (newest, _) = self.newest?;
+        let (from, since) = self.steady.filter(|(from, _)| newest - from < STEP_TOKENS && index - from >= STEP_TOKENS)?;
         Some(Observation {
             node: self.plan.decode.0,
             epoch: self.plan.decode.1,

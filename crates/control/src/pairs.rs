@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::ids::{AttemptId, NodeId};
-use millrace_core::message::{AttemptFailed, FETCH_FAILED_PREFIX, LoadEnd, LoadSource, ScoredToken, ShortLoad};
+use millrace_core::message::{AttemptFailed, LoadEnd, LoadSource, ScoredToken, ShortLoad};
 use millrace_core::route::Candidate;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::failure::FailureReason;
 use crate::gateway::Gateway;
 pub(crate) use paths::Blamed;
 use paths::{Pair, Paths};
@@ -117,7 +118,7 @@ impl Gateway {
 
     /// A node has given an attempt up, because it lost its decode node or the source of its fetch.
     pub(crate) fn note_peer_lost(&self, now: Instant, failed: &AttemptFailed) {
-        if failed.detail.starts_with(FETCH_FAILED_PREFIX) {
+        if FailureReason::of(&failed.detail) == Some(FailureReason::FetchFailed) {
             if let Some((asker, holder)) = self.registry.fetch_of(failed.attempt) {
                 self.note_fault(now, asker, holder, PairFault::Unreachable);
             }

@@ -176,6 +176,7 @@ impl Gateway {
         let mut assignment = self.assignment(now, request, tokens, key);
         assignment.ticket.decode = decode;
         assignment.options.reads = advice;
+        assignment.expected_blocks = (attempt.attempt == 0).then_some(route.decision.prefill_cached_blocks);
         self.add_limits(now, request, &mut assignment, split);
         self.accept_offer(now, request);
         if shares_prompt {
@@ -228,13 +229,20 @@ impl Gateway {
         let mut list = self.shortlist(&subject);
         let turn = self.served.turns.fetch_add(1, Ordering::Relaxed);
         let Best { mut route, outlook, deadline } = self.best_route(&subject, &mut list, turn)?;
-        if let Some(holder) = self.absent_holder(&subject, &list.nodes, &route) {
+        let silent = self.absent_holder(&subject, &list.nodes, &route);
+        if let Some(holder) = silent.or_else(|| self.restarting_holder(&subject, &list.nodes, &route)) {
             return Err(NotNow::Holder(holder));
         }
         if let Some(slo) = deadline {
             Applicant::new(now, self, request, slo).judge(&outlook)?;
         }
-        let Shortlist { nodes, holdings, split, context_max, .. } = list;
+
+        let Shortlist { nodes, mut holdings, split, context_max, .. } = list;
+        if let Some((prefix, epoch)) = self.routing.outage.lock().longest_prefix(names)
+            && holdings.iter().all(|holding| holding.node != prefix.node)
+        {
+            holdings.insert(holdings.partition_point(|holding| holding.node < prefix.node), Holding::lost(prefix, epoch));
+        }
         route.fallback.take_if(|_| request.deaths.needs_one_node());
         let Route { decision, reads, .. } = &route;
         // Not the decision's word: that counts what is still being computed, for which the request has to wait.
@@ -411,7 +419,7 @@ impl Gateway {
     }
 
     /// What is known of each live node, with a view to these blocks, and its role for the next request. They are sorted by node.
-    /// O(blocks + nodes + requests), with one look-up for each node.
+    /// O(nodes + starting requests), with one look-up for each node.
     pub(crate) fn candidates(&self, now: Instant, cluster: &Cluster, names: &[BlockHash]) -> (Vec<Candidate>, Option<Split>) {
         let (members, prefixes) = (Vec::from_iter(self.pool(cluster)), cluster.holders().prefixes(names));
         let (mut views, mut nodes) = (Vec::with_capacity(members.len()), Vec::with_capacity(members.len()));
@@ -439,6 +447,7 @@ impl Gateway {
                 node.tiers = look.tiers.map(|load| TierView::new(member.node, 0, !look.seen.lost(), load.clone()));
                 (node.report, node.group, node.kv_offload) = (look.role.filter(|_| is_elastic), look.group, look.kv_offload);
                 node.cache = look.cache;
+                node.traffic = look.traffic;
                 (node.work, node.work_age_us) = look.work.map_or((None, 0), |(work, age)| (Some(*work), age.as_micros() as u64));
             }
         });

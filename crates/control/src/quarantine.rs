@@ -17,14 +17,17 @@ use serde::{Deserialize, Serialize};
 use tracing::error;
 
 use self::evidence::Evidence;
+use crate::failure::FailureReason;
 use crate::gateway::Gateway;
 use crate::migrate::LOG;
 use crate::nodes::FRESH;
 use crate::request::{Death, RequestState};
-use crate::types::{FailureKind, REQUESTS_MAX, SubmitError};
+use crate::types::{FailureKind, REQUESTS_MAX, RETRY_ADVICE, SubmitError};
 
 /// How long a request is refused, and how long a suspect is remembered after its client has gone.
 pub const QUARANTINE_TIME: Duration = Duration::from_secs(600);
+/// How long a request is refused the first time, if no node has reported a failed step. Machines are often lost together.
+const SUSPENSION_TIME: Duration = Duration::from_secs(30);
 /// Requests in quarantine; the one that would be released first makes room.
 const ENTRIES_MAX: usize = 256;
 /// How long a verdict waits for the log to declare the nodes dead. That covers a lease and a change of leader.
@@ -60,6 +63,9 @@ pub struct Quarantined {
     /// Set if it was a suspect, to the time since it has passed its trial. `left_ms` is 0 then too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     passed: Option<Duration>,
+    /// Its client is told to retry after `left_ms`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_suspended: bool,
 }
 
 /// What one gateway has done since its start.
@@ -80,6 +86,8 @@ pub struct Quarantine(Mutex<Table>);
 struct Table {
     entries: BTreeMap<BlockHash, Entry>,
     suspects: BTreeMap<BlockHash, Suspect>,
+    /// The requests that were suspended, and until when a further verdict is final for them.
+    on_probation: BTreeMap<BlockHash, Instant>,
     last_share: Option<Instant>,
     /// Responses whose quarantine an operator has lifted, and until when another gateway may still list it.
     lifted: BTreeMap<String, Instant>,
@@ -172,6 +180,7 @@ impl Quarantine {
         let mut table = self.0.lock();
         table.entries.retain(|_, entry| now < entry.until);
         table.lifted.retain(|_, until| now < *until);
+        table.on_probation.retain(|_, until| now < *until);
         table.suspects.retain(|_, suspect| suspect.tried.is_some() || now < suspect.changed + suspect.lifetime());
         let is_new = |suspect: &Suspect| !suspect.is_learned && table.last_share.is_none_or(|last| suspect.changed > last);
         let is_due = table.last_share.is_none_or(|last| now >= last + SHARE_INTERVAL)
@@ -208,6 +217,11 @@ impl Table {
     fn insert(&mut self, entry: Entry) {
         let key = BlockHash(entry.about.key);
         self.suspects.remove(&key);
+        if entry.about.is_suspended {
+            self.on_probation.entry(key).or_insert(entry.until + QUARANTINE_TIME);
+        } else if self.entries.get(&key).is_some_and(|known| known.about.is_suspended) {
+            self.entries.remove(&key);
+        }
         self.entries.entry(key).or_insert(entry);
         if self.entries.len() > ENTRIES_MAX {
             let first = self.entries.iter().min_by_key(|(_, entry)| entry.until).map(|(key, _)| *key);
@@ -252,6 +266,10 @@ impl Entry {
     /// For the client.
     fn refusal(&self, now: Instant) -> String {
         let (nodes, seconds) = (self.about.nodes.len(), self.until.saturating_duration_since(now).as_secs() + 1);
+        if self.about.is_suspended {
+            return FailureReason::Suspended
+                .detail(&format!("{nodes} nodes were lost while they computed it{RETRY_ADVICE}{seconds} s"));
+        }
         format!("the request is quarantined: {nodes} nodes failed while they computed it. It is refused for another {seconds} s")
     }
 }
@@ -298,7 +316,10 @@ impl Gateway {
         let mut table = quarantine.0.lock();
         if are_dead && table.entry(now, key).is_none() {
             table.counts.quarantined += 1;
-            table.insert(Entry { about: self.blame(key, request), until: now + QUARANTINE_TIME, is_shared: false });
+            let is_reported = request.deaths.list.iter().any(|death| death.is_reported);
+            let is_suspended = !is_reported && !table.on_probation.contains_key(&key) && table.on_probation.len() < ENTRIES_MAX;
+            let until = now + if is_suspended { SUSPENSION_TIME } else { QUARANTINE_TIME };
+            table.insert(Entry { about: Quarantined { is_suspended, ..self.blame(key, request) }, until, is_shared: false });
         }
         match table.entry(now, key) {
             // Its client hears of it last, so a retry is refused wherever it goes.
@@ -384,6 +405,7 @@ impl Gateway {
             left_ms: 0,
             evidence: Vec::new(),
             passed: None,
+            is_suspended: false,
         }
     }
 }

@@ -277,10 +277,10 @@ impl Gateway {
             }),
             has_rivals,
             // A tenant leaves the others as many places as it has requests waiting.
-            waiting_max: if has_rivals { cluster.config().running_max().saturating_sub(running).max(1) } else { usize::MAX },
+            waiting_max: if has_rivals { self.running_max(&cluster).saturating_sub(running).max(1) } else { usize::MAX },
             session: (!self.routing.queues.ignores_sessions.load(Ordering::Relaxed) && spec.sample == 0).then_some(spec.session),
             parent_session: spec.parent_session,
-            held_max: cluster.config().running_max().div_ceil(2),
+            held_max: self.running_max(&cluster).div_ceil(2),
         };
         (arrival, slo)
     }
@@ -344,6 +344,9 @@ impl Gateway {
             waiting[usize::from(self.role_of(node) == Role::Prefill)].push(load.waiting);
             if let Some(tiers) = self.nodes.tiers(&node.name, node.epoch) {
                 capacity.has_shared_storage |= tiers.shared.is_some();
+                for (_, store) in tiers.stores() {
+                    capacity.queued_read_blocks += store.queued_read_bytes / self.model.layout.block_bytes() as u64;
+                }
                 read_rates.extend(tiers.disk.iter().chain(&tiers.shared).map(|store| store.read_bytes_per_s).max());
             }
         }

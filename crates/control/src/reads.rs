@@ -8,7 +8,7 @@ use millrace_core::cluster::{Cluster, Node, NodeState};
 use millrace_core::holders;
 use millrace_core::identity::Owner;
 use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::message::{CacheLoad, Reads, SessionReport, Source, Tier, TierLoad};
+use millrace_core::message::{CacheLoad, Reads, SessionReport, Source, Successor, Tier, TierLoad};
 use millrace_core::route::reads::{Reach, decode_percent};
 use millrace_core::route::{Ask, Candidate, Decision};
 
@@ -30,6 +30,8 @@ pub struct ReadPlan {
     holder_ns_per_token: u64,
 }
 
+/// The nodes among which a draining one chooses.
+const SUCCESSORS_MAX: usize = 16;
 /// Blocks in each of the two generations of [`StoredPrompts`].
 const STORED_PROMPTS_MAX: usize = 1 << 18;
 
@@ -107,6 +109,35 @@ impl Gateway {
         let next_of = |may_cross: bool| next_among(may_cross, false).or_else(|| next_among(may_cross, true));
         let next = next_of(false).or_else(|| self.may_cross_freely().then(|| next_of(true))?);
         (next.and_then(|next| source(&cluster, next.node)), is_draining)
+    }
+
+    /// The nodes with the most room for the prefixes of a draining one. Silent nodes count only if there are no others, and likewise
+    /// those of other zones. O(nodes log nodes).
+    pub(crate) fn successors(&self, now: Instant, node: NodeId) -> Vec<Successor> {
+        let cluster = self.cluster.read();
+        let Some(own) = cluster.node(node) else { return Vec::new() };
+        let zone = self.zone_of(own);
+        let is_allowed = |other: &&Node| {
+            other.state.usable() && other.model == own.model && (self.may_cross_freely() || self.zone_of(other) == zone)
+        };
+        let drawbacks = |other: &Node| (!self.nodes.is_usable(now, other), self.zone_of(other) != zone);
+        let others = Vec::from_iter(cluster.nodes_around(node).filter(is_allowed).map(|other| (drawbacks(other), other)));
+        let fewest = others.iter().map(|(drawbacks, _)| *drawbacks).min();
+
+        let mut successors = Vec::new();
+        for (_, other) in others.into_iter().filter(|(drawbacks, _)| Some(*drawbacks) == fewest) {
+            let Some(mut successor) = source(&cluster, other.node).map(Successor::new) else { continue };
+            successor.has_other_role = other.role != own.role;
+            if let Some(cache) = self.nodes.cache(other) {
+                successor.cache = Some(cache.load);
+                successor.takes_histories = cache.takes_histories;
+            }
+            successors.push(successor);
+        }
+
+        successors.sort_by_key(|successor| (successor.has_other_role, Reverse(room(successor.cache.unwrap_or_default()))));
+        successors.truncate(SUCCESSORS_MAX);
+        successors
     }
 }
 

@@ -1,7 +1,9 @@
 //! The table of running requests: knows what of them the nodes' own figures cannot show yet.
 
+mod table;
+
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, RequestId};
@@ -56,33 +58,45 @@ pub(crate) struct Sent {
 /// The table.
 #[derive(Default)]
 pub struct Registry {
-    entries: Mutex<BTreeMap<RequestId, Entry>>,
+    entries: Mutex<table::Table>,
+    /// The requests that the process has memory for; 0 if that is unknown.
+    capacity: AtomicUsize,
     /// Oldest first. Locked after `entries`.
     unreported: Mutex<VecDeque<Watch>>,
     stopping: AtomicBool,
 }
 
 impl Registry {
+    /// Lets more than [`REQUESTS_MAX`] requests be open.
+    #[doc(hidden)]
+    pub fn raise_capacity(&self, requests: usize) {
+        self.capacity.store(requests, Ordering::Relaxed);
+    }
+
+    pub(crate) fn capacity(&self) -> usize {
+        self.capacity.load(Ordering::Relaxed).max(REQUESTS_MAX)
+    }
+
     /// A new request.
     ///
     /// # Errors
-    /// When [`REQUESTS_MAX`] run, or the replica stops.
+    /// When the table is full, or the replica stops.
     pub fn open(&self, id: RequestId) -> Result<(), SubmitError> {
         let mut entries = self.entries.lock();
         if self.stopping() {
             return Err(SubmitError::NotReady("this replica is stopping".into()));
         }
-        if entries.len() >= REQUESTS_MAX {
+        if entries.len() >= self.capacity() {
             return Err(SubmitError::NoCapacity);
         }
-        entries.insert(id, Entry::default());
+        entries.open(id);
         Ok(())
     }
 
     /// The request has ended.
     pub fn close(&self, id: RequestId) -> Learned {
         let mut entries = self.entries.lock();
-        let watch = entries.remove(&id).and_then(|entry| entry.watch);
+        let watch = entries.remove(id).and_then(|entry| entry.watch);
         self.retire(watch, Outcome::Dropped)
     }
 
@@ -110,96 +124,106 @@ impl Registry {
     pub(crate) fn hear(&self, now: Instant, from: NodeId, event: &NodeEvent) -> Option<Learned> {
         let (mut entries, attempt) = (self.entries.lock(), event.attempt());
         let ours = |watch: &Watch| watch.plan.attempt == attempt && [watch.plan.prefill.0, watch.plan.decode.0].contains(&from);
-        let mut entry = entries.get_mut(&attempt.request);
-        entry.iter_mut().for_each(|entry| entry.evidence += u32::from(event.is_evidence()));
-        let runs = entry.as_ref().is_some_and(|entry| entry.stage != Stage::Waits);
-        match (event, entry.and_then(|entry| entry.watch.as_mut()).filter(|watch| ours(watch))) {
-            (NodeEvent::Token(scored), Some(watch)) if runs => Some(watch.token(now, &scored.token)),
-            (NodeEvent::Failed(failed), Some(watch)) if runs => Some(watch.failed(failed)),
-            (NodeEvent::Transferred(stats), Some(watch)) => watch.awaits_report().then(|| watch.handover(stats)),
-            (NodeEvent::Transferred(stats), None) => {
-                let mut unreported = self.unreported.lock();
-                let at = unreported.iter().rposition(ours)?;
-                Some(unreported.remove(at)?.handover(stats))
+        let mut is_newest = false;
+        let learned = entries.change(attempt.request, |entry| {
+            entry.evidence += u32::from(event.is_evidence());
+            let runs = entry.stage != Stage::Waits;
+            let watch = entry.watch.as_mut().filter(|watch| ours(watch))?;
+            is_newest = true;
+            match event {
+                NodeEvent::Token(scored) if runs => Some(watch.token(now, &scored.token)),
+                NodeEvent::Failed(failed) if runs => Some(watch.failed(failed)),
+                NodeEvent::Transferred(stats) => watch.awaits_report().then(|| watch.handover(stats)),
+                _ => None,
             }
-            _ => None,
+        });
+
+        if let NodeEvent::Transferred(stats) = event
+            && !is_newest
+        {
+            let mut unreported = self.unreported.lock();
+            let at = unreported.iter().rposition(ours)?;
+            return Some(unreported.remove(at)?.handover(stats));
         }
+        learned.flatten()
     }
 
     /// The prefill node and the decode node of a request's newest attempt.
     pub(crate) fn nodes_of(&self, attempt: AttemptId) -> Option<(NodeId, NodeId)> {
         let entries = self.entries.lock();
-        let plan = &entries.get(&attempt.request)?.watch.as_ref()?.plan;
+        let plan = &entries.get(attempt.request)?.watch.as_ref()?.plan;
         (plan.attempt == attempt).then_some((plan.prefill.0, plan.decode.0))
     }
 
     /// The prefill node of a request's newest attempt, and the node that it may fetch from.
     pub(crate) fn fetch_of(&self, attempt: AttemptId) -> Option<(NodeId, NodeId)> {
         let entries = self.entries.lock();
-        let watch = entries.get(&attempt.request)?.watch.as_ref().filter(|watch| watch.plan.attempt == attempt)?;
+        let watch = entries.get(attempt.request)?.watch.as_ref().filter(|watch| watch.plan.attempt == attempt)?;
         Some((watch.plan.prefill.0, watch.holder?))
     }
 
-    /// For each running attempt with this prompt: the node that has or computes it, and the node that decodes. O(requests).
+    /// For each running attempt with this prompt: the node that has or computes it, and the node that decodes.
     pub(crate) fn nodes_of_prompt(&self, hash: BlockHash) -> Vec<[NodeId; 2]> {
         let nodes = |entry: &Entry| {
-            let plan = &entry.running().filter(|watch| watch.prompt == Some(hash))?.plan;
+            let plan = &entry.running()?.plan;
             let holder = if entry.stage == Stage::Decodes { plan.decode.0 } else { plan.prefill.0 };
             Some([holder, plan.decode.0])
         };
-        self.entries.lock().values().filter_map(nodes).collect()
+        self.entries.lock().with_prompt(hash).filter_map(nodes).collect()
     }
 
-    /// Takes this gateway's flex sequences out of the nodes' work, since they give way. The nodes must be sorted. O(requests).
+    /// Takes this gateway's flex sequences out of the nodes' work, since they give way.
     pub(crate) fn leave_out_flex(&self, nodes: &mut [Candidate]) {
-        for watch in self.entries.lock().values().filter_map(Entry::running).filter(|watch| watch.is_flex) {
-            let at = nodes.binary_search_by_key(&watch.plan.decode.0, |node| node.view.node).ok();
-            if let Some(work) = at.and_then(|at| nodes[at].work.as_mut()) {
-                work.sequences = work.sequences.saturating_sub(1);
-                work.context_tokens = work.context_tokens.saturating_sub(watch.plan.tokens.into());
-                work.used_blocks = work.used_blocks.saturating_sub(watch.blocks() as u32);
-            }
+        let entries = self.entries.lock();
+        for node in nodes {
+            let Some(work) = &mut node.work else { continue };
+            let flex = entries.sums(node.view.node).flex;
+            work.sequences = work.sequences.saturating_sub(flex.count);
+            work.context_tokens = work.context_tokens.saturating_sub(flex.tokens);
+            work.used_blocks = u64::from(work.used_blocks).saturating_sub(flex.blocks) as u32;
         }
     }
 
     /// How many events with evidence the links have passed on to a request.
     pub(crate) fn evidence(&self, id: RequestId) -> u32 {
-        self.entries.lock().get(&id).map_or(0, |entry| entry.evidence)
+        self.entries.lock().get(id).map_or(0, |entry| entry.evidence)
     }
 
     /// The request runs there now.
     pub fn placed(&self, id: RequestId, watch: Watch) -> Learned {
         let mut entries = self.entries.lock();
-        let Some(entry) = entries.get_mut(&id) else { return Learned::default() };
-        (entry.stage, entry.is_expected) = (Stage::Placed, false);
-        self.retire(entry.watch.replace(watch), Outcome::Moved)
+        let earlier = entries.change(id, |entry| {
+            entry.stage = Stage::Placed;
+            entry.is_expected = false;
+            entry.watch.replace(watch)
+        });
+        self.retire(earlier.flatten(), Outcome::Moved)
     }
 
     /// The decoding node has the sequence.
     pub fn decoding(&self, id: RequestId) {
-        if let Some(entry) = self.entries.lock().get_mut(&id).filter(|entry| entry.stage == Stage::Placed) {
-            entry.stage = Stage::Decodes;
-        }
+        self.entries.lock().change(id, |entry| {
+            if entry.stage == Stage::Placed {
+                entry.stage = Stage::Decodes;
+            }
+        });
     }
 
     /// The request runs nowhere now: it waits for a place.
     pub fn waits(&self, id: RequestId) {
-        if let Some(entry) = self.entries.lock().get_mut(&id) {
-            entry.stage = Stage::Waits;
-        }
+        self.entries.lock().change(id, |entry| entry.stage = Stage::Waits);
     }
 
     /// Adds to each view what its load, which is from `since` (one for each view), cannot show: prompts that were sent after it and are not
-    /// computed yet, and sequences that will be decoded there. The views must be sorted by node. O(requests).
+    /// computed yet, and sequences that will be decoded there. The views must be sorted by node.
     pub fn add_in_flight(&self, views: &mut [NodeView], since: &[Instant]) {
         let Some(oldest) = since.iter().min() else { return };
         // Searching the views themselves would miss the cache at every step.
         let nodes: Vec<NodeId> = views.iter().map(|view| view.node).collect();
         let find = |node| nodes.binary_search(&node).ok();
-        for entry in self.entries.lock().values() {
-            // Most decode for long, and every load shows them.
-            let late = |watch: &&Watch| entry.stage == Stage::Placed || watch.placed >= *oldest;
-            let Some(watch) = entry.running().filter(late) else { continue };
+        // Most decode for long, and every load shows them.
+        for entry in self.entries.lock().starting(Some(*oldest)) {
+            let Some(watch) = entry.running() else { continue };
             let (prefill, decode) = (watch.plan.prefill.0, watch.plan.decode.0);
             let unseen = find(prefill).filter(|at| watch.placed >= since[*at]);
             if let Some(at) = unseen {
@@ -217,17 +241,16 @@ impl Registry {
     pub(crate) fn note_expected(&self, attempts: &[AttemptId]) {
         let mut entries = self.entries.lock();
         for attempt in attempts {
-            let entry = entries.get_mut(&attempt.request);
-            entry
-                .into_iter()
-                .for_each(|entry| entry.is_expected |= entry.watch.as_ref().is_some_and(|watch| watch.plan.attempt == *attempt));
+            entries.change(attempt.request, |entry| {
+                entry.is_expected |= entry.watch.as_ref().is_some_and(|watch| watch.plan.attempt == *attempt)
+            });
         }
     }
 
-    /// Adds to each node's work what its report cannot show yet. The nodes must be sorted. O(requests).
+    /// Adds to each node's work what its report cannot show yet. The nodes must be sorted.
     pub(crate) fn add_unreported(&self, now: Instant, nodes: &mut [Candidate], block_bytes: u64) {
         let ids: Vec<NodeId> = nodes.iter().map(|node| node.view.node).collect();
-        for entry in self.entries.lock().values().filter(|entry| entry.stage == Stage::Placed) {
+        for entry in self.entries.lock().starting(None) {
             let Some(watch @ Watch { plan: Plan { prefill, decode, tokens, block_tokens, decision, .. }, .. }) = &entry.watch
             else {
                 continue;
@@ -261,25 +284,18 @@ impl Registry {
     }
 
     /// Raises each node's sequences to those that this gateway runs there. A report can arrive after an assignment was sent, and still
-    /// be older than it. The nodes must be sorted. O(requests).
+    /// be older than it.
     pub(crate) fn count_own_sequences(&self, nodes: &mut [Candidate]) {
-        let ids: Vec<NodeId> = nodes.iter().map(|node| node.view.node).collect();
-        let mut own = vec![(0u32, 0u64); nodes.len()];
-        for watch in self.entries.lock().values().filter_map(Entry::running).filter(|watch| watch.needs_row()) {
-            if let Ok(at) = ids.binary_search(&watch.plan.decode.0) {
-                own[at].0 += 1;
-                own[at].1 += u64::from(watch.plan.tokens);
-            }
-        }
-        for (node, (sequences, context_tokens)) in nodes.iter_mut().zip(own) {
-            if let Some(work) = &mut node.work {
-                work.sequences = work.sequences.max(sequences);
-                work.context_tokens = work.context_tokens.max(context_tokens);
-            }
+        let entries = self.entries.lock();
+        for node in nodes {
+            let Some(work) = &mut node.work else { continue };
+            let own = entries.sums(node.view.node).with_rows;
+            work.sequences = work.sequences.max(own.count);
+            work.context_tokens = work.context_tokens.max(own.tokens);
         }
     }
 
-    /// Blocks of the sequences that were sent to be decoded at `node` from `since` on. O(requests).
+    /// Blocks of the sequences that were sent to be decoded at `node` from `since` on.
     pub fn blocks_sent(&self, node: NodeId, since: Instant) -> usize {
         self.sent(node, since).blocks
     }
@@ -287,14 +303,17 @@ impl Registry {
     /// Those sequences and their blocks.
     pub(crate) fn sent(&self, node: NodeId, since: Instant) -> Sent {
         let entries = self.entries.lock();
-        let sent = entries.values().filter_map(Entry::running).filter(|watch| watch.plan.decode.0 == node && watch.placed >= since);
+        let sent = entries
+            .starting(Some(since))
+            .filter_map(Entry::running)
+            .filter(|watch| watch.plan.decode.0 == node && watch.placed >= since);
         sent.fold(Sent::default(), |all, watch| Sent { sequences: all.sequences + 1, blocks: all.blocks + watch.blocks() })
     }
 
     /// How many requests still need each node: the one that decodes, and the one that computes the prompt until that is done.
     pub fn needed(&self) -> BTreeMap<NodeId, u32> {
         let mut needed = BTreeMap::new();
-        for entry in self.entries.lock().values() {
+        for entry in self.entries.lock().all() {
             let Some(Plan { prefill, decode, .. }) = entry.running().map(|watch| &watch.plan) else { continue };
             *needed.entry(decode.0).or_default() += 1;
             if entry.stage == Stage::Placed && prefill != decode {

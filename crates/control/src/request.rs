@@ -17,9 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::{AttemptId, NodeId, RequestId, TokenId};
-use millrace_core::message::{
-    AttemptFailed, ENGINE_FAILED, FETCH_FAILED_PREFIX, FailKind, Finish, Hits, Peer, PrefillStats, ScoredToken, TokenOut,
-};
+use millrace_core::message::{AttemptFailed, ENGINE_FAILED, FailKind, Finish, Hits, Peer, PrefillStats, ScoredToken, TokenOut};
 use millrace_core::route::Speed;
 use millrace_core::route::policy::Fallback;
 use millrace_core::speculate::SpeculationStats;
@@ -28,6 +26,7 @@ use tracing::info;
 use super::history::Cause;
 use super::migrate::LOG;
 use super::types::{ATTEMPTS_MAX, FailureKind, NodeEvent, Output, REQUEST_BUDGET, RequestSpec, RequestStats, Usage};
+use crate::failure::FailureReason;
 pub use attempt::Running;
 #[allow(deprecated)]
 pub use compat::{Effect, Request};
@@ -139,6 +138,8 @@ pub struct RequestState {
     /// The node that was left last in this way. One that comes back to it for want of another stays.
     left: Option<Peer>,
     pub(crate) moving: moving::Moving,
+    /// The tokens that it had delivered when its nodes were last checked.
+    pub(crate) checked_tokens: u32,
     usage: Usage,
     hits: Option<Hits>,
     /// Of the last attempt that computed the prompt.
@@ -164,6 +165,7 @@ impl RequestState {
         Self {
             id,
             answer: spec.delivered.clone(),
+            checked_tokens: spec.delivered.len() as u32,
             spec,
             started: now,
             early: BTreeMap::new(),
@@ -431,8 +433,13 @@ impl RequestState {
         if self.early.is_empty() {
             running.progress = now;
         }
-        self.early.insert(index, scored);
-        while let Some(token) = self.early.remove(&self.delivered()) {
+        let mut due = None;
+        if index == next {
+            due = Some(scored);
+        } else {
+            self.early.insert(index, scored);
+        }
+        while let Some(token) = due.take().or_else(|| self.early.remove(&self.delivered())) {
             self.deliver(now, token);
             if self.running.is_none() {
                 return;
@@ -531,7 +538,9 @@ impl RequestState {
             }
             FailKind::TooLarge => self.outgrown(now, detail),
             // The node is sound. The gateway has noted the pair, or waits for the holder.
-            FailKind::PeerLost if detail.starts_with(FETCH_FAILED_PREFIX) => self.interrupted(now, None, &detail),
+            FailKind::PeerLost if FailureReason::of(&detail) == Some(FailureReason::FetchFailed) => {
+                self.interrupted(now, None, &detail)
+            }
             _ => {
                 let suspect = running.suspect(from, kind);
                 let is_reported = kind == FailKind::Stopping && detail == ENGINE_FAILED;
@@ -570,7 +579,7 @@ impl RequestState {
 
     /// No node holds it. An output that has begun ends here.
     pub(crate) fn end_too_large(&mut self, now: Instant, detail: String) {
-        let begun = self.delivered() > 0 && !detail.starts_with(millrace_core::message::IMAGE_MEMORY_PREFIX);
+        let begun = self.delivered() > 0 && FailureReason::of(&detail) != Some(FailureReason::ImageMemory);
         if begun { self.finish(now, Finish::Length) } else { self.fail(FailureKind::TooLarge, detail) }
     }
 
@@ -599,6 +608,10 @@ impl RequestState {
         if !self.ended {
             self.fail(kind, detail.into());
         }
+    }
+
+    pub(crate) fn refuse(&mut self, reason: FailureReason, explanation: &str) {
+        self.cancel(reason.kind(), &reason.detail(explanation));
     }
 
     /// As [`Self::broken`] for a node that may only be late, so the request keeps its last attempt. Nodes that prove dead count in

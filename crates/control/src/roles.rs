@@ -172,8 +172,8 @@ impl Gateway {
     /// free capacity. One request leaves for each report of that node, and none twice. O(1) for most tokens.
     pub(crate) fn should_relieve(&self, now: Instant, peer: &Peer, request: &RequestState) -> bool {
         let (delivered, spec) = (request.delivered(), request.spec());
-        let is_due =
-            delivered.is_multiple_of(RELIEF_TOKENS) && spec.sampling.max_new.saturating_sub(delivered) >= 2 * RELIEF_TOKENS;
+        let is_due = delivered / RELIEF_TOKENS > request.checked_tokens / RELIEF_TOKENS
+            && spec.sampling.max_new.saturating_sub(delivered) >= 2 * RELIEF_TOKENS;
         if !is_due || request.has_moved() || self.routing.policy() != Policy::Auto {
             return false;
         }

@@ -56,6 +56,8 @@ pub struct Routing {
     pub pauses: super::pause::Pauses,
     pub(crate) pairs: super::pairs::Pairs,
     pub(crate) stalls: Mutex<super::stall::Stalls>,
+    /// Locked after the cluster's state.
+    pub(crate) outage: Mutex<super::outage::Outage>,
     pub(crate) reported_prompts: Mutex<super::place::samples::ReportedPrompts>,
 }
 
@@ -83,6 +85,7 @@ impl Routing {
             pauses: super::pause::Pauses::default(),
             pairs: super::pairs::Pairs::default(),
             stalls: Mutex::default(),
+            outage: Mutex::default(),
             reported_prompts: Mutex::default(),
             policy: OnceLock::new(),
             serves_late: AtomicBool::new(false),

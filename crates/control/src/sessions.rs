@@ -4,6 +4,7 @@
 //! `sharing` counts a common prefix once, and `admit` says which turns wait. See `docs/design/sessions.md`.
 
 mod admit;
+mod line;
 mod mean;
 mod sharing;
 mod table;

@@ -53,7 +53,7 @@ pub const LEASE_US: u64 = 6_000_000;
 /// before it can expire them.
 pub const RENEW_STEP_MAX_US: u64 = LEASE_US / 3;
 /// Nodes that are remembered, those that are gone included. Past it a new name takes the place of the one that has been gone for longest.
-pub const NODES_MAX: usize = 1024;
+pub const NODES_MAX: usize = 2048;
 /// Tenants; a further one is refused.
 pub const TENANTS_MAX: usize = 1 << 16;
 /// Replicas that announced themselves; a further one is refused.

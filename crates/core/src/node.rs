@@ -41,6 +41,7 @@ mod setup;
 mod startup;
 mod succession;
 mod tiers;
+mod traffic;
 mod upkeep;
 mod uplinks;
 mod windows;
@@ -344,11 +345,18 @@ impl Node {
 
     fn on_frame(&mut self, link: LinkNo, frame: Frame) {
         let from_node = self.peers.by_link.contains_key(&link);
+        self.peers.note_use(self.now, link);
         match (frame, self.uplinks.replica(link)) {
             (Frame::Message(message), Some(replica)) => self.on_coordinator(replica, message),
             (Frame::Message(message), None) if from_node => self.on_peer_message(link, message),
             (Frame::Message(_), None) => {}
-            (Frame::Assignment(assignment), Some(replica)) => self.on_assign(replica, assignment),
+            (Frame::Assignment(assignment), Some(replica)) => {
+                if let Some(blocks) = assignment.expected_blocks {
+                    let cached_tokens = u64::from(blocks) * u64::from(self.layout.block_tokens);
+                    self.cache_use.traffic.add_prompt(cached_tokens..assignment.ticket.tokens.len() as u64);
+                }
+                self.on_assign(replica, assignment);
+            }
             (Frame::ImagePiece(asked, piece), Some(_)) => self.batch.feed(self.now, SchedulerInput::ImagePiece(asked, piece)),
             (Frame::OpenTransfer(open), None) if from_node => self.on_open(link, open),
             (Frame::Trial(attempt, Trial::Begin), Some(_)) => self.batch.feed(self.now, SchedulerInput::BeginTrial(attempt)),
@@ -399,6 +407,7 @@ impl Node {
         }
         self.tick();
         self.dial_again();
+        self.close_idle_links();
         self.drain_batch();
         self.turn_migrations();
         self.turn_precopies();
@@ -450,7 +459,7 @@ impl Node {
             self.stopping = Some(Stopping { last: self.now.after(self.shutdown_timeout_us), quiet: self.now });
             self.batch.stop_background(None);
             self.tiers.stores.iter_mut().for_each(crate::tier::Store::flush);
-            self.pass_on();
+            self.begin_drain();
             if !self.is_empty() || self.tiers.succession.is_under_way() || self.group.is_some() {
                 self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Drain { node, epoch });
             }

@@ -85,6 +85,8 @@ struct Cached {
     previous_sibling: Option<u32>,
     /// Its session has moved to another node.
     is_left: bool,
+    /// Whether it is retained or protected, so that a release needs no lookup.
+    eviction_class: u8,
     /// Storage has yet to write it.
     is_unwritten: bool,
     /// Its children that are unwritten, or that lead to an unwritten block.
@@ -237,9 +239,9 @@ impl Pool {
 
     /// Takes a reference on each block of the longest leading run of `names` that is cached.
     pub fn acquire(&mut self, names: &[BlockHash]) -> Vec<SlotRef> {
-        let mut run = Vec::new();
+        let mut run: Vec<SlotRef> = Vec::new();
         for name in names {
-            let Some(&slot) = self.by_name.get(name) else { break };
+            let Some(slot) = self.find_after(run.last().map(|parent| parent.slot.0), name) else { break };
             let entry = &mut self.entries[slot as usize];
             let was_busy = entry.busy();
             entry.refs += u32::from(!planted(Bug::HitUnheld));
@@ -270,6 +272,7 @@ impl Pool {
         };
         let pinned = self.born_pinned(parent, &name);
         self.pinned += u32::from(pinned);
+        let eviction_class = self.eviction_class(&name);
         let depth = parent.and_then(|parent| self.entries[parent as usize].block).map_or(0, |parent| parent.depth + 1);
         let entry = &mut self.entries[slot as usize];
         assert!(entry.block.is_none(), "slot {slot} holds another block already: content never changes within a generation");
@@ -285,6 +288,7 @@ impl Pool {
             next_sibling: None,
             previous_sibling: None,
             is_left: false,
+            eviction_class,
             is_unwritten: false,
             guarded_children: 0,
         });
@@ -343,7 +347,8 @@ impl Pool {
             self.guarded_idle -= u32::from(self.block(slot).is_guarded());
             self.unmark_left(slot);
             let entry = &self.entries[slot as usize];
-            if !planted(Bug::EvictInUse) {
+            // A block with an idle child was no leaf.
+            if entry.block.is_some_and(|block| block.children <= block.busy_children) && !planted(Bug::EvictInUse) {
                 self.leaves.remove(&(entry.used, slot));
             }
             let parent = entry.block.expect("only cached blocks are idle").parent;
@@ -416,6 +421,7 @@ impl Pool {
                 continue;
             };
             cached += 1;
+            assert_eq!(block.eviction_class, self.eviction_class(&block.name), "the eviction class of slot {slot}");
             assert_eq!(self.by_name.get(&block.name), Some(&(slot as u32)), "the name of slot {slot} leads elsewhere");
             if let Some(parent) = block.parent {
                 assert!(self.entries[parent as usize].block.is_some(), "slot {slot} outlived its parent {parent}");

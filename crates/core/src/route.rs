@@ -139,6 +139,9 @@ pub struct Candidate {
     /// Such a request will send it the prompt's KV, so a further KV transfer leaves those blocks out.
     #[doc(hidden)]
     pub receives_prompt: bool,
+    /// Its recent requests.
+    #[doc(hidden)]
+    pub traffic: Option<crate::message::NodeTraffic>,
 }
 
 impl Candidate {
@@ -156,6 +159,7 @@ impl Candidate {
             cache: None,
             has_prompt: false,
             receives_prompt: false,
+            traffic: None,
             tiers: None,
             reach: None,
             report: None,

@@ -17,7 +17,7 @@ use crate::limit::{Limit, Shortage};
 const PARTS: u64 = 8;
 /// A hold of up to this size is not counted, so that ordinary requests are never refused.
 const UNCOUNTED_BYTES_MAX: u64 = 64 << 10;
-/// Holds grow in many small steps, which share a measurement for this long.
+/// Holds grow in many small steps. Those and work that is far from the limit share a measurement for this long.
 const MEASUREMENT_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// The memory of one process. Clones share it.
@@ -79,7 +79,9 @@ impl Budget {
     /// The lower end does not fit even without other work.
     pub fn reserve(&self, bytes: RangeInclusive<u64>) -> Result<Reservation, Shortage> {
         let (mut ledger, (least, most)) = (self.0.ledger.lock(), bytes.into_inner());
-        let best = for_work(self.measure(&mut ledger));
+        let is_small = most.saturating_add(ledger.working_bytes) <= ledger.capacity.less(ledger.held_bytes).free_bytes / 2;
+        let is_measured = is_small && ledger.measured.elapsed() <= MEASUREMENT_AGE_MAX;
+        let best = for_work(if is_measured { ledger.capacity } else { self.measure(&mut ledger) });
         if least > best.free_bytes {
             return Err(Shortage { needed_bytes: least, limit: best, is_final: true });
         }

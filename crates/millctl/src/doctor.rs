@@ -9,6 +9,7 @@ mod gpus;
 mod large_request;
 mod probes;
 mod quarantine;
+mod resources;
 mod sessions;
 mod troubles;
 mod views;
@@ -40,7 +41,7 @@ use super::table::{Page, Tone, cell, list};
 /// Time for one answer of one process.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(4);
 /// Processes that are looked at; more are not.
-const LOOKS_MAX: usize = 1024;
+const LOOKS_MAX: usize = millrace_core::cluster::NODES_MAX;
 /// The pause before a second look at links that seem to be down.
 const SECOND_LOOK_AFTER: Duration = Duration::from_secs(1);
 
@@ -187,6 +188,7 @@ fn engines(Findings { replicas, probes, .. }: &Findings) -> Vec<Check> {
         quarantine::checks(members),
         troubles::checks(members, probes),
         sessions::checks(status),
+        resources::checks(members, &living),
     ];
     ranks(&living).into_iter().chain(checks.into_iter().flatten()).collect()
 }
@@ -208,6 +210,7 @@ async fn look(reach: &Reach) -> Result<Findings> {
     let own = Identity::load(&reach.certs)?.leaf()?;
     let client = http_client();
     let mut replicas = join_all(reach.doors.iter().map(|door| look_at(reach, door.clone(), &client))).await;
+    name_silent(&mut replicas);
     let known = best(&replicas).and_then(|replica| replica.status.as_ref());
     let missed = known.iter().flat_map(|status| &status.members).filter_map(|member| {
         let seen = replicas.iter().any(|replica| replica.name == member.name);
@@ -252,6 +255,16 @@ async fn probe_proxy(api: &ApiAddress) -> Result<()> {
     let response = client.get(format!("{}/readyz", api.local_url())).send().await.map_err(reqwest::Error::without_url)?;
     anyhow::ensure!(response.status().is_success(), "answers {}", response.status());
     Ok(())
+}
+
+/// A replica that does not answer may be known only by its address. The others know its name.
+fn name_silent(replicas: &mut [Replica]) {
+    let members = best(replicas).and_then(|replica| replica.status.clone()).unwrap_or_default().members;
+    for replica in replicas.iter_mut().filter(|replica| replica.member.is_err()) {
+        if let Some(member) = members.iter().find(|member| member.address.as_ref() == Some(&replica.address)) {
+            replica.name.clone_from(&member.name);
+        }
+    }
 }
 
 /// Takes out the silent ones that a quorum does not count as members.

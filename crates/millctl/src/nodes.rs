@@ -6,8 +6,10 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use millrace_api::DrainStatus;
 use millrace_core::message::Role;
 use millrace_net::dial::Dialer;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::exit::Exit;
@@ -137,30 +139,37 @@ async fn set_on(line: &mut Line, Named { name, change }: &Named, state: &str, wa
     for (other, wait) in others.collect::<Vec<_>>().into_iter().filter_map(|other| Some((other, wait?))) {
         drained(line, &other, wait).await?;
     }
-    let node = match wait {
+    let (node, kv) = match wait {
         Some(wait) => drained(line, name, wait).await?,
-        None => find(&line.get(&json!({"q": "status"})).await?, name)?.clone(),
+        None => (find(&line.get(&json!({"q": "status"})).await?, name)?.clone(), None),
     };
     let state = if node.state == "up" { state } else { &node.state };
     // `drained`: it was waited for, and nobody needs it any more.
-    Ok(Some(json!({"node": name, "state": state, "drained": wait.map(|_| true), "remaining": node.remaining()})))
+    Ok(Some(json!({"node": name, "state": state, "drained": wait.map(|_| true), "remaining": node.remaining(), "kv": kv})))
 }
 
-/// Waits until nobody needs the node.
-async fn drained(line: &mut Line, name: &str, wait: Wait) -> Result<Node> {
+/// Waits until nobody needs the node, and it has passed its prefixes on.
+async fn drained(line: &mut Line, name: &str, wait: Wait) -> Result<(Node, Option<DrainStatus>)> {
     let mut empty = 0;
     let look = async || {
-        let status: Status = line.get(&json!({"q": "status"})).await?;
+        let answer = line.ask(&json!({"q": "status"})).await?;
+        let status: Status = read(&answer)?;
         let node = find(&status, name)?;
         if !node.alive() {
-            return Ok(Ok(node.clone()));
+            return Ok(Ok((node.clone(), None)));
         }
-        let missing = node.still_needed();
+
+        let listed = list(&answer["nodes"]).iter().find(|node| node["name"] == name);
+        let kv = listed.and_then(|node| DrainStatus::deserialize(&node["drain"]).ok());
+        let moving = kv
+            .filter(|kv| !kv.done)
+            .map(|kv| format!("{} cached prefixes ({} tokens) have not moved yet", kv.left_prefixes, kv.left_tokens));
+        let missing = node.still_needed().or(moving);
         empty = if missing.is_none() { empty + 1 } else { 0 };
         let silent: Vec<&str> = status.members.iter().filter(|m| !m.reachable).map(|m| m.name.as_str()).collect();
         let unknown = if silent.is_empty() { String::new() } else { format!(" (not asked: {})", silent.join(", ")) };
         Ok(match missing {
-            None if empty >= EMPTY_LOOKS => Ok(node.clone()),
+            None if empty >= EMPTY_LOOKS => Ok((node.clone(), kv)),
             None => Err(format!("it is empty; making sure{unknown}")),
             Some(missing) => Err(format!("{missing}{unknown}")),
         })
@@ -323,7 +332,13 @@ fn changed(node: &Value) -> Page {
     let page = Page::new().named("node", "node", [node]);
     match state.as_str() {
         "draining" if node["drained"] == true => {
-            page.line(format_args!("{name} is drained: nothing runs there, it can be stopped"))
+            let page = page.line(format_args!("{name} is drained: nothing runs there, it can be stopped"));
+            let Ok(DrainStatus { moved_prefixes, moved_tokens, left_prefixes, left_tokens, .. }) =
+                DrainStatus::deserialize(&node["kv"])
+            else {
+                return page;
+            };
+            page.line(format_args!("cached prefixes: {moved_prefixes} moved ({moved_tokens} tokens), {left_prefixes} stay behind ({left_tokens} tokens)"))
         }
         "draining" => page.line(format_args!("{name} is draining: {} requests are still there", text(&node["remaining"]))),
         _ => page.line(format_args!("{name} is {state}")),

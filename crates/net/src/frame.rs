@@ -294,7 +294,7 @@ fn check_frame_bounds(frame: &Frame) -> Result<(), FrameError> {
         | Frame::Fetch(fetch)
         | Frame::FetchByLayer(fetch)
         | Frame::FetchWindow(fetch, _) => bound("blocks", fetch.names.len(), TOKENS_MAX),
-        Frame::Offer(offer) => bound("blocks", offer.names.len(), TOKENS_MAX),
+        Frame::Offer(offer) | Frame::HistoryOffer(offer, _) => bound("blocks", offer.names.len(), TOKENS_MAX),
         Frame::Tiers(load) => load.stores().try_for_each(|(_, store)| bound("bytes of an error", store.error.len(), 2 * TEXT_MAX)),
         _ => Ok(()),
     }

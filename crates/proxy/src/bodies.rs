@@ -21,11 +21,16 @@ struct Held {
 }
 
 impl Bodies {
+    /// Memory in the share of a request's API key.
+    pub(crate) fn hold(&self, headers: &HeaderMap) -> Hold {
+        let key = [header::AUTHORIZATION.as_str(), "x-api-key"].map(|name| headers.get(name)?.to_str().ok());
+        self.0.hold(&key.map(Option::unwrap_or_default).concat())
+    }
+
     /// The proxy does not know which models take images, so it leaves the limit for text to the gateways. Nor does it know tenants,
     /// so each API key has a share of its own. The rest of a refused body is read and dropped.
     pub(crate) async fn read(&self, headers: &HeaderMap, body: Body) -> Result<Bytes, ApiError> {
-        let key = [header::AUTHORIZATION.as_str(), "x-api-key"].map(|name| headers.get(name)?.to_str().ok());
-        let memory = Arc::new(self.0.hold(&key.map(Option::unwrap_or_default).concat()));
+        let memory = Arc::new(self.hold(headers));
         let (counter, mut seen) = (memory.clone(), 0);
         let pieces = body.into_data_stream().map_ok(move |piece| {
             seen += piece.len();

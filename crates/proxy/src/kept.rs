@@ -1,42 +1,27 @@
 //! What the front keeps of an answer, so that another gateway can go on with it: the request, and the tokens that went through.
 //!
-//! It takes the gateway's notes out of the events and remembers them. All answers together may keep [`KEPT_BYTES_MAX`]; one that
+//! It takes the gateway's notes out of the events and remembers them. They count in the memory budget; an answer that
 //! finds no room, or grows past its own bound, is carried all the same, but ends with its gateway. Where a gateway says what time it
 //! took, the front's own is added.
 
 use std::fmt::Write;
-use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use millrace_memory::Hold;
 use tokio::time::Instant;
 
 use millrace_api::front::{JOINT, NO_EVENT, Note, OVER, Resume};
 use millrace_api::generation::CHOICES_MAX;
 
-/// Bytes that are kept for all answers on their way.
-pub const KEPT_BYTES_MAX: usize = 256 << 20;
 /// Bytes of one event that are held back until it is whole; a longer one is passed on in pieces.
 pub const EVENT_BYTES_MAX: usize = 1 << 20;
 /// Room for tokens is taken in pieces of so many.
 const TOKENS_STEP: usize = 1024;
 
-/// The room for all answers.
-#[derive(Clone, Debug)]
-pub struct Room(Arc<Semaphore>);
-
-impl Default for Room {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(KEPT_BYTES_MAX)))
-    }
-}
-
-/// One answer's part of the room, given back when dropped.
-#[derive(Debug)]
+/// One answer's tokens, whose memory is given back when it is dropped.
 pub struct Kept {
-    room: Room,
     /// `None` once the answer cannot be resumed. Its notes are still taken out.
-    taken: Option<OwnedSemaphorePermit>,
+    taken: Option<Hold>,
     tokens_max: usize,
     given: Resume,
     stage: Stage,
@@ -69,11 +54,10 @@ pub enum Taken {
 }
 
 impl Kept {
-    /// For a request of so many bytes that `arrived` then. Without room for them, the answer cannot be resumed.
-    pub fn new(room: &Room, bytes: usize, arrived: Instant) -> Self {
-        let taken = u32::try_from(bytes).ok().and_then(|bytes| room.0.clone().try_acquire_many_owned(bytes).ok());
+    /// For a request that `arrived` then.
+    pub fn new(memory: Hold, arrived: Instant) -> Self {
         let (given, stage) = (Resume::default(), Stage::Nothing);
-        Self { room: room.clone(), taken, tokens_max: 0, given, stage, is_within_event: false, arrived, first_us: None }
+        Self { taken: Some(memory), tokens_max: 0, given, stage, is_within_event: false, arrived, first_us: None }
     }
 
     pub fn can_resume(&self) -> bool {
@@ -134,7 +118,7 @@ impl Kept {
 
     /// The events that one note covers, and what the front took until the first token.
     fn write(&self, note: Option<Note>, mut data: &[u8], out: &mut BytesMut) {
-        while let Some(at) = data.windows(JOINT.len()).position(|window| window == JOINT.as_bytes()) {
+        while let Some(at) = memchr::memchr_iter(JOINT.as_bytes()[0], data).find(|at| data[*at..].starts_with(JOINT.as_bytes())) {
             out.extend_from_slice(&data[..at]);
             out.extend_from_slice(b"\n\n");
             data = &data[at + JOINT.len()..];
@@ -155,12 +139,8 @@ impl Kept {
     }
 
     fn grow(&mut self) -> bool {
-        let more = (TOKENS_STEP * size_of::<u32>()) as u32;
-        let Ok(more) = self.room.0.clone().try_acquire_many_owned(more) else { return false };
-        let Some(taken) = &mut self.taken else { return false };
-        taken.merge(more);
         self.tokens_max += TOKENS_STEP;
-        true
+        self.taken.as_ref().is_some_and(|memory| memory.grow(TOKENS_STEP * size_of::<u32>()).is_ok())
     }
 }
 
@@ -190,7 +170,7 @@ fn split_note(event: &[u8]) -> (Option<Note>, &[u8]) {
 /// The events of a piece that ends with one, each without its empty line.
 pub fn whole_events(mut piece: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let at = piece.windows(2).position(|pair| pair == b"\n\n")?;
+        let at = memchr::memchr_iter(b'\n', piece).find(|at| piece.get(at + 1) == Some(&b'\n'))?;
         let (event, rest) = (&piece[..at], &piece[at + 2..]);
         piece = rest;
         Some(event)
@@ -230,7 +210,7 @@ mod tests {
     use super::*;
 
     fn kept() -> Kept {
-        Kept::new(&Room::default(), 10, Instant::now())
+        Kept::new(millrace_memory::Budget::default().hold(""), Instant::now())
     }
 
     #[test]
@@ -294,17 +274,15 @@ mod tests {
     }
 
     #[test]
-    fn the_room_is_bounded_and_given_back() {
-        let room = Room::default();
-        let new = |bytes| Kept::new(&room, bytes, Instant::now());
-        let all = new(KEPT_BYTES_MAX - 5000);
-        assert!(!new(6000).can_resume());
-        let mut small = new(1);
+    fn tokens_count_in_the_memory_budget_until_their_stream_cannot_be_resumed() {
+        let budget = millrace_memory::Budget::new(Some(millrace_memory::Limit::new("a limit", 256 << 10)));
         let event = b": t 0 1 0\ndata: x\n\n";
-        assert!((0..TOKENS_STEP).all(|_| matches!(small.take(event), Taken::Pass(_))));
-        assert_eq!(small.take(event), Taken::PassAndForget("data: x\n\n".into()), "there is no room for a second piece");
-        drop((all, small));
-        assert_eq!(room.0.available_permits(), KEPT_BYTES_MAX);
+        let mut streams = [(); 2].map(|()| Kept::new(budget.hold(""), Instant::now()));
+        for kept in &mut streams {
+            // One API key may take half of the memory.
+            assert!((0..(128 << 10) / size_of::<u32>()).all(|_| matches!(kept.take(event), Taken::Pass(_))));
+            assert_eq!(kept.take(event), Taken::PassAndForget("data: x\n\n".into()));
+        }
     }
 
     #[test]
@@ -314,9 +292,11 @@ mod tests {
         let tail = "\n\r\ndata: b\n\n: t 0 8 0\n:\n\n: t 0 9 0\ndata: c\n\n: elsewhere\ndata: error\n\n";
         let want = format!("data: {large}\n\ndata: b\n\ndata: c\n\ndata: error\n\n");
         // The request finds no room, or its first event is passed on in pieces.
-        let cases = [(KEPT_BYTES_MAX + 1, tail.len()), (1, 0), (1, 1), (1, 2), (1, 3), (1, 10), (1, 11)];
-        for (request_bytes, cut) in cases {
-            let mut kept = Kept::new(&Room::default(), request_bytes, Instant::now());
+        for cut in [tail.len(), 0, 1, 2, 3, 10, 11] {
+            let mut kept = Kept::new(millrace_memory::Budget::default().hold(""), Instant::now());
+            if cut == tail.len() {
+                kept.forget();
+            }
             let mut boundary = Boundary::default();
             let mut passed = Vec::new();
             for data in [&(head.clone() + &tail[..cut]), &tail[cut..]].into_iter().filter(|data| !data.is_empty()) {

@@ -9,6 +9,7 @@ mod bodies;
 mod failover;
 mod health;
 mod kept;
+mod load;
 mod metrics;
 mod probe;
 mod prompt;
@@ -43,20 +44,20 @@ use tokio::time::{Instant, sleep};
 
 use self::failover::{Preference, Waiter};
 use self::health::Health;
+use self::kept::Kept;
 #[doc(hidden)]
 pub use self::kept::{Boundary, whole_events};
-use self::kept::{Kept, Room};
 use self::metrics::Metrics;
 #[doc(hidden)]
 pub use self::probe::is_ready;
 use self::span::ProxySpan;
 use self::stream::{FULL_WAIT_MAX, Live, MOVE_WAIT_MAX};
-use millrace_api::Rotation;
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
 use millrace_api::front::{ADAPTER_HEADER, FINGERPRINT_HEADER, HEADER, NOTED, Order, TENTATIVE_HEADER};
 use millrace_api::listen;
 use millrace_api::server::Server;
+use millrace_api::{GatewayLoad, Rotation};
 
 /// Time to connect to a gateway.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -119,7 +120,7 @@ struct Inner {
     patient_client: HttpClient,
     gateways: watch::Receiver<Vec<Gateway>>,
     health: Arc<Health>,
-    room: Room,
+    loads: load::Loads,
     bodies: bodies::Bodies,
     rotation: parking_lot::Mutex<Rotation>,
     metrics: Metrics,
@@ -156,6 +157,7 @@ async fn carry(front: &Front, request: Request) -> Response {
     let mut headers = parts.headers;
     keep_end_to_end(&mut headers);
     headers.remove(TENTATIVE_HEADER);
+    headers.remove(millrace_api::resources::HEADER);
     span.propagate(&mut headers);
     name_client(&mut headers, parts.extensions.get::<listen::Peer>().map(|peer| peer.ip()));
     let created_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
@@ -175,6 +177,7 @@ async fn carry(front: &Front, request: Request) -> Response {
         span: span.clone(),
         counted,
         was_taken: AtomicBool::new(false),
+        load: parking_lot::Mutex::default(),
     };
     let response = front.answer(wanted).await;
     span.responded(response.status());
@@ -206,6 +209,8 @@ struct Wanted {
     counted: AtomicBool,
     /// A gateway has had it, and was lost.
     was_taken: AtomicBool,
+    /// Counts it at the gateway that was asked last.
+    load: parking_lot::Mutex<load::OpenRequest>,
 }
 
 /// No gateway takes a request.
@@ -247,13 +252,14 @@ struct Unanswered {
 impl Front {
     fn new(gateways: watch::Receiver<Vec<Gateway>>) -> Self {
         millrace_memory::keep_request_buffers();
+        millrace_api::resources::watch();
         let health = Health::watch(gateways.clone());
         Self(Arc::new(Inner {
             client: http_client(),
             patient_client: client_with(UNACKNOWLEDGED_ALONE_MAX),
             gateways,
             health,
-            room: Room::default(),
+            loads: load::Loads::default(),
             bodies: bodies::Bodies::default(),
             rotation: parking_lot::Mutex::default(),
             metrics: Metrics::new(),
@@ -328,8 +334,8 @@ impl Front {
     ) -> Result<(Gateway, Response<Incoming>), Refusal> {
         let mut refusal = Refusal::default();
         let gateways = self.gateways();
-        let prompt = if gateways.len() > 1 && after.is_none() { prompt::hash(&wanted.body) } else { None };
-        let mut gateways = order(gateways, self.0.rotation.lock().next(Instant::now().into_std(), prompt));
+        let turn = self.next_turn(wanted, &gateways, after.is_none());
+        let mut gateways = order(gateways, turn);
         gateways.sort_by_cached_key(|gateway| (Some(gateway.address) == after, self.0.health.preference(gateway)));
         let not_now = |status: StatusCode| match status {
             StatusCode::SERVICE_UNAVAILABLE => true,
@@ -349,6 +355,10 @@ impl Front {
             };
             wanted.counted.fetch_or(!tentative && asked.is_ok(), Relaxed);
             match asked {
+                // The request itself is refused, and could end more nodes at a gateway that has not heard of it.
+                Ok(response) if response.headers().get("x-should-retry").is_some_and(|value| value == "true") => {
+                    return Ok((gateway, response));
+                }
                 // It takes no requests now and has done nothing; another may.
                 Ok(response) if not_now(response.status()) && refusal.is_full() => {}
                 Ok(response) if not_now(response.status()) => refusal.busy = Some(response),
@@ -365,6 +375,19 @@ impl Front {
             }
         }
         Err(refusal)
+    }
+
+    /// Which of the ready followers is asked first.
+    fn next_turn(&self, wanted: &Wanted, gateways: &[Gateway], is_new: bool) -> usize {
+        let session = millrace_api::session::id(&wanted.headers);
+        let may_be_sample = gateways.len() > 1 && is_new && !self.0.rotation.lock().continues(session);
+        let prompt = if may_be_sample { prompt::hash(&wanted.body) } else { None };
+
+        let followers = gateways.iter().filter(|gateway| gateway.ready && !gateway.leader);
+        let loads =
+            followers.map(|gateway| GatewayLoad::new(gateway.address.to_string().as_bytes(), self.0.loads.of(gateway.address)));
+        let home = Rotation::home(session, &Vec::from_iter(loads));
+        self.0.rotation.lock().next_of(Instant::now().into_std(), prompt, home)
     }
 
     /// The gateways. Only the most preferred of those that can serve count as ready.
@@ -397,7 +420,7 @@ impl Front {
         wanted.fingerprint = response.headers().get(FINGERPRINT_HEADER).cloned();
         wanted.adapter = response.headers().get(ADAPTER_HEADER).cloned();
         let noted = response.headers().get(&HEADER) == Some(&NOTED);
-        let kept = noted.then(|| Kept::new(&self.0.room, wanted.body.len(), wanted.arrived));
+        let kept = noted.then(|| Kept::new(self.0.bodies.hold(&wanted.headers), wanted.arrived));
         if !kept.as_ref().is_some_and(Kept::can_resume) {
             wanted.body = Bytes::new();
         }

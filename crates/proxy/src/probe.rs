@@ -35,7 +35,11 @@ pub(crate) enum Readiness {
 
 /// Asks the gateway at `http` whether it can serve. The error says why there is no answer.
 pub(crate) async fn readiness(client: &HttpClient, http: impl Display, wait_max: Duration) -> Result<Readiness, String> {
-    let request = hyper::Request::get(format!("http://{http}/readyz")).body(Full::<Bytes>::default());
+    let mut request = hyper::Request::get(format!("http://{http}/readyz"));
+    if let Some(resources) = millrace_api::resources::header_value() {
+        request = request.header(millrace_api::resources::HEADER, resources);
+    }
+    let request = request.body(Full::<Bytes>::default());
     let request = request.map_err(|error| format!("{http}: {error}"))?;
     match while_running(wait_max, client.request(request)).await {
         Ok(Ok(answer)) if !answer.status().is_success() => Ok(Readiness::Unready(format!("answers {}", answer.status()))),

@@ -32,6 +32,7 @@ impl Sent<'_> {
 
 impl Wanted {
     pub(crate) fn send<'a>(&'a self, front: &'a Front, gateway: Gateway, resume: Option<&'a [u8]>, tentative: bool) -> Sent<'a> {
+        *self.load.lock() = front.0.loads.open(gateway.address);
         let waiter = Waiter::new(Instant::now(), gateway.address);
         let answer = self.ask(front, gateway.address, resume, tentative).boxed();
         Sent { gateway, waiter, answer }

@@ -29,6 +29,8 @@ pub const FULL_WAIT_MAX: Duration = Duration::from_secs(600);
 const ADAPTER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Time for the body of a refusal.
 const REFUSAL_WAIT_MAX: Duration = Duration::from_secs(2);
+/// A stream asks the failover rules only after this much silence, so that a token takes none of their locks.
+const QUIET: Duration = Duration::from_millis(200);
 const DONE: &[u8] = b"data: [DONE]\n\n";
 
 /// A stream and where it comes from now.
@@ -40,6 +42,7 @@ pub(super) struct Live {
     gateway: Gateway,
     body: Incoming,
     boundary: Boundary,
+    quiet: std::pin::Pin<Box<tokio::time::Sleep>>,
     /// Its gateway will bring nothing more, and why.
     lost: Option<String>,
     moves: u32,
@@ -55,12 +58,23 @@ enum Step {
 
 impl Live {
     pub(super) fn new(front: Front, wanted: Wanted, kept: Option<Kept>, (gateway, body): (Gateway, Incoming)) -> Self {
-        Self { front, wanted, kept, gateway, body, boundary: Boundary::default(), lost: None, moves: 0, events: 0 }
+        Self {
+            front,
+            wanted,
+            kept,
+            gateway,
+            body,
+            boundary: Boundary::default(),
+            quiet: Box::pin(tokio::time::sleep(QUIET)),
+            lost: None,
+            moves: 0,
+            events: 0,
+        }
     }
 
     /// The events for the client, whole ones only.
     pub(super) fn events(self) -> impl Stream<Item = Result<Bytes, Infallible>> + Send {
-        stream::unfold(Some(self), |live| async move {
+        stream::unfold(Some(Box::new(self)), |live| async move {
             let mut live = live?;
             Some(match live.next().await {
                 Step::More(bytes) => (Ok(bytes), Some(live)),
@@ -72,7 +86,7 @@ impl Live {
     async fn next(&mut self) -> Step {
         loop {
             if let Some(why) = self.lost.take()
-                && let Some(last) = self.move_on(&why).await
+                && let Some(last) = Box::pin(self.move_on(&why)).await
             {
                 if !last.is_empty() && last != DONE {
                     self.front.0.metrics.streams_failed.inc();
@@ -86,7 +100,8 @@ impl Live {
                     let whole = self.boundary.push(&data);
                     let out = self.take(whole);
                     if !out.is_empty() {
-                        self.events += out.split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"event: ")).count() as u64;
+                        let line_starts = memchr::memchr_iter(b'\n', &out).map(|at| at + 1).chain([0]);
+                        self.events += line_starts.filter(|at| out[*at..].starts_with(b"event: ")).count() as u64;
                         return Step::More(out);
                     }
                 }
@@ -98,7 +113,20 @@ impl Live {
 
     /// What the gateway brings next; an error when it is lost. Meanwhile the stream may move to a better gateway.
     async fn piece(&mut self) -> Result<Option<Bytes>, String> {
-        let mut waiter = Waiter::new(Instant::now(), self.gateway.address);
+        let heard = Instant::now();
+        self.quiet.as_mut().reset(heard + QUIET);
+        let frame = tokio::select! {
+            biased;
+            frame = self.body.frame() => frame,
+            () = &mut self.quiet => Box::pin(self.frame_after_silence(heard)).await?,
+        };
+
+        let frame = frame.transpose().map_err(|error| self.front.connection_failed(self.gateway.address, error))?;
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+
+    async fn frame_after_silence(&mut self, heard: Instant) -> Result<Option<hyper::Result<hyper::body::Frame<Bytes>>>, String> {
+        let mut waiter = Waiter::new(heard, self.gateway.address);
         let frame = loop {
             let health = &self.front.0.health;
             let better = tokio::select! {
@@ -134,9 +162,7 @@ impl Live {
                 self.resume_at(better, response);
             }
         };
-
-        let frame = frame.transpose().map_err(|error| self.front.connection_failed(self.gateway.address, error))?;
-        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+        Ok(frame)
     }
 
     fn resume_at(&mut self, gateway: Gateway, response: Response<Incoming>) {

@@ -168,6 +168,26 @@ async fn a_stream_whose_gateway_dies_ends_with_one_typed_event_and_no_half_event
     assert!(error["error"]["param"].is_null() && error["error"]["message"].as_str().unwrap().contains("c-1"));
 }
 
+#[tokio::test]
+async fn the_turns_of_a_session_reach_one_gateway_through_any_proxy() {
+    let upstreams = [upstream("c-1", WHOLE).await, upstream("c-2", WHOLE).await, upstream("c-3", WHOLE).await];
+    let gateways = upstreams.iter().map(|upstream| upstream.gateway.clone());
+    let proxies = [front(gateways.clone().collect()).await, front(gateways.rev().collect()).await];
+
+    for session in 0..64 {
+        for turn in 0..4 {
+            let request = hyper::Request::post(format!("http://{}/v1/chat/completions", proxies[turn % 2].0));
+            let request = request.header("x-session-id", format!("<{session}>")).body(Full::new(Bytes::from_static(b"{}")));
+            assert_eq!(http_client().request(request.unwrap()).await.unwrap().status(), StatusCode::OK);
+        }
+
+        let id = format!("<{session}>");
+        let turns = |upstream: &Upstream| upstream.requests.lock().iter().filter(|request| request.contains(&id)).count();
+        assert_eq!(upstreams.iter().map(turns).max(), Some(4), "session {session}");
+    }
+    assert!(upstreams.iter().all(|upstream| !upstream.requests.lock().is_empty()));
+}
+
 /// The order of a request that a gateway saw, and what came before the client's body.
 fn carried(request: &str) -> (String, String) {
     let (head, body) = request.split_once("\r\n\r\n").unwrap();

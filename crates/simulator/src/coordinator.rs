@@ -8,6 +8,7 @@ use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::{Models, Served, Weights};
 use millrace_control::pause::Answered;
+use millrace_control::rotation::{GatewayLoad, Rotation};
 use millrace_control::routing::Routing;
 use millrace_control::settings::{self, Setting};
 use millrace_control::types::{DEFAULT_TENANT, Output, RequestSpec, SubmitError};
@@ -40,6 +41,8 @@ pub(crate) fn start(setup: &Setup, base: Instant) -> Result<Vec<Coordinator>, Se
         setup.nominal_cap().into_iter().for_each(|cap| routing.zones.cap(cap));
         let served = Served::new(setup.identity(), Weights::Local).with_windows(setup.windows());
         let gateway = Gateway::serving(replica, Models::new(vec![served]), cluster.clone(), Default::default(), routing);
+        // `millload size` gives gateways the memory for their requests.
+        gateway.registry.raise_capacity(u32::MAX as usize);
         let machine = InMemory::new(base, gateway);
         machine.enable_queue();
         Coordinator { machine, timer: NO_TIMER }
@@ -97,8 +100,11 @@ impl Simulator {
     pub fn submit(&mut self, number: u64, spec: RequestSpec) -> Result<(), SubmitError> {
         let ends = spec.tokens.iter().take(HASHED_TOKENS).chain(spec.tokens.iter().rev().take(HASHED_TOKENS));
         let prompt = ends.fold(spec.tokens.len() as u64, |hash, token| mix(hash ^ u64::from(*token)));
-        let prompt = (spec.tokens.len() >= HASHED_TOKENS).then_some(prompt);
-        let at = self.rotation.next(self.base + Duration::from_micros(self.now.0), prompt) % self.coordinators.len();
+        let prompt = (spec.tokens.len() >= HASHED_TOKENS && !self.rotation.continues(spec.session)).then_some(prompt);
+        let load =
+            |(name, coordinator): (u8, &Coordinator)| GatewayLoad::new(&[name], coordinator.machine.gateway().registry.running());
+        let home = Rotation::home(spec.session, &Vec::from_iter((0..).zip(&self.coordinators).map(load)));
+        let at = self.rotation.next_of(self.base + Duration::from_micros(self.now.0), prompt, home) % self.coordinators.len();
         self.idle.request_began();
         self.coordinate(at, |machine, now| machine.submit(now, request_id(number), spec))
             .inspect_err(|_| self.idle.request_ended(self.now))

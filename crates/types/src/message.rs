@@ -14,6 +14,7 @@ mod cached;
 mod compat;
 mod convert;
 mod details;
+mod drain;
 mod frame;
 mod images;
 mod losses;
@@ -31,6 +32,7 @@ mod tags;
 #[cfg(test)]
 mod tests;
 mod tiers;
+mod traffic;
 mod trial;
 mod upkeep;
 mod weights;
@@ -60,6 +62,8 @@ pub use upkeep::*;
 pub use weights::*;
 pub use work::{StepTimes, Work};
 pub use zones::*;
+#[doc(hidden)]
+pub use {drain::*, traffic::*};
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -221,6 +221,12 @@ bugs! {
     LostNodePassedOver,
     /// A gateway calls blocks new if no node has them now.
     LostHistoryCalledNew,
+    /// A drain offers only the sessions that are still in the working set.
+    PausedHistoryDropped,
+    /// A successor's silence ends the whole drain.
+    DrainEndsAtSilence,
+    /// After a power loss, no turn waits for the node that has its history on disk.
+    RestartNotAwaited,
 }
 
 bugs! {
@@ -247,6 +253,8 @@ bugs! {
     HeldForGood,
     /// A session waits for memory although the nodes are idle.
     HeldBesideIdleNodes,
+    /// The capacity that is reserved for growth has no bound.
+    ReserveUnbounded,
 }
 
 bugs! {

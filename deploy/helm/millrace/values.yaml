@@ -74,6 +74,8 @@ zones:
 coordinator:
   # 1, 3, 5 or 7.
   replicas: 3
+  # Further coordinators that serve the API and do not vote; at most 15.
+  learners: 0
   resources:
     requests: {cpu: 250m, memory: 1Gi}
     limits: {memory: 1Gi}

@@ -221,6 +221,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(migration_frames(ticket))
         .chain(session_frames(ticket))
         .chain(rank_frames(ticket))
+        .chain(drain_frames(ticket))
         .chain(loss_frames(ticket, token))
         .chain(breakpoint_frames(ticket, token))
         .chain(probe_frames())
@@ -244,6 +245,28 @@ fn deadline_frames(ticket: &Ticket) -> [Frame; 3] {
     (assignment.step_target_us, assignment.ttft_slo_us, assignment.waited_us, assignment.short_answer_tokens) = (1, 2, 3, 4);
     (work.times, work.sequences, work.backlog_us) = (millrace_core::message::StepTimes::linear(7_000, 100, 25), 5, 6);
     [Frame::Assignment(assignment), Frame::Work(work, vec![ticket.attempt]), Frame::FirstToken(ticket.attempt)]
+}
+
+fn drain_frames(ticket: &Ticket) -> [Frame; 5] {
+    use millrace_core::message::{CacheUse, SessionRank, SessionReport, SessionTurn, Successor};
+    let owner = ticket.tenant_key.owner();
+    let last = BlockHash([1; 16]);
+    let session = (SessionReport::new(owner, SessionTurn::default(), Some(2)), SessionRank::default());
+    let peer = Peer { node: NodeId(3), epoch: Epoch(4), name: "decode-1".into(), address: "127.0.0.1:9".into() };
+    let mut assignment = Assignment::new(ticket.clone());
+    assignment.expected_blocks = Some(5);
+    let mut cache = CacheUse::default();
+    cache.takes_histories = true;
+    cache.drain = Some(Default::default());
+    cache.traffic = Some(Default::default());
+
+    [
+        Frame::Assignment(assignment),
+        Frame::CacheUse(cache),
+        Frame::Successors(vec![Successor::new(Source::new(peer, Role::Decode))]),
+        Frame::HistoryOffer(Offer::new(owner, vec![last], 6), Some(session)),
+        Frame::HistoryTaken(last, true),
+    ]
 }
 
 fn rank_frames(ticket: &Ticket) -> [Frame; 3] {

@@ -195,3 +195,15 @@ pub fn idle_nodes(seed: u64) -> String {
     assert!(ttft_s < 10.0, "I24: a turn waits for {ttft_s:.0} s in a cluster that is mostly idle");
     format!("longest TTFT {ttft_s:.1} s on {nodes} nodes")
 }
+
+/// Agents triple their histories in one turn, and then still fill only half of the cache.
+#[doc(hidden)]
+pub fn large_tool_results(seed: u64) -> String {
+    let shape = Shape { gateways: 1 + seed as usize % 3, blocks: 225_000 / u32::from(BLOCK_TOKENS), ..shape(&[1]) };
+    let client = Client { answer_tokens: 900, added_tokens: 8000, has_id: true, ..agent(seed, 9) };
+    let records = simulate(seed, &shape, &crowd(client, 8, &shape), 24);
+
+    let served = records.iter().filter(|record| record.prompt_tokens > 12_000 && !record.tokens.is_empty()).count();
+    assert!(served >= 8, "I24: only {served} of 8 turns are served in a cache that is half full");
+    format!("{served} turns with large tool results")
+}

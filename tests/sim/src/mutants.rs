@@ -93,6 +93,9 @@ const fn misses_hits(bug: TierBug) -> bool {
             | TierBug::UnwrittenEvicted
             | TierBug::DeletionEndsLoads
             | TierBug::LoadEndsAtGap
+            | TierBug::PausedHistoryDropped
+            | TierBug::DrainEndsAtSilence
+            | TierBug::RestartNotAwaited
     ) || explains_falsely(bug)
 }
 
@@ -164,7 +167,7 @@ impl Mutant {
             Self::Tier(_) => &["I2"],
             Self::Role(_) => &["I17"],
             Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
-            Self::Queue(QueueBug::HeldBesideIdleNodes) => &["I24"],
+            Self::Queue(QueueBug::HeldBesideIdleNodes | QueueBug::ReserveUnbounded) => &["I24"],
             Self::Queue(_) => &["I14"],
             Self::Schedule(ScheduleBug::StoppedWithoutTarget) => &["I21"],
             Self::Schedule(_) => &["I19"],
@@ -188,6 +191,7 @@ impl Mutant {
                 ("two tenants", Some(fairness::sessions_of_two_tenants))
             }
             Self::Queue(QueueBug::HeldBesideIdleNodes) => ("idle nodes", Some(fairness::idle_nodes)),
+            Self::Queue(QueueBug::ReserveUnbounded) => ("large tool results", Some(fairness::large_tool_results)),
             Self::Queue(_) => ("weights", Some(fairness::weights)),
             Self::Schedule(ScheduleBug::NobodyYields) => ("yielding", Some(deadlines::yielding)),
             Self::Schedule(ScheduleBug::RefusalForgotten) => ("long prompts", Some(deadlines::long_prompts)),

@@ -224,6 +224,42 @@ fn last_text(chat: &Chat) -> String {
     }
 }
 
+/// The delta of a token that only continues a text, as nearly all do.
+#[derive(serde::Serialize)]
+#[serde(untagged)]
+enum PlainDelta<'a> {
+    Content { content: &'a str },
+    Reasoning { reasoning: &'a str, reasoning_content: &'a str },
+    Arguments { tool_calls: [CallDelta<'a>; 1] },
+}
+
+#[derive(serde::Serialize)]
+struct CallDelta<'a> {
+    index: usize,
+    function: FunctionDelta<'a>,
+}
+
+#[derive(serde::Serialize)]
+struct FunctionDelta<'a> {
+    arguments: &'a str,
+}
+
+impl<'a> PlainDelta<'a> {
+    fn of(deltas: &'a [Delta], shows_reasoning: bool) -> Option<Self> {
+        Some(match deltas {
+            [Delta::Content(content)] => Self::Content { content },
+            [Delta::Reasoning(text)] if shows_reasoning && !text.is_empty() => {
+                Self::Reasoning { reasoning: text, reasoning_content: text }
+            }
+            [] | [Delta::Reasoning(_)] => Self::Content { content: "" },
+            [Delta::Arguments { index, json }] => {
+                Self::Arguments { tool_calls: [CallDelta { index: *index, function: FunctionDelta { arguments: json } }] }
+            }
+            _ => return None,
+        })
+    }
+}
+
 struct ChatWriter {
     choices: Choices,
     n: usize,
@@ -339,6 +375,11 @@ impl Writer for ChatWriter {
     }
 
     fn token(&mut self, head: &Head, index: usize, token: Token) -> Vec<Event> {
+        let plain = PlainDelta::of(&token.deltas, self.reasoning).filter(|_| !self.logprobs);
+        if let Some(event) = plain.and_then(|delta| self.choices.plain_chunk(head, index, "delta", &delta)) {
+            return vec![event];
+        }
+
         let mut choice = self.choice(index, std::slice::from_ref(&token), None);
         let delta = self.fields(head, index, token.deltas.iter());
         // Every token has a chunk, so that clients can time them.

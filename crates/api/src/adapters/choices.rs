@@ -23,6 +23,8 @@ pub(super) struct Choices {
     prompts: Vec<Vec<TokenId>>,
     /// For each prompt, the cached tokens of its first sample so far. The other samples hit what that one has just computed.
     cached_tokens: Vec<u32>,
+    /// The text of a chunk before and after its choices.
+    envelope: Option<[String; 2]>,
 }
 
 impl Choices {
@@ -45,6 +47,7 @@ impl Choices {
             n: generation.n,
             prompts: if repeats { generation.prompts.clone() } else { Vec::new() },
             cached_tokens: vec![0; generation.prompts.len()],
+            envelope: None,
         })
     }
 
@@ -109,6 +112,35 @@ impl Choices {
             chunk["usage"] = if self.continuous_usage { usage(counts) } else { Value::Null };
         }
         chunk
+    }
+
+    /// The event that [`Self::chunk`] would give for a choice with one more field, without building JSON objects for each token.
+    /// `None` if chunks have token ids or usage.
+    pub(super) fn plain_chunk(&mut self, head: &Head, index: usize, field: &str, value: &impl serde::Serialize) -> Option<Event> {
+        if self.return_token_ids || self.continuous_usage {
+            return None;
+        }
+        if self.envelope.is_none() {
+            let empty = Event::data(&self.chunk(head, index, Value::Null, Counts::default())).0;
+            self.envelope = empty.rsplit_once("[null]").map(|(before, after)| [before.into(), after.into()]);
+        }
+
+        let [before, after] = self.envelope.as_ref()?;
+        let value = serde_json::to_string(value).ok()?;
+        Some(Event(
+            [
+                before,
+                r#"[{"index":"#,
+                &index.to_string(),
+                r#","logprobs":null,"finish_reason":null,""#,
+                field,
+                "\":",
+                &value,
+                "}]",
+                after,
+            ]
+            .concat(),
+        ))
     }
 
     pub(super) fn last_chunk(&mut self, head: &Head, index: usize, choice: Value, end: End) -> Vec<Event> {

@@ -105,6 +105,11 @@ impl Writer for CompletionWriter {
 
     fn token(&mut self, head: &Head, index: usize, token: Token) -> Vec<Event> {
         let counts = token.counts;
+        let is_plain = counts.output > 1 && self.top.is_none() && !self.prompt_only;
+        if is_plain && let Some(event) = self.choices.plain_chunk(head, index, "text", &content(token.deltas.iter())) {
+            return vec![event];
+        }
+
         let choice = self.choice(index, &[token], None);
         vec![Event::data(&self.choices.chunk(head, index, choice, counts))]
     }

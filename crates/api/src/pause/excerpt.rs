@@ -18,14 +18,36 @@ const EDITING_FIELDS: [&str; 3] = ["context_management", "truncation", "truncate
 const OMITTED_TURNS_MIN: usize = 64;
 const OMITTED_PER_KEPT_MIN: usize = 4;
 
-/// The prompt with the answer and a probe question, if an excerpt shows that they are only appended. `body` keeps its meaning.
-pub(super) fn grown_prompt(asked: Asked, body: &mut Object, answer: &Answer) -> Option<Vec<TokenId>> {
-    let is_edited = EDITING_FIELDS.iter().filter_map(|name| body.get(*name)).any(|value| !value.is_null() && value != "disabled");
+/// A long chat without its middle. It is taken when the request is parsed, so the body need not be parsed again.
+#[derive(Debug)]
+pub struct Excerpt(Vec<u8>);
+
+impl Excerpt {
+    /// `None` for a chat that is short, or is edited by its length. `body` stays as it is.
+    pub fn of(api: Api, body: &mut Object) -> Option<Self> {
+        let is_edited =
+            EDITING_FIELDS.iter().filter_map(|name| body.get(*name)).any(|value| !value.is_null() && value != "disabled");
+        let has_list = body.get(if api == Api::Responses { "input" } else { "messages" }).is_some_and(Value::is_array);
+        if is_edited || !has_list {
+            return None;
+        }
+        excerpt(api, body).map(Self)
+    }
+
+    #[must_use]
+    pub fn json(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// The prompt with the answer and a probe question, if its parsed [`Excerpt`] shows that they are only appended.
+#[must_use]
+pub fn grown_prompt(asked: Asked, excerpt: Object, answer: &Answer) -> Option<Vec<TokenId>> {
     // Whether reasoning comes back depends on all earlier turns.
-    if is_edited || answer.has_reasoning() {
+    if answer.has_reasoning() {
         return None;
     }
-    let excerpt = excerpt(asked.api, body)?;
+
     let (mut generation, _) = asked.api.take(asked.context, &mut excerpt.clone(), false).ok()?;
     let before = generation.prompts.pop()?;
     // The excerpt must be the prompt without its middle, which it is not if the template numbers the turns.
@@ -37,7 +59,7 @@ pub(super) fn grown_prompt(asked: Asked, body: &mut Object, answer: &Answer) -> 
 }
 
 /// The body with only its leading system messages, and its turns from the last question but one.
-fn excerpt(api: Api, body: &mut Object) -> Option<Object> {
+fn excerpt(api: Api, body: &mut Object) -> Option<Vec<u8>> {
     let all = turns(api, body)?;
     let systems = all.iter().take_while(|turn| matches!(turn["role"].as_str(), Some("system" | "developer"))).count();
     let start = (systems..all.len()).filter(|index| is_question(&all[*index])).nth_back(1)?;
@@ -46,9 +68,9 @@ fn excerpt(api: Api, body: &mut Object) -> Option<Object> {
     }
     let kept = [&all[..systems], &all[start..]].concat();
     let all = std::mem::replace(all, kept);
-    let excerpt = body.clone();
+    let excerpt = serde_json::to_vec(body).ok();
     *turns(api, body)? = all;
-    Some(excerpt)
+    excerpt
 }
 
 /// Whether a turn is the user's, and no tool's result.

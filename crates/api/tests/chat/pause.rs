@@ -18,7 +18,7 @@ fn template(extra: &str) -> String {
     format!("{{% for m in messages %}}[{{{{ m.role[0] }}}}]{extra}{{{{ m.content }}}}{{% endfor %}}[a]")
 }
 
-/// Asserts that every prompt which `history` judges is the real next one, and gives their number: 2 if an excerpt gave the first.
+/// Asserts that every prompt which is predicted is the real next one, and gives their number: 2 if an excerpt gave the first.
 fn judged_prompts(template: &str, api: Api, mut body: Value) -> usize {
     let model = model_with(template, &[]);
     let context: Context = Rules { checkpoint: &model, model: "m", answer_max: 0, tokens_max: 1 << 20 }.into();
@@ -36,7 +36,9 @@ fn judged_prompts(template: &str, api: Api, mut body: Value) -> usize {
     let mut answer = Answer::default();
     answer.extend(&[Delta::Content("Yes".into())]);
     let asked = Asked { api, context: &context, prompt: &tokens(&body), keeps_states: false };
-    let judged = RefCell::new(Vec::new());
+    let excerpt =
+        pause::Excerpt::of(api, body.as_object_mut().unwrap()).map(|excerpt| serde_json::from_slice(excerpt.json()).unwrap());
+    let judged = RefCell::new(Vec::from_iter(excerpt.and_then(|excerpt| pause::grown_prompt(asked, excerpt, &answer))));
     let is_wanted = |prompt: &[u32]| {
         judged.borrow_mut().push(prompt.to_vec());
         true

@@ -175,6 +175,7 @@ impl Duties {
         let applied = self.gateway.cluster.read().applied();
         self.gateway.routing.quarantine.watch_log(now, applied);
         self.gateway.watch_leases(now);
+        self.gateway.watch_outage(now);
         self.gateway.look_after_pauses(now);
         if self.sharing.is_none()
             && let Some(list) = self.gateway.routing.quarantine.due(now)

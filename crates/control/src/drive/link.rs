@@ -3,6 +3,7 @@
 //! A new frame from a node gets an arm in `NodeLink::on_frame`. A node speaks only for itself: naming another node ends the link.
 
 mod join;
+mod streams;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 use millrace_core::cluster::{Command, Eviction, NodeState};
 use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{
-    CacheReport, Frame, HandoverStats, Hello, ImageRequest, LossReport, Message, Role, RoleChange, Source,
+    CacheReport, Frame, HandoverStats, Hello, ImageRequest, LossReport, Message, Role, RoleChange, ScoredToken, Source,
 };
 use millrace_core::route::policy::Policy;
 use millrace_core::version::Version;
@@ -110,6 +111,9 @@ pub struct NodeLink {
     /// The node can report its sessions.
     reports_cache_use: bool,
     indexed: Option<Indexed>,
+    streams: streams::Streams,
+    /// When the last token came of which the table of nodes has not heard.
+    last_token: Option<Instant>,
     next_ping: Instant,
     /// When to check again for an entry that this replica has not applied yet.
     next_poll: Option<Instant>,
@@ -157,6 +161,8 @@ impl NodeLinks {
             told: Told::default(),
             reports_cache_use: false,
             indexed: None,
+            streams: streams::Streams::default(),
+            last_token: None,
             next_ping: now,
             next_poll: None,
             outputs: VecDeque::new(),
@@ -213,7 +219,7 @@ impl NodeLink {
                 }
             }
             Frame::Message(message) => self.on_message(now, message),
-            Frame::ScoredToken(token) => self.on_event(now, NodeEvent::Token(token)),
+            Frame::ScoredToken(token) => self.on_token(now, token),
             Frame::Hits(attempt, hits) => self.on_event(now, NodeEvent::Hits(attempt, hits)),
             Frame::Trial(attempt, step) => self.on_event(now, NodeEvent::Trial(attempt, step)),
             Frame::Migration(attempt, step) => self.on_event(now, NodeEvent::Migration(attempt, step)),
@@ -240,8 +246,12 @@ impl NodeLink {
                 if cache.shared_capacity_blocks > 0 {
                     self.shared.gateway.routing.stored.lock().hear(&sessions.running);
                 }
+                let wants_successors = cache.drain.is_some_and(|drain| drain.pending_prefixes > 0);
                 nodes.reported_cache(name, self.id, cache);
                 if let Some((node, epoch)) = self.member() {
+                    if wants_successors {
+                        self.send(Frame::Successors(self.shared.gateway.successors(now, node)));
+                    }
                     self.shared.gateway.hear_sessions(now, node, sessions);
                     self.outputs.push_back(LinkOutput::Losses((node, epoch), losses));
                 }
@@ -278,12 +288,30 @@ impl NodeLink {
         }
     }
 
+    fn on_token(&mut self, now: Instant, scored: ScoredToken) {
+        let Some(from) = self.streams.defer(now, &scored.token) else { return self.on_event(now, NodeEvent::Token(scored)) };
+        self.last_token = Some(now);
+        self.outputs.push_back(LinkOutput::Event(from, NodeEvent::Token(scored)));
+    }
+
+    /// Tells the gateway how far the streams are. Tokens show that a node is alive while its heartbeats queue behind them.
+    fn report_streams(&mut self, now: Instant) {
+        let gateway = &self.shared.gateway;
+        if let Some(heard) = self.last_token.take() {
+            gateway.nodes.heard(heard, &self.who.name, self.id);
+        }
+        for (heard, from, token) in self.streams.take_due(now) {
+            gateway.hear(heard, from, &NodeEvent::Token(ScoredToken::new(token)));
+        }
+    }
+
     fn on_event(&mut self, now: Instant, mut event: NodeEvent) {
         let gateway = &self.shared.gateway;
         gateway.nodes.heard(now, &self.who.name, self.id);
         let Some((from, _)) = self.member() else { return };
         if let NodeEvent::Token(scored) = &mut event {
             gateway.note_short_loads(now, scored);
+            self.streams.note_reported(now, from, &scored.token);
         }
         if gateway.hear(now, from, &event)
             && let NodeEvent::Transferred(stats) = &event
@@ -311,6 +339,7 @@ impl NodeLink {
         if now >= self.next_ping {
             self.next_ping = now + PING_INTERVAL;
             self.outputs.push_back(LinkOutput::Ping);
+            self.report_streams(now);
             self.advise(now);
         }
     }

@@ -18,6 +18,8 @@ use crate::types::{FailureKind, NodeEvent, Output, RequestSpec, SubmitError};
 
 /// How often a request checks its nodes when nothing else happens.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A token that comes within this time of the next check brings it forward, which saves a wake-up.
+const CHECK_SLACK: Duration = Duration::from_millis(100);
 /// A queued request is woken when its turn comes, so in a long queue only about so many look for themselves in each interval.
 const QUEUED_CHECKS_MAX: usize = 16;
 /// Each still looks once in so many intervals.
@@ -134,7 +136,11 @@ impl Request {
                 if matches!(event, NodeEvent::Failed(_)) {
                     self.gateway.note_prospects(now, &mut self.state);
                 }
+                let is_plain_token = matches!(&event, NodeEvent::Token(scored) if scored.token.prefill.is_none());
                 self.change(now, Cause::Event, observer, |_, state| state.handle(now, from, event));
+                if is_plain_token && now + CHECK_SLACK < self.next_check && self.is_steady() {
+                    return self.act(now, observer);
+                }
             }
             RequestInput::Cancel(kind, detail) => self.state.cancel(kind, detail),
             RequestInput::Overrun if self.state.running().is_some() => {
@@ -176,6 +182,14 @@ impl Request {
     /// Its attempt, tokens and statistics.
     pub fn state(&self) -> &RequestState {
         &self.state
+    }
+
+    /// Whether it decodes, and no rule waits for its next token.
+    fn is_steady(&self) -> bool {
+        self.is_decoding
+            && self.state.running().is_some()
+            && self.state.moving.stage == crate::request::moving::Stage::None
+            && !self.state.deaths.has_passed
     }
 
     /// Applies a rule, and tells the observer if that abandons the running attempt.

@@ -72,6 +72,20 @@ pub(super) enum TierState {
 }
 
 impl Holding {
+    /// What a node held that has not returned from an outage.
+    pub(crate) const fn lost(prefix: millrace_core::holders::Prefix, epoch: Epoch) -> Self {
+        Self {
+            node: prefix.node,
+            epoch,
+            blocks: prefix.blocks,
+            is_lost: true,
+            avoided_for: None,
+            disk: TierState::Absent,
+            shared: TierState::Absent,
+            has_dropped_shared: false,
+        }
+    }
+
     pub(crate) fn of(Candidate { view, tiers, .. }: &Candidate) -> Self {
         let load = tiers.as_ref().map(|tiers| &tiers.load);
         Self {

@@ -1,7 +1,7 @@
 //! When a request waits for the node that has its history, and when it goes back to one that it has lost.
 //!
 //! A request waits for an absent holder for as long as computing the holder's blocks would take. It then loses at most half of its
-//! time, whether or not the holder returns. The wait ends with the holder's lease.
+//! time, whether or not the holder returns. The wait ends with the holder's lease, except after an [outage](crate::outage).
 
 #[cfg(test)]
 mod tests;
@@ -16,7 +16,9 @@ use millrace_core::route::{Candidate, CostModel, Speed};
 use super::Route;
 use super::filters::Subject;
 use crate::gateway::Gateway;
+use crate::outage::RETURN_WAIT;
 use crate::request::RequestState;
+use millrace_core::planted::{TierBug, planted_tier};
 
 /// A history that takes less time to compute is computed at once. No holder returns sooner.
 const RECOMPUTE_MIN: Duration = Duration::from_secs(1);
@@ -53,11 +55,36 @@ impl Gateway {
         (recompute >= RECOMPUTE_MIN && request.holder_wait(now) < patience).then_some(AbsentHolder { node: holder.node, patience })
     }
 
+    /// The node that had the history before an outage, if nodes have disks and `route` would have to compute much of it.
+    pub(super) fn restarting_holder(&self, subject: &Subject, nodes: &[Candidate], route: &Route) -> Option<AbsentHolder> {
+        let Subject { now, cluster, request, names, .. } = *subject;
+        let outage = self.routing.outage.lock();
+        let (prefix, _) = outage.longest_prefix(names).filter(|(prefix, _)| outage.awaits(now, prefix.node))?;
+        if cluster.node(prefix.node).is_none_or(|node| node.state.alive() && !self.is_absent(now, node)) {
+            return None;
+        }
+
+        let mut tiers = nodes.iter().filter_map(|node| node.tiers.as_ref());
+        let is_only_copy = tiers.any(|tiers| tiers.load.disk.is_some() && tiers.load.shared.is_none());
+        let missing = route.decision.prefill_cached_blocks.min(prefix.blocks)..prefix.blocks;
+        let is_long = self.compute_time(&route.decision.prefill_speed, missing) >= RECOMPUTE_MIN;
+        let may_wait =
+            request.may_await_holder() && request.holder_wait(now) < RETURN_WAIT && !planted_tier(TierBug::RestartNotAwaited);
+        (is_only_copy && is_long && may_wait).then_some(AbsentHolder { node: prefix.node, patience: RETURN_WAIT })
+    }
+
+    pub(crate) fn watch_outage(&self, now: Instant) {
+        let cluster = self.cluster.read();
+        self.routing.outage.lock().watch(now, &cluster, |node| !self.is_absent(now, node));
+    }
+
     /// Whether a request's wait goes on unchanged, so that the router need not be asked again. O(1).
     pub(super) fn still_awaits_holder(&self, now: Instant, request: &mut RequestState) -> bool {
         let Some(id) = request.awaited_holder(now) else { return false };
         let cluster = self.cluster.read();
-        let is_absent = cluster.node(id).is_some_and(|node| node.state.alive() && self.is_absent(now, node));
+        let is_absent = cluster.node(id).is_some_and(|node| {
+            if node.state.alive() { self.is_absent(now, node) } else { self.routing.outage.lock().awaits(now, id) }
+        });
         is_absent && !self.routing.pairs.is_heard_elsewhere(now, id)
     }
 

@@ -75,6 +75,7 @@ impl Table {
             model: String::new(),
             nodes: Vec::new(),
             left_ms: 0,
+            is_suspended: false,
             evidence: suspect.deaths.iter().map(|death| Evidence::of(now, death)).collect(),
             passed: suspect.deaths.is_empty().then(|| now.saturating_duration_since(suspect.changed)),
         };

@@ -474,6 +474,7 @@ impl FairQueue {
         }
         self.passed_over_max = self.passed_over_max();
         self.admit_sessions(now);
+        self.admit_stored_session(now);
         self.end_stale_offers(now);
         self.retry(now);
         self.dispatch(now);
@@ -633,26 +634,17 @@ impl FairQueue {
         self.backlogged.first().is_some_and(|id| id.is_flex)
     }
 
-    /// Once a tenant's oldest request is overdue, it takes turns with the others. While the caches are full, only the oldest of its
-    /// sessions competes. Also returns whether the request is the oldest that does.
+    /// Once a tenant's oldest request is overdue, it takes turns with the others. Also returns whether the request is the oldest.
     fn next(&self, now: Instant) -> Option<(RequestId, bool)> {
         let account = self.served_accounts().map(|tenant| &self.accounts[tenant]).min_by_key(|account| account.service)?;
         let windowed = Some(&account.windowed).filter(|windowed| windowed.len() > 0)?;
 
-        let is_full = windowed.by_session().find_map(|id| self.turn(id)).is_some_and(|turn| self.sessions.is_full(turn.owner));
-        let place = |id: RequestId| {
-            let entry = &self.entries[&id];
-            entry.ranked_turn().filter(|_| !self.has_waited_enough(now, entry)).map(Turn::place)
-        };
-        let first = if is_full { windowed.by_session().find_map(place) } else { None };
-        let competes = |id: &RequestId| first.is_none() || place(*id) <= first;
-
-        let oldest = account.waiting.values().copied().find(|id| self.entries[id].due.is_none() && competes(id))?;
+        let oldest = account.waiting.values().copied().find(|id| self.entries[id].due.is_none())?;
         let is_overdue = now.saturating_duration_since(self.entries[&oldest].arrived) >= Duration::from_micros(OVERDUE_US);
         if is_overdue && !account.took_oldest && !planted_queue(QueueBug::LongPromptStarves) {
             return Some((oldest, true));
         }
-        windowed.by_urgency().find(competes).map(|id| (id, id == oldest))
+        windowed.by_urgency().next().map(|id| (id, id == oldest))
     }
 
     fn release(&mut self, now: Instant, id: RequestId, pass: Pass) {

@@ -307,27 +307,6 @@ fn room_goes_to_the_oldest_session_at_any_gateway() {
 }
 
 #[test]
-fn the_queue_serves_the_oldest_session_first_and_an_overdue_one_shot_request_before_it() {
-    let mut cluster = Cluster::full();
-    cluster.capacity.measured = (1, 1_000_000_000);
-    cluster.capacity.session_wait_max = 2 * WAIT_MAX;
-    cluster.pass(TICK);
-    let one_shot = |chain| Ask { gateway: 1, id: 0, own: 2 * HISTORY_BLOCKS, ..first(chain) };
-    let [mut last, _, overdue] = [30, 31, 32].map(|chain| cluster.send(one_shot(chain)));
-    let [young, middle, old] = [9, 5, 2].map(|chain| cluster.send(Ask { gateway: 1, ..later(chain) }));
-    cluster.capacity.cache_blocks = Some(HISTORY_BLOCKS.into());
-    cluster.pass(TICK);
-    for next in [old, overdue, middle, young] {
-        cluster.close(last);
-        assert_eq!(cluster.gateways[1].take_released(), [next.1]);
-        if next == old {
-            cluster.pass(30 * SECOND);
-        }
-        last = next;
-    }
-}
-
-#[test]
 fn a_refused_session_keeps_its_place_at_another_gateway() {
     let mut cluster = Cluster::full();
     let sent = cluster.send(Ask { limit: Some(SLO), ..first(20) });

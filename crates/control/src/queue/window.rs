@@ -39,6 +39,7 @@ pub(crate) struct Capacity {
     pub memory_blocks: u64,
     /// What their storage reads together; `None` until a node has measured it.
     pub read_blocks_per_s: Option<f64>,
+    pub queued_read_blocks: u64,
     /// The longest that a turn waits behind older sessions; zero if admission is off.
     pub session_wait_max: Duration,
     pub block_tokens: u32,

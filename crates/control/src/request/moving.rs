@@ -15,6 +15,9 @@ const FAILURES_MAX: usize = 3;
 /// The time between a move that came to nothing and the next.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The time after a failed copy in which the gateway finds a dead target silent.
+const TARGET_DOUBT: Duration = Duration::from_millis(1_250);
+
 /// How far a live migration has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Stage {
@@ -42,11 +45,17 @@ pub(crate) struct Moving {
     pub target: Option<NodeId>,
     failures: usize,
     retry: Option<Instant>,
+    last_failure: Option<Instant>,
 }
 
 impl Moving {
     pub fn may_begin(&self, now: Instant) -> bool {
         self.stage == Stage::None && self.retry.is_none_or(|retry| now >= retry)
+    }
+
+    /// Whether the sequence may stop without a target. It would otherwise go to one that is full, or may be dead.
+    pub fn may_stop_first(&self, now: Instant) -> bool {
+        !self.was_declined && self.last_failure.is_none_or(|failure| now >= failure + TARGET_DOUBT)
     }
 
     pub const fn may_copy(&self) -> bool {
@@ -115,6 +124,7 @@ impl RequestState {
         if let Stage::Copying(target) | Stage::Paused(target) = std::mem::take(&mut moving.stage) {
             moving.failed.insert(target.node);
             moving.failures += 1;
+            moving.last_failure = Some(now);
         }
         moving.retry = Some(now + RETRY_INTERVAL);
     }

@@ -6,9 +6,10 @@ use millrace_core::ids::BlockHash;
 use millrace_core::message::{Retain, SessionRank, SessionTurn};
 
 use super::RequestState;
+use crate::failure::FailureReason;
 use crate::queue::{Grant, Offer};
 use crate::sessions::Turn;
-use crate::types::{FailureKind, SESSIONS_FULL_PREFIX};
+use crate::types::FailureKind;
 
 /// What a request knows of the queue.
 #[derive(Debug, Default)]
@@ -97,7 +98,7 @@ impl RequestState {
 
     pub(crate) fn refuse_session(&mut self, reason: &str) {
         self.queued.until = None;
-        self.fail(FailureKind::NoCapacity, format!("{SESSIONS_FULL_PREFIX}{reason}"));
+        self.refuse(FailureReason::SessionsFull, reason);
     }
 
     pub(crate) fn set_turn(&mut self, turn: &Turn) {

@@ -6,7 +6,7 @@
 use millrace_core::identity::Owner;
 use millrace_core::planted::{QueueBug, planted_queue};
 
-use super::table::{Place, Stage, Table, Usage};
+use super::table::{Place, Table, Usage};
 use super::{Sessions, Turn};
 
 /// A history stays while it fits with so many turns' growth of the histories that have a turn now.
@@ -14,10 +14,14 @@ const GROWTH_TURNS: f64 = 4.0;
 /// It enters only with more room than that, so that it need not leave again soon: more growth, within a share of the room.
 const ENTRY_GROWTH_TURNS: f64 = 8.0;
 const ENTRY_PERCENT: u64 = 92;
+/// One turn's growth counts for at most this share of the room, so that a few large tool results hold nobody.
+const GROWTH_SHARE_MAX: f64 = 0.02;
 /// The share of storage's read rate that histories may count on. Reads queue well below the full rate.
 const READ_SHARE: f64 = 0.5;
 /// The share of a turn's time that reads may take where sessions do not pause.
 const TURN_SHARE: f64 = 0.5;
+/// Storage keeps up while it needs no longer than this for the reads that wait.
+const READ_BACKLOG_S: f64 = 0.5;
 
 /// How far into a tenant's line turns may run. `None` stands for its end.
 #[derive(Clone, Copy, Debug, Default)]
@@ -45,32 +49,34 @@ struct Limits {
 }
 
 impl Sessions {
-    /// O(tenants + the tenant's active histories) while the caches are full, else O(1).
+    /// O(tenants + the pages of the tenant's line) while the caches are full, else O(1).
     pub fn cutoff(&self, owner: Owner) -> Cutoff {
         let (Some(table), Some(room_blocks)) = (self.tenants.get(&owner), self.room_blocks.filter(|_| self.is_full(owner))) else {
             return Cutoff::default();
         };
         let inside = self.limits(table, room_blocks);
         let outside = self.limits(table, entry_blocks(room_blocks));
-        let mut blocks = 0;
-        let mut growth_blocks = 0.0;
-        let too_much = table.line().find(|(_, history)| {
-            let is_first = blocks == 0;
-            blocks += u64::from(history.record.own_blocks);
-            if history.stage != Stage::Idle && !history.is_short {
-                growth_blocks += table.growth.value;
-            }
-            let turns = if history.rank.is_outside { ENTRY_GROWTH_TURNS } else { GROWTH_TURNS };
-            let limits = if history.rank.is_outside { &outside } else { &inside };
-            let limit_blocks = if super::is_flex(history.rank) { limits.with_flex_blocks } else { limits.blocks };
-            !is_first && blocks + (turns * growth_blocks) as u64 > limit_blocks
+        let growth_max = if planted_queue(QueueBug::ReserveUnbounded) { f64::MAX } else { GROWTH_SHARE_MAX * room_blocks as f64 };
+
+        let memory = table.line().first_misfit(|(rank, _), demand| {
+            let (turns, limits) = if rank.is_outside { (ENTRY_GROWTH_TURNS, &outside) } else { (GROWTH_TURNS, &inside) };
+            let limit_blocks = if super::is_flex(rank) { limits.with_flex_blocks } else { limits.blocks };
+            let growth_blocks = (table.growth.value * demand.growing as f64).min(growth_max);
+            demand.blocks + (turns * growth_blocks) as u64 <= limit_blocks
         });
-        let too_many = table.line().filter(|(_, history)| history.stage == Stage::Held).nth(self.spare_turns());
-        Cutoff { memory: too_much.map(|(place, _)| place), compute: too_many.map(|(place, _)| place) }
+        Cutoff { memory, compute: table.held().nth(self.spare_turns()) }
+    }
+
+    /// Whether storage holds every history and has no backlog of reads, so that a turn which does not fit costs only its read.
+    pub fn storage_keeps_up(&self) -> bool {
+        let capacity = &self.capacity;
+        let Some((cache_blocks, blocks_per_s)) = capacity.cache_blocks.zip(capacity.read_blocks_per_s) else { return false };
+        let holds_all = self.room_blocks < Some(cache_blocks) && self.usage.wanted_blocks <= entry_blocks(cache_blocks);
+        holds_all && !capacity.is_stale && capacity.queued_read_blocks as f64 <= READ_BACKLOG_S * blocks_per_s
     }
 
     /// Whether admission is on, and the caches may soon lack room for some history of a tenant.
-    pub fn is_full(&self, owner: Owner) -> bool {
+    fn is_full(&self, owner: Owner) -> bool {
         let is_on = !self.capacity.session_wait_max.is_zero() && !planted_queue(QueueBug::SessionsThrash);
         let growth_blocks = self.tenants.get(&owner).map_or(0.0, |table| table.growth.value * table.line().len() as f64);
         let blocks = self.usage.wanted_blocks + (ENTRY_GROWTH_TURNS * growth_blocks) as u64;

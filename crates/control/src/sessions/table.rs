@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use millrace_core::ids::{BlockHash, RequestId};
 use millrace_core::message::{CacheUse, SessionRank, SessionReport, SessionTurn};
 
+use super::line::{Demand, Line};
 use super::mean::Mean;
 use super::sharing::Sharing;
 use super::{Prompt, Turn};
@@ -171,7 +172,7 @@ impl History {
             usage.local = self.request.is_some().into();
             usage.running = (self.stage == Stage::Running && !self.is_short).into();
             usage.blocks = usage.wanted_blocks;
-            usage.squared_blocks = usage.blocks.pow(2);
+            usage.squared_blocks = usage.blocks.min(millrace_core::message::TOKENS_MAX as u64).pow(2);
         }
         usage
     }
@@ -195,11 +196,11 @@ pub(super) struct Usage {
 
 impl Usage {
     pub fn add(&mut self, other: &Self) {
-        self.combine(other, u64::wrapping_add);
+        self.combine(other, u64::strict_add);
     }
 
     pub fn subtract(&mut self, other: &Self) {
-        self.combine(other, u64::wrapping_sub);
+        self.combine(other, u64::strict_sub);
     }
 
     /// The mean size of the history that a block of the working set belongs to.
@@ -231,8 +232,9 @@ pub(super) struct Table {
     pub growth: Mean,
     sharing: Sharing,
     histories: BTreeMap<u64, History>,
-    /// The active histories.
-    line: BTreeSet<Place>,
+    /// The active histories, and those of them whose turn waits.
+    line: Line,
+    held: BTreeSet<Place>,
     /// The long history that had the last turn under each session id.
     by_id: BTreeMap<u64, u64>,
     /// By a block near the end, and the session id.
@@ -259,8 +261,12 @@ impl Table {
     }
 
     /// The active histories, in the order in which they get room.
-    pub fn line(&self) -> impl ExactSizeIterator<Item = (Place, &History)> {
-        self.line.iter().map(|place| (*place, &self.histories[&place.1]))
+    pub const fn line(&self) -> &Line {
+        &self.line
+    }
+
+    pub fn held(&self) -> impl Iterator<Item = Place> {
+        self.held.iter().copied()
     }
 
     /// See [`Sharing::shared_blocks`].
@@ -364,7 +370,10 @@ impl Table {
             self.by_id.insert(client_id, number);
         }
         if history.is_active {
-            self.line.insert((history.rank, number));
+            let is_growing = history.stage != Stage::Idle && !history.is_short;
+            self.line
+                .insert((history.rank, number), Demand { blocks: history.record.own_blocks.into(), growing: is_growing.into() });
+            self.held.extend((history.stage == Stage::Held).then_some((history.rank, number)));
         }
         if let Some(deadline) = history.deadline() {
             self.by_deadline.insert((deadline, number));
@@ -373,7 +382,7 @@ impl Table {
             self.idle.insert((history.since, number));
         }
         self.usage.add(&history.usage());
-        self.histories.insert(number, history);
+        assert!(self.histories.insert(number, history).is_none(), "a history is entered once");
     }
 
     /// Takes a history out of every list.
@@ -388,11 +397,14 @@ impl Table {
         if self.by_id.get(&client_id) == Some(&number) {
             self.by_id.remove(&client_id);
         }
-        self.line.remove(&(history.rank, number));
-        if let Some(deadline) = history.deadline() {
-            self.by_deadline.remove(&(deadline, number));
+        if history.is_active {
+            self.line.remove((history.rank, number));
+            assert_eq!(self.held.remove(&(history.rank, number)), history.stage == Stage::Held, "a waiting turn is listed");
         }
-        self.idle.remove(&(history.since, number));
+        if let Some(deadline) = history.deadline() {
+            assert!(self.by_deadline.remove(&(deadline, number)), "a history is listed by its deadline");
+        }
+        assert_eq!(self.idle.remove(&(history.since, number)), history.stage == Stage::Idle, "an idle history is listed");
         self.usage.subtract(&history.usage());
         Some(history)
     }

@@ -62,6 +62,9 @@ impl Node {
         self.note_token(token.prefill.is_some());
         scored.short_loads = self.count_hits(token);
         let (attempt, first_token, finished) = (token.attempt, token.token, token.finish.is_some());
+        if finished {
+            self.cache_use.traffic.add_answer(token.index + 1);
+        }
         if token.prefill.is_some() {
             scored.load_waits = self.tiers.loads.clock.stop(self.now, attempt);
             self.report_losses_now();

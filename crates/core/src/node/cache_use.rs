@@ -7,6 +7,7 @@ use core::iter::from_fn;
 use super::ages::Ages;
 use super::losses::Losses;
 use super::sessions::SessionKey;
+use super::traffic::TrafficMeter;
 use super::{LinkNo, Node, NodeOutput};
 use crate::ids::{ReplicaId, Time};
 use crate::message::{CacheLoad, CacheUse, Frame, QueuedTurn};
@@ -27,6 +28,7 @@ pub(super) struct CacheUseReports {
     repeated: Time,
     pool_ages: Ages,
     disk_ages: Ages,
+    pub(super) traffic: TrafficMeter,
     pub(super) losses: Losses,
     /// What the last report said of that.
     was_all_written: bool,
@@ -102,6 +104,9 @@ impl Node {
         let losses = self.take_loss_report();
         self.cache_use.was_all_written = losses.is_all_written;
         let queued_turns = core::mem::take(&mut self.cache_use.queued_turns);
+        let drain = self.drain_progress();
+        let traffic = self.cache_use.traffic.report(self.now);
+
         for (link, unreported) in self.cache_use.links.values_mut() {
             let keys = from_fn(|| unreported.pop_first()).take(CacheUse::TURNS_MAX);
             let mut report = CacheUse::default();
@@ -111,6 +116,9 @@ impl Node {
             report.losses.clone_from(&losses);
             (report.sessions, report.session_ranks) = keys.filter_map(|key| self.sessions.report(self.now, key)).unzip();
             report.relays_turns = true;
+            report.takes_histories = self.tiers.enabled;
+            report.drain = drain;
+            report.traffic = Some(traffic);
             report.queued_turns.clone_from(&queued_turns);
             self.effects.push_back(NodeOutput::Send(*link, Frame::CacheUse(report)));
         }

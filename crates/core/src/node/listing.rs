@@ -1,8 +1,8 @@
 //! Which of its blocks a node with a large cache lists in the cluster's KV index (`docs/design/kv-tiers.md`).
 //!
-//! A listed block stands for all blocks before it, so any choice of them is correct. The node lists a *grid*: the first block of
-//! each chain, every nth, and the few by which the router finds the end of a prompt. The rest of its share goes to the newest other
-//! blocks. Within each kind the oldest entries go first.
+//! A listed block stands for all blocks before it, so any choice of them is correct. The node lists a *grid*: one block in
+//! 1,024 tokens, and more near the start of a chain. It also lists the few by which the router finds the end of a prompt or an answer.
+//! Within each kind the oldest entries go first. A node that holds few blocks lists them all.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -18,8 +18,9 @@ use crate::tier::{Index, TierConfig};
 
 /// A node that can hold no more blocks lists all, and walks its disk for each digest. The KV index has room for that on every node.
 const SMALL_BLOCKS_MAX: u64 = (crate::holders::BLOCKS_MAX / crate::cluster::NODES_MAX) as u64;
-/// One part in this many of the share is kept for blocks off the grid.
-const RECENT_PARTS: usize = 4;
+/// One part in this many of the share is kept for blocks off the grid. They never take more than [`SMALL_BLOCKS_MAX`] entries.
+const END_PARTS: usize = 4;
+const GRID_TOKENS: u32 = 1024;
 const STRIDE_MAX: u64 = 1024;
 /// Slots, runs and entries that a scan handles in one turn, about a millisecond.
 const SCANNED_PER_TURN: usize = 2048;
@@ -43,6 +44,8 @@ pub(super) struct Listing {
     share: usize,
     /// Blocks between two of the grid: a power of two, as the router's search needs.
     stride: u32,
+    /// The node has held too many blocks to list each. A long prompt that evicts some does not undo that.
+    is_sparse: bool,
     entries: HashMap<BlockHash, Entry>,
     /// The blocks off the grid, then those on it, oldest first.
     by_age: [BTreeMap<u64, BlockHash>; 2],
@@ -54,21 +57,22 @@ pub(super) struct Listing {
 
 impl Listing {
     /// `None` for a node that lists all its blocks.
-    pub(super) fn new(config: &TierConfig, slots: usize) -> Option<Self> {
+    pub(super) fn new(config: &TierConfig, slots: usize, block_tokens: u16) -> Option<Self> {
         let record_bytes = config.bare_record_bytes.unwrap_or(config.record_bytes).max(1);
         let capacity = slots as u64 + config.disk.map_or(0, |disk| disk.bytes / record_bytes);
         let share = config.index_share.filter(|share| capacity > SMALL_BLOCKS_MAX.min((*share).into()))?.max(1) as usize;
-        // With this much room the table never grows, and seldom sorts its tombstones out.
-        let entries = HashMap::with_capacity(2 * share.min(capacity as usize));
+        let stride = stride(capacity, share).max(1 << (GRID_TOKENS / u32::from(block_tokens)).max(1).ilog2());
+
+        // With this much room the table seldom grows, or sorts its tombstones out.
+        let entries = HashMap::with_capacity(2 * share.min((SMALL_BLOCKS_MAX + 2 * capacity / u64::from(stride)) as usize));
         let (by_age, ops) = Default::default();
-        Some(Self { share, stride: stride(capacity, share), entries, by_age, clock: 0, digest: 0, scan: None, ops })
+        Some(Self { share, stride, is_sparse: false, entries, by_age, clock: 0, digest: 0, scan: None, ops })
     }
 
     /// Lists a block, or makes its entry the newest.
     fn add(&mut self, name: BlockHash, is_grid: bool, tier: Tier) {
         self.clock += 1;
-        let entry =
-            Entry { stamp: self.clock, is_grid: is_grid || self.entries.get(&name).is_some_and(|entry| entry.is_grid), tier };
+        let entry = Entry { stamp: self.clock, is_grid, tier };
         self.update(name, Some(tier));
         match self.entries.insert(name, entry) {
             Some(before) => _ = self.by_age[usize::from(before.is_grid)].remove(&before.stamp),
@@ -79,8 +83,10 @@ impl Listing {
             }
         }
         self.by_age[usize::from(entry.is_grid)].insert(entry.stamp, name);
-        if self.entries.len() > self.share {
-            let is_grid = self.by_age[0].len() <= self.share / RECENT_PARTS;
+
+        let off_grid = self.by_age[0].len();
+        if self.entries.len() > self.share || off_grid > SMALL_BLOCKS_MAX as usize {
+            let is_grid = off_grid <= (self.share / END_PARTS).min(SMALL_BLOCKS_MAX as usize);
             let oldest = *self.by_age[usize::from(is_grid)].values().next().expect("the share is exceeded");
             self.update(oldest, None);
             self.ops.pop_if(|_| planted_tier(TierBug::WithdrawalUnsaid));
@@ -106,9 +112,7 @@ impl Listing {
 
     /// Whether a block is on the grid, and far from its withdrawal.
     fn is_fresh(&self, name: &BlockHash) -> bool {
-        self.entries
-            .get(name)
-            .is_some_and(|entry| entry.is_grid && self.clock - entry.stamp < (self.share / RECENT_PARTS / 2) as u64)
+        self.entries.get(name).is_some_and(|entry| entry.is_grid && self.clock - entry.stamp < (self.share / END_PARTS / 2) as u64)
     }
 
     /// Lists what the node holds, over the next turns.
@@ -123,11 +127,6 @@ impl Listing {
         self.begin_scan();
     }
 
-    /// Whether its share may be too small for all blocks.
-    pub(super) const fn is_sparse(&self) -> bool {
-        self.stride > 1
-    }
-
     pub(super) const fn is_scanning(&self) -> bool {
         self.scan.is_some()
     }
@@ -138,12 +137,19 @@ fn stride(blocks: u64, share: usize) -> u32 {
     if blocks <= share as u64 {
         1
     } else {
-        blocks.div_ceil((share - share / RECENT_PARTS) as u64).next_power_of_two().min(STRIDE_MAX) as u32
+        blocks.div_ceil((share - share / END_PARTS) as u64).next_power_of_two().min(STRIDE_MAX) as u32
     }
 }
 
-const fn is_on_grid(depth: u32, stride: u32) -> bool {
-    depth == 0 || (depth + 1).is_multiple_of(stride)
+/// The grid has at least two blocks in each doubling of the length, so that short prefixes are found too.
+fn is_on_grid(depth: u32, stride: u32) -> bool {
+    let blocks = depth + 1;
+    blocks.is_multiple_of(stride) || blocks >> blocks.trailing_zeros() <= 3
+}
+
+/// The router's search passes the block at `depth` on its way to an end that is fewer than so many blocks after it.
+const fn search_span(depth: u32) -> usize {
+    1 << (depth + 1).trailing_zeros()
 }
 
 impl Node {
@@ -169,28 +175,58 @@ impl Node {
 
     /// A block has come to the pool, or has left the pool or the disk.
     pub(super) fn relist(&mut self, name: BlockHash, is_new: bool) {
-        let (depth, tier) = (self.batch.pool().depth(&name).filter(|_| is_new), self.tier_of(&name));
+        let depth = self.batch.pool().depth(&name).filter(|_| is_new);
+        let tier = self.tier_of(&name);
+        let lists_all = self.lists_all();
+        self.change_listing(|listing| listing.is_sparse = !lists_all);
         self.change_listing(|listing| match depth {
-            Some(depth) => listing.add(name, is_on_grid(depth, listing.stride), Tier::Device),
+            Some(depth) if is_on_grid(depth, listing.stride) => listing.add(name, true, Tier::Device),
+            Some(_) if lists_all => listing.add(name, false, Tier::Device),
+            // A history that returns from the disk drops the ends of its earlier turns.
+            Some(_) => listing.update(name, None),
             None => listing.update(name, tier),
         });
+
+        // No request lists the end of a chain that was computed or loaded in the background.
+        if !lists_all && self.batch.pool().is_idle_leaf(&name) {
+            self.list_end(&self.batch.pool().chain(name));
+        }
     }
 
-    /// A request uses a chain. Renews the grid of what the node holds of it, with the blocks by which the router finds that end.
+    /// A request uses a chain. Renews the grid of what the node holds of it, and lists that end.
     pub(super) fn list_chain(&mut self, chain: &[BlockHash]) {
-        let Some(stride) = self.tiers.listing.as_ref().filter(|listing| listing.is_sparse()).map(|listing| listing.stride as usize)
-        else {
-            return;
-        };
+        let Some(stride) = self.tiers.listing.as_ref().map(|listing| listing.stride) else { return };
         let held = &chain[..chain.partition_point(|name| self.tier_of(name).is_some())];
-        let to_end = core::iter::successors(Some(held.len()), |blocks| Some(blocks & blocks.wrapping_sub(1)));
-        let grid = (1..=held.len() / stride).rev().map(|step| step * stride).chain(held.first().map(|_| 1));
+        self.list_end(held);
+
         // The start of a chain comes last, so that it is withdrawn last.
-        for depth in to_end.take_while(|blocks| blocks % stride > 0).chain(grid).map(|blocks| blocks - 1) {
-            if self.tiers.listing.as_ref().is_some_and(|listing| !listing.is_fresh(&held[depth])) {
-                self.list(held[depth], true);
+        let blocks = held.len() as u32;
+        let lengths = (1..(2 * stride).min(blocks + 1)).chain((2..=blocks / stride).map(|step| step * stride));
+        for depth in lengths.rev().map(|length| length - 1).filter(|depth| is_on_grid(*depth, stride)) {
+            let name = held[depth as usize];
+            if self.tiers.listing.as_ref().is_some_and(|listing| !listing.is_fresh(&name)) {
+                self.list(name, true);
             }
         }
+    }
+
+    /// Lists the blocks by which the router's search gets from the grid to the end of a chain.
+    pub(super) fn list_end(&mut self, chain: &[BlockHash]) {
+        let Some(stride) = self.tiers.listing.as_ref().map(|listing| listing.stride) else { return };
+        let mut blocks = chain.len();
+        while blocks > 0 && !is_on_grid(blocks as u32 - 1, stride) {
+            self.list(chain[blocks - 1], false);
+            blocks &= blocks - 1;
+        }
+    }
+
+    /// Whether the node holds so few blocks that it lists each.
+    fn lists_all(&self) -> bool {
+        let held = self.tiers.disk().map_or(0, Index::len).max(self.batch.pool_stats().cached as usize);
+        self.tiers
+            .listing
+            .as_ref()
+            .is_some_and(|listing| !listing.is_sparse && held <= listing.share.min(SMALL_BLOCKS_MAX as usize))
     }
 
     /// Whether a scan can go on. It waits for the log, so that few operations are pending.
@@ -203,7 +239,7 @@ impl Node {
         let Some(listing) = self.tiers.listing.as_ref().filter(|_| self.is_scan_due()) else { return };
         let (pool, disk) = (self.batch.pool(), self.tiers.disk());
         let stats = pool.stats();
-        let stride = stride(u64::from(stats.cached) + disk.map_or(0, Index::len) as u64, listing.share);
+        let stride = if self.lists_all() { 1 } else { listing.stride };
         let (mut scan, mut found, mut steps) = (listing.scan, Vec::new(), 0);
         while steps + found.len() < SCANNED_PER_TURN
             && let Some(at) = scan
@@ -211,11 +247,16 @@ impl Node {
             steps += 1;
             scan = match at {
                 Scan::Disk(number) => Some(disk.and_then(|disk| disk.run(number)).map_or(Scan::Pool(0), |(names, depth)| {
-                    found.extend(names.iter().copied().zip(depth..).filter(|(_, depth)| is_on_grid(*depth, stride)));
+                    let end = depth as usize + names.len();
+                    let is_listed = |depth: u32| is_on_grid(depth, stride) || depth as usize + search_span(depth) >= end;
+                    found.extend(names.iter().copied().zip(depth..).filter(|(_, depth)| is_listed(*depth)));
                     Scan::Disk(number + 1)
                 })),
                 Scan::Pool(slot) => (slot < stats.total).then(|| {
-                    found.extend(pool.cached_in(slot).filter(|(_, depth)| is_on_grid(*depth, stride)));
+                    let leads_to_end = |name, depth| pool.continuation(&name).nth(search_span(depth) - 1).is_none();
+                    found.extend(
+                        pool.cached_in(slot).filter(|&(name, depth)| is_on_grid(depth, stride) || leads_to_end(name, depth)),
+                    );
                     Scan::Pool(slot + 1)
                 }),
             };
@@ -231,7 +272,7 @@ impl Node {
         }
     }
 
-    fn tier_of(&self, name: &BlockHash) -> Option<Tier> {
+    pub(super) fn tier_of(&self, name: &BlockHash) -> Option<Tier> {
         let on_disk = || self.tiers.disk().is_some_and(|disk| disk.has(name)).then_some(Tier::Disk);
         self.batch.resident(name).map(|_| Tier::Device).or_else(on_disk)
     }

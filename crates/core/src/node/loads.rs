@@ -182,6 +182,11 @@ pub(super) struct Loads {
 }
 
 impl Loads {
+    /// Whether a fetch runs on a link.
+    pub(super) fn uses(&self, link: LinkNo) -> bool {
+        self.parts.values().any(|part| part.link() == Some(link))
+    }
+
     pub(super) fn pages_from_peers(&self, layers: u16) -> u64 {
         let missing = |part: &Part| (part.asked.len() as u64 * u64::from(layers)).saturating_sub(part.pages);
         self.parts.values().filter(|part| part.fetching().is_some()).map(missing).sum()
@@ -529,7 +534,7 @@ impl Node {
             self.batch.publish_held(&load.chain, load.have);
         }
         match load.purpose {
-            Purpose::Offer(link) => self.on_offer_loaded(id, link),
+            Purpose::Offer(link) => self.on_offer_loaded(id, link, load.have),
             Purpose::Copy => self.on_copied(id),
             Purpose::Precopy => self.on_round_loaded(id, load.have),
             Purpose::Serve(piece) => self.on_piece_loaded(piece.fetch, id, load.have, shortfalls.first().map(|(_, first)| *first)),

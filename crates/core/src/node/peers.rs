@@ -8,10 +8,15 @@ use alloc::vec::Vec;
 
 use super::doubts::Doubts;
 use super::{LinkNo, Node, NodeOutput, Note, PeerLink};
-use crate::ids::{AttemptId, Epoch};
+use crate::ids::{AttemptId, Epoch, Time};
 use crate::message::{FailKind, Fin, Granted, Message, Peer, Resumed, Role, Source};
 use crate::planted::{Bug, planted};
 use crate::transfer::{recv, send};
+
+/// A link that has been unused for this long is closed, because each of its connections sends keep-alives.
+const IDLE_MAX_US: u64 = 30_000_000;
+/// The time between two searches for such links.
+const IDLE_CHECK_US: u64 = 1_000_000;
 
 /// All links to other nodes.
 #[derive(Debug, Default)]
@@ -25,6 +30,17 @@ pub(super) struct Peers {
     prefills: BTreeSet<String>,
     /// Those that did not answer.
     pub(super) doubts: Doubts,
+    /// When each link that this node has dialed was last used.
+    used: BTreeMap<LinkNo, Time>,
+    idle_check: Time,
+}
+
+impl Peers {
+    pub(super) fn note_use(&mut self, now: Time, link: LinkNo) {
+        if let Some(used) = self.used.get_mut(&link) {
+            *used = now;
+        }
+    }
 }
 
 impl Node {
@@ -39,7 +55,7 @@ impl Node {
         let waiting = self.waiting_for(&name);
         self.peers.by_link.insert(link, (name.clone(), epoch));
         self.on_holder_dialed(&name, Some(link));
-        self.on_successor_dialed(&name, Some(link));
+        self.peers.used.insert(link, self.now);
         self.on_receiver_dialed(&name, Some(link));
         for (attempt, meant) in waiting {
             if meant > epoch && dialed.is_some_and(|dialed| dialed < meant) {
@@ -53,6 +69,7 @@ impl Node {
     /// Hand-overs that leave look for another link; those that arrive wait for their sender to come back. One that waits for slots asks anew.
     pub(super) fn on_peer_down(&mut self, link: LinkNo) {
         self.peers.by_link.remove(&link);
+        self.peers.used.remove(&link);
         self.peers.dialed.retain(|_, (dialed, _)| *dialed != link);
         self.paces.remove(&link);
         self.paths.forget(link);
@@ -82,7 +99,6 @@ impl Node {
         let dialed = failed.epoch;
         self.peers.doubts.failed(self.now, &self.name, failed, reason);
         self.on_holder_dialed(name, None);
-        self.on_successor_dialed(name, None);
         self.on_receiver_dialed(name, None);
         for (attempt, meant) in self.waiting_for(name) {
             if meant > dialed {
@@ -116,7 +132,10 @@ impl Node {
     pub(super) fn link_to(&mut self, source: &Source) -> Option<Option<LinkNo>> {
         let peer = &source.peer;
         match self.peers.dialed.get(&peer.name).copied() {
-            Some((link, epoch)) if epoch >= peer.epoch => return Some(Some(link)),
+            Some((link, epoch)) if epoch >= peer.epoch => {
+                self.peers.note_use(self.now, link);
+                return Some(Some(link));
+            }
             Some((link, _)) => {
                 self.peers.dialed.remove(&peer.name);
                 self.effects.push_back(NodeOutput::Close(link, "meant for a newer node epoch"));
@@ -142,6 +161,24 @@ impl Node {
             self.peers.dialing.insert(peer.name.clone(), peer.clone());
             let is_prefill = self.peers.prefills.contains(&peer.name);
             self.effects.push_back(NodeOutput::Dial(Source::new(peer, if is_prefill { Role::Prefill } else { Role::Decode })));
+        }
+    }
+
+    /// All work on a link begins at the node that dialed it, so that node can close it without a race.
+    pub(super) fn close_idle_links(&mut self) {
+        if self.now < self.peers.idle_check || self.migrating.len() > 0 {
+            return;
+        }
+        self.peers.idle_check = self.now.after(IDLE_CHECK_US);
+
+        let has_work = |link: LinkNo| {
+            self.leaving.values().any(|leaving| leaving.link == Some(link))
+                || self.tiers.serving.uses(link)
+                || self.tiers.loads.uses(link)
+        };
+        for (link, _) in self.peers.used.extract_if(.., |link, used| self.now.since(*used) >= IDLE_MAX_US && !has_work(*link)) {
+            self.peers.dialed.retain(|_, (dialed, _)| *dialed != link);
+            self.effects.push_back(NodeOutput::Close(link, "idle"));
         }
     }
 

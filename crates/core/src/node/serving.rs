@@ -92,6 +92,10 @@ impl Serving {
         self.fetches.len()
     }
 
+    pub(super) fn uses(&self, link: LinkNo) -> bool {
+        self.fetches.values().any(|served| served.link == link)
+    }
+
     pub(super) fn has(&self, id: AttemptId) -> bool {
         self.fetches.contains_key(&id)
     }

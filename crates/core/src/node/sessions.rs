@@ -17,7 +17,7 @@ const IDLE_MAX: usize = 1 << 14;
 const SESSION_MEMORY_US: u64 = 4 * 3_600_000_000;
 const ONE_SHOT_MEMORY_US: u64 = 60_000_000;
 /// Most people ask their next question within this time, which is longer than a session stays in the working set.
-const RECENT_US: u64 = 600_000_000;
+pub(super) const RECENT_US: u64 = 600_000_000;
 
 pub(super) type SessionKey = (Owner, u64);
 
@@ -96,6 +96,11 @@ impl Sessions {
         (session.turn.is_continued && !is_old).then_some(recent)
     }
 
+    /// The session, and not the one-shot request, whose last prompt a block marks.
+    pub(super) fn marked_by(&self, hash: &BlockHash) -> Option<SessionKey> {
+        self.by_mark.get(hash).copied().filter(|key| self.all[key].turn.is_continued)
+    }
+
     /// The decode node of an attempt has its KV.
     pub(super) fn transferred(&mut self, attempt: AttemptId) {
         if let Some(session) = self.attempts.get(&attempt).and_then(|key| self.all.get_mut(key))
@@ -155,9 +160,32 @@ impl Node {
         self.batch.touch(attempt);
         self.unprotect(key);
         if !rank.is_outside && self.sessions.active.contains(&key) && self.leaves_room_for_others(key) {
-            self.protect(key, attempt);
+            self.protect(key, Some(attempt));
         }
         self.cache_use.note_change(key);
+    }
+
+    /// A draining node has passed an idle session's history on to this one.
+    pub(super) fn inherit_session(&mut self, report: SessionReport, rank: SessionRank) {
+        let SessionReport { owner, mut turn, idle_us, .. } = report;
+        let key = (owner, turn.session);
+        if self.sessions.all.get(&key).is_some_and(|own| own.turn.turn >= turn.turn || own.expiry().is_none()) {
+            return;
+        }
+
+        // This node's clock may have begun after the turn ended.
+        let idle_us = idle_us.unwrap_or(0);
+        let ended = Time(self.now.0.saturating_sub(idle_us));
+        turn.keep_s = u64::from(turn.keep_s).saturating_sub(idle_us.saturating_sub(self.now.0) / 1_000_000) as u32;
+        let session = Session { turn, rank, stage: Stage::Idle(ended) };
+        let is_admitted = !rank.is_outside && session.is_in_working_set(self.now);
+
+        self.sessions.insert(key, session);
+        self.unprotect(key);
+        if is_admitted && self.leaves_room_for_others(key) {
+            self.protect(key, None);
+        }
+        self.offer_session(key);
     }
 
     /// The blocks of the working set. The pool stops protecting the histories that have left it. O(active sessions).
@@ -179,9 +207,9 @@ impl Node {
     }
 
     /// Protects the history as it is now, since the turn may wait here, and as it will be after the turn.
-    fn protect(&mut self, key: SessionKey, attempt: AttemptId) {
+    fn protect(&mut self, key: SessionKey, attempt: Option<AttemptId>) {
         let mut ends: Vec<_> = self.sessions.all[&key].turn.marks.iter().map(|(mark, _)| *mark).collect();
-        if let Some((_, chain)) = self.batch.chain(attempt) {
+        if let Some((_, chain)) = attempt.and_then(|attempt| self.batch.chain(attempt)) {
             ends.extend(chain[..self.batch.pool().prefix(chain)].last());
         }
         for end in &ends {
@@ -238,6 +266,7 @@ impl Node {
         }
         self.sessions.insert(key, session);
         self.cache_use.note_change(key);
+        self.offer_session(key);
     }
 
     /// The session goes on at another node.

@@ -8,7 +8,7 @@ use super::listing::Listing;
 use super::loads::{Loads, Report};
 use super::overlap::Overlap;
 use super::serving::Serving;
-use super::succession::Succession;
+use super::succession::{Incoming, Succession};
 use super::{LinkNo, Node, NodeOutput};
 use crate::batch::{Batch, Chain};
 use crate::identity::Owner;
@@ -61,6 +61,8 @@ struct Renewal {
     owner: Owner,
     chain: Vec<BlockHash>,
     asked: Vec<(usize, u64)>,
+    /// The lengths at which a hybrid model keeps a state.
+    places: Vec<usize>,
 }
 
 impl Tiers {
@@ -105,7 +107,7 @@ impl Node {
         let stores = media.into_iter().filter_map(|(medium, limits)| Some(Store::new(medium, limits?, &config, timeout_us)));
         let slots = self.batch.pool_stats().total as usize;
         let retention = Retention::new(slots, slots / 2);
-        let listing = Listing::new(&config, slots);
+        let listing = Listing::new(&config, slots, self.layout.block_tokens);
         self.tiers = Tiers { enabled: true, config, listing, stores: stores.collect(), retention, ..Tiers::default() };
         self.batch.load_misses(!self.tiers.stores.is_empty());
         if !self.tiers.stores.is_empty() {
@@ -198,19 +200,28 @@ impl Node {
         self.retain(owner, &chain, &asked);
         self.note_places(attempt, owner, &chain);
         let due = asked.iter().map(|(_, lifetime_us)| self.now.after(lifetime_us / 8)).min();
-        if due.is_some() || self.tiers.listing.as_ref().is_some_and(Listing::is_sparse) {
-            self.tiers.renewals.insert(attempt, Renewal { due, owner, chain, asked });
+        if due.is_some() || self.tiers.listing.is_some() {
+            let places = self.batch.places(attempt).to_vec();
+            self.tiers.renewals.insert(attempt, Renewal { due, owner, chain, asked, places });
         }
     }
 
     /// A tool call begins when the answer ends, so that is when a session's retention must.
     fn renew_ended(&mut self) {
         let ended: Vec<_> = self.tiers.renewals.extract_if(.., |attempt, _| !self.gateways.contains_key(attempt)).collect();
-        for (_, Renewal { due, owner, chain, asked }) in ended {
+        for (_, Renewal { due, owner, mut chain, asked, places }) in ended {
             if due.is_some_and(|due| self.now >= due) {
                 self.retain(owner, &chain[..self.batch.pool().prefix(&chain)], &asked);
             } else {
                 self.list_chain(&chain);
+            }
+
+            // The next turn continues the answer, or a place of the prompt.
+            if let Some(last) = chain.last().copied().filter(|_| self.tiers.listing.is_some()) {
+                chain.extend(self.batch.pool().continuation(&last));
+                for blocks in places.into_iter().chain([chain.len()]) {
+                    self.list_end(&chain[..blocks]);
+                }
             }
         }
     }
@@ -326,7 +337,8 @@ impl Node {
     pub(super) fn on_tier_frame(&mut self, link: LinkNo, frame: Frame) {
         let (from_replica, from_node) = (self.uplinks.replica(link).is_some(), self.peers.by_link.contains_key(&link));
         match frame {
-            Frame::Successor(successor, draining) if from_replica => self.on_successor(successor, draining),
+            Frame::Successor(successor, draining) if from_replica => self.on_successor(link, successor, draining),
+            Frame::Successors(list) if from_replica => self.tiers.succession.on_successors(self.now, list),
             Frame::Tenants(owners) if from_replica => {
                 self.tiers.store_mut(Medium::Disk).into_iter().for_each(|disk| disk.keep_tenants(self.now, &owners));
                 self.drain_stores();
@@ -342,8 +354,12 @@ impl Node {
                 }
             }
             Frame::FetchEnd(id) => self.end_fetches(link, Some(id)),
-            Frame::Offer(offer) if from_node => self.on_offer(link, offer),
-            Frame::OfferDone => self.offer_next(link),
+            Frame::Offer(offer) if from_node => self.on_offer(link, Incoming { offer, session: None, wants_result: false }),
+            Frame::HistoryOffer(offer, session) if from_node => {
+                self.on_offer(link, Incoming { offer, session, wants_result: true })
+            }
+            Frame::OfferDone => self.tiers.succession.on_answer(self.now, link, None, true),
+            Frame::HistoryTaken(last, is_taken) => self.tiers.succession.on_answer(self.now, link, Some(last), is_taken),
             _ => self.counts.stale_frames += 1,
         }
     }

@@ -37,8 +37,10 @@ impl Pool {
     /// Marks the cached part of a chain as just used, for a request that may have to wait before it takes the blocks.
     pub(crate) fn touch(&mut self, chain: &[BlockHash]) {
         self.clock += 1;
+        let mut parent = None;
         for name in chain {
-            let Some(&slot) = self.by_name.get(name) else { return };
+            let Some(slot) = self.find_after(parent, name) else { return };
+            parent = Some(slot);
             self.unmark_left(slot);
             self.reorder(slot, self.stamp(slot, self.clock));
         }
@@ -195,7 +197,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_drain_offers_each_history_once_and_whole_but_no_left_copy() {
+    fn a_drain_offers_each_retained_prefix_once_but_no_left_copy() {
         let mut pool = Pool::new(40);
         let [history, marked, left, plain] = [1, 2, 3, 4].map(|label| chain(&[], label, 10));
         for each in [&history, &marked, &left, &plain] {
@@ -204,11 +206,9 @@ pub(super) mod tests {
         for name in history[..4].iter().chain(&marked).chain(&left) {
             pool.set_retained(*name, true);
         }
-        pool.protect(history[7]);
-        pool.protect(history[9]);
         pool.leave(&left[9], 0, |_| false);
         let ends = pool.kept_ends();
-        assert!(ends.len() == 2 && ends.contains(&history[9]) && ends.contains(&marked[9]), "{ends:?}");
+        assert!(ends.len() == 2 && ends.contains(&history[3]) && ends.contains(&marked[9]), "{ends:?}");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 use core::iter::successors;
 
-use super::{Cached, Pool};
+use super::Pool;
 use crate::ids::{BlockHash, Slot};
 use crate::tier::Key;
 
@@ -13,6 +13,7 @@ pub(super) const RETAINED: u64 = 1 << 63;
 const PROTECTED: u64 = RETAINED | 1 << 62;
 /// The bits of `used` that have the pool's clock.
 pub(super) const CLOCK: u64 = !PROTECTED;
+const CLASS_SHIFT: u32 = PROTECTED.trailing_zeros();
 
 impl Pool {
     /// The number of cached blocks, and the checksum of their hashes.
@@ -40,9 +41,31 @@ impl Pool {
 
     /// The chain that ends with a cached block.
     pub(crate) fn chain(&self, last: BlockHash) -> Vec<BlockHash> {
-        let mut chain: Vec<BlockHash> = successors(Some(last), |name| self.record(name)?.0.parent).collect();
+        let ancestors = successors(self.by_name.get(&last).copied(), |slot| self.block(*slot).parent).skip(1);
+        let mut chain: Vec<BlockHash> = [last].into_iter().chain(ancestors.map(|slot| self.block(slot).name)).collect();
         chain.reverse();
         chain
+    }
+
+    /// The cached blocks after a block, along the newest branch.
+    pub(crate) fn continuation(&self, last: &BlockHash) -> impl Iterator<Item = BlockHash> + use<'_> {
+        successors(self.by_name.get(last).copied(), |slot| self.block(*slot).first_child).skip(1).map(|slot| self.block(slot).name)
+    }
+
+    /// The slot of a block that follows the one in `parent`. Along a history this needs no lookup in the hash table.
+    pub(super) fn find_after(&self, parent: Option<u32>, name: &BlockHash) -> Option<u32> {
+        let child = parent.and_then(|parent| self.block(parent).first_child).filter(|child| self.block(*child).name == *name);
+        child.or_else(|| self.by_name.get(name).copied())
+    }
+
+    /// Whether a block is cached, unused and the last of its chain.
+    pub(crate) fn is_idle_leaf(&self, name: &BlockHash) -> bool {
+        self.by_name.get(name).map(|slot| &self.entries[*slot as usize]).is_some_and(|entry| entry.leaf() && !entry.busy())
+    }
+
+    /// Whether a block is cached, and its session has moved to another node.
+    pub(crate) fn is_left(&self, name: &BlockHash) -> bool {
+        self.by_name.get(name).is_some_and(|slot| self.block(*slot).is_left)
     }
 
     /// A retained block is evicted only when no other can be. It need not be cached yet.
@@ -69,6 +92,7 @@ impl Pool {
 
     fn restamp(&mut self, name: BlockHash) {
         let Some(&slot) = self.by_name.get(&name) else { return };
+        self.block_mut(slot).eviction_class = self.eviction_class(&name);
         let entry = &self.entries[slot as usize];
         if entry.block.is_some_and(|block| !block.is_left) {
             self.reorder(slot, self.stamp(slot, entry.used & CLOCK));
@@ -78,39 +102,32 @@ impl Pool {
 
     /// A slot's place in the eviction order if it was last used at `clock`.
     pub(super) fn stamp(&self, slot: u32, clock: u64) -> u64 {
-        match &self.entries[slot as usize].block {
-            Some(block) if self.protected.contains_key(&block.name) => clock | PROTECTED,
-            Some(block) if self.retained.contains(&block.name) => clock | RETAINED,
-            _ => clock,
-        }
+        clock | self.entries[slot as usize].block.as_ref().map_or(0, |block| u64::from(block.eviction_class) << CLASS_SHIFT)
     }
 
-    /// The last block of each pinned chain, then of each retained one and each history of the working set. A copy that its
-    /// session has left is not kept. O(slots).
+    /// The bits above the clock in a block's place in the eviction order.
+    pub(super) fn eviction_class(&self, name: &BlockHash) -> u8 {
+        let bits = if self.protected.contains_key(name) {
+            PROTECTED
+        } else if self.retained.contains(name) {
+            RETAINED
+        } else {
+            0
+        };
+        (bits >> CLASS_SHIFT) as u8
+    }
+
+    /// The last block of each pinned chain, then of each retained one. A copy that its session has left is not kept. O(slots).
     pub(crate) fn kept_ends(&self) -> Vec<BlockHash> {
-        let in_history = self.slots_of_histories();
         let kept = || {
-            let blocks = self.entries.iter().map(|entry| entry.block).zip(&in_history);
-            let is_retained = |block: &Cached| !block.is_left && self.retained.contains(&block.name);
-            blocks.map(move |(block, in_history)| block.filter(|block| *in_history || block.pinned || is_retained(block)))
+            self.entries
+                .iter()
+                .map(|entry| entry.block.filter(|block| block.pinned || !block.is_left && self.retained.contains(&block.name)))
         };
         let mut continued = alloc::vec![false; self.entries.len()];
         kept().flatten().filter_map(|block| block.parent).for_each(|parent| continued[parent as usize] = true);
         let mut ends: Vec<_> = kept().zip(continued).filter_map(|(block, continued)| block.filter(|_| !continued)).collect();
         ends.sort_by_key(|block| !block.pinned);
         ends.into_iter().map(|block| block.name).collect()
-    }
-
-    /// Whether each slot is part of a protected history. Retention covers only a tenant's quota of them.
-    fn slots_of_histories(&self) -> Vec<bool> {
-        let mut in_history = alloc::vec![false; self.entries.len()];
-        for end in self.protected.keys() {
-            for slot in successors(self.by_name.get(end).copied(), |slot| self.block(*slot).parent) {
-                if core::mem::replace(&mut in_history[slot as usize], true) {
-                    break;
-                }
-            }
-        }
-        in_history
     }
 }

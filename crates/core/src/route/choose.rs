@@ -17,6 +17,8 @@ use crate::sampling::mix;
 struct Filter {
     sequence_waits: bool,
     is_late: bool,
+    /// A copy of a session's history would evict admitted ones.
+    displaces: bool,
 }
 
 impl Query<'_> {
@@ -74,7 +76,10 @@ impl Plans<'_> {
     /// Picks among the best of the non-empty `plans`, and explains it.
     fn decide(&self, mut plans: Vec<Plan>, alone_us: u64) -> (Plan, Decision) {
         let Context { ask, costs, goal, .. } = self.context;
+        let held_blocks = self.nodes.iter().map(|node| node.cached_blocks).max().unwrap_or(0);
+        let displaces = |at: usize| super::evict::displaces(self.nodes[at].candidate, held_blocks - self.nodes[at].cached_blocks);
         let filter = |plan: &Plan| Filter {
+            displaces: goal.is_session && (displaces(plan.prefill) || displaces(plan.decode)),
             sequence_waits: !plan.fits_but_for_blocks,
             is_late: goal.left_us.is_some_and(|left_us| with_margin(plan.cost.ttft_us, alone_us) > left_us),
         };

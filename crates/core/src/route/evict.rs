@@ -42,3 +42,10 @@ impl Eviction {
         Self { passing, staying: if is_session { passing + crowding } else { passing } }
     }
 }
+
+/// Whether a copy of so many blocks would evict a history of a node's working set that no shared storage keeps.
+pub(super) fn displaces(node: &super::Candidate, copied_blocks: u32) -> bool {
+    let Some(cache) = node.cache.filter(|cache| cache.working_set_blocks > 0) else { return false };
+    let free_blocks = cache.capacity_blocks.saturating_sub(cache.working_set_blocks).max(cache.spare_blocks);
+    u64::from(copied_blocks) > free_blocks && node.tiers.as_ref().is_none_or(|tiers| tiers.load.shared.is_none())
+}

@@ -81,6 +81,7 @@ pub struct Splitter {
     /// Requests and prompt tokens that have arrived lately, and those that were placed.
     offered: [f64; 2],
     placed: [f64; 2],
+    /// This gateway's own requests, for nodes that report no traffic.
     traffic: Traffic,
 }
 
@@ -195,7 +196,8 @@ impl Splitter {
         let count = match slo_period_us {
             _ if pool.other_ranks > 0.0 => {
                 let in_use = (0..units.len()).rfind(|at| is_in_use(*at)).map_or(0, |at| ends[at]);
-                self.fastest(&pool, slo_period_us, [certified, in_use])
+                let traffic = Traffic::reported(nodes).unwrap_or(self.traffic);
+                Self::fastest(&Forecast { pool: &pool, traffic, period_us: slo_period_us }, [certified, in_use])
             }
             Some(period_us) => pool.balanced(period_us),
             // Requests that come one at a time run as the operator laid the cluster out.
@@ -215,11 +217,12 @@ impl Splitter {
     }
 
     /// The count with the highest throughput. Until the traffic is known, and for one request at a time, the certificates hold.
-    fn fastest(&self, pool: &Pool, period_us: Option<f64>, [certified, in_use]: [usize; 2]) -> Option<usize> {
-        if pool.load.sequences <= 1.0 || !self.traffic.is_known() {
+    fn fastest(forecast: &Forecast, [certified, in_use]: [usize; 2]) -> Option<usize> {
+        let pool = forecast.pool;
+        if pool.load.sequences <= 1.0 || !forecast.traffic.is_known() {
             return (certified > 0).then_some(certified);
         }
-        let forecast = Forecast { pool, traffic: self.traffic, period_us };
+
         let favoured = |first: &Group| {
             let count = first.nodes as usize;
             let favour = |own: usize, factor: f64| if count == own { factor } else { 1.0 };

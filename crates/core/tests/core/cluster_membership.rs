@@ -188,16 +188,16 @@ fn a_cordon_survives_the_process_and_a_drain_does_not() {
 fn whoever_is_gone_for_longest_makes_room_for_a_new_name_and_no_number_is_granted_twice() {
     let mut log = Log::new();
     let all: Vec<_> = (0..NODES_MAX).map(|i| log.join(&format!("n{i}"), 1)).collect();
-    assert!(log.refusal(Command::Join(join("new", 1))).contains("1024 nodes"), "all are alive");
+    assert!(log.refusal(Command::Join(join("new", 1))).contains("2048 nodes"), "all are alive");
     let leave = |log: &mut Log, (node, epoch)| log.apply(Command::Leave { node, epoch });
     log.apply(Command::SetState { node: all[7].0, state: NodeState::Cordoned });
     leave(&mut log, all[7]);
-    assert!(log.refusal(Command::Join(join("new", 1))).contains("1024 nodes"), "a cordon outlives the process");
+    assert!(log.refusal(Command::Join(join("new", 1))).contains("2048 nodes"), "a cordon outlives the process");
     leave(&mut log, all[NODES_MAX - 1]);
     log.renew(1, &all);
     leave(&mut log, all[3]);
     let new = log.join("new", 1);
-    assert_eq!((new.0, log.0.node_named("n1023")), (NodeId(NODES_MAX as u32 + 1), None));
+    assert_eq!((new.0, log.0.node_named(&format!("n{}", NODES_MAX - 1))), (NodeId(NODES_MAX as u32 + 1), None));
     assert_eq!(log.renew(0, &[all[NODES_MAX - 1]]).1, vec![all[NODES_MAX - 1].0], "if it runs all the same, it must join again");
     assert!(log.refusal(Command::Forget { node: new.0 }).contains("is up"));
     assert_eq!(log.apply(Command::Forget { node: all[7].0 }), Answer::Done);

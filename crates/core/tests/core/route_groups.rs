@@ -141,3 +141,40 @@ fn a_stored_history_goes_to_the_nodes_with_the_shortest_read_queues() {
         assert_eq!(place(&nodes), (prefill, decode));
     }
 }
+
+#[test]
+fn gateways_give_groups_the_same_roles_whatever_requests_they_had_themselves() {
+    let mut nodes = cluster("pppp dddd dddd", 20);
+    for node in &mut nodes {
+        let traffic = node.traffic.insert(Default::default());
+        traffic.prompts = 10;
+        traffic.computed_tokens = 10 * 2_000;
+        traffic.pairs = 10 * 2_000 * 1_000;
+        traffic.answers = 10;
+        traffic.answer_tokens = 10 * 100;
+        traffic.answers_total = 10;
+    }
+    assert_eq!([2, 400, 2_000].map(|own_tokens| assign(&mut nodes.clone(), own_tokens, None)), ["ppppddddpppp"; 3]);
+
+    Splitter::default().assign(Time(0), &mut nodes, None, [16, BLOCK_BYTES]).unwrap();
+    assert_eq!(nodes[11].view.role, Role::Prefill, "a gateway that has just started");
+}
+
+#[test]
+fn a_turn_waits_for_its_busy_holder_if_a_copy_would_evict_an_admitted_history() {
+    let stays = |working_set_blocks| {
+        let mut nodes = cluster("d d", 2);
+        nodes[0].view.prefix_blocks = 500;
+        nodes[0].work.as_mut().unwrap().backlog_us = 20_000_000;
+        let cache = nodes[1].cache.insert(CacheLoad::default());
+        cache.capacity_blocks = 2_000;
+        cache.memory_blocks = 2_000;
+        cache.working_set_blocks = working_set_blocks;
+
+        let mut goal = millrace_core::route::deadline::Goal::default();
+        goal.is_session = true;
+        let decision = Query::new(&nodes, CostModel::default(), ask(8_400, 200)).outlook(&goal).unwrap().decision;
+        decision.prefill.0 == 1 && decision.decode.is_none()
+    };
+    assert_eq!([1_400, 1_600].map(stays), [false, true]);
+}

@@ -60,7 +60,7 @@ fn index(setup: &Setup) -> Option<String> {
     let nodes = setup.prefill.nodes() + setup.decode.nodes();
     let stated_blocks = (setup.host_bytes.unwrap_or(0) + setup.disk_bytes) / setup.bare_block_bytes();
     let (share, fitting) = (setup.index_share.unwrap_or(TierConfig::INDEX_SHARE), BLOCKS_MAX as u64 / u64::from(nodes.max(1)));
-    (stated_blocks.min(share.into()) > fitting)
+    (super::helm::listed_blocks(setup, stated_blocks).min(share.into()) > fitting)
         .then(|| format!("the KV index cannot list the caches of {nodes} nodes; give them --kv-index-share {fitting}"))
 }
 

@@ -9,6 +9,7 @@ use millrace_simulator::{Pool, Setup};
 use millrace_timing::{Precision, Work};
 use serde_json::json;
 
+use super::control_plane::{ControlPlane, Demand};
 use super::flags::NodeArgs;
 use super::layouts::{Family, Mode};
 
@@ -22,6 +23,9 @@ const GPUS_PER_HOST: usize = 8;
 const COORDINATOR_BYTES: u64 = 1 << 30;
 const INDEX_BYTES_PER_BLOCK: u64 = 48;
 const INDEX_BLOCKS_MAX: u64 = 1 << 25;
+/// A node lists so many blocks, and beyond those one for so many tokens.
+const LISTED_BLOCKS: u64 = 1 << 14;
+const GRID_TOKENS: u64 = 1024;
 const PARSING_CORES: u64 = 8;
 const PARSING_BYTES: u64 = 250 << 20;
 const PARSING_BYTES_PER_TOKEN: u64 = 2 << 10;
@@ -31,6 +35,7 @@ pub struct Values<'a> {
     layout: &'a Family,
     nodes: &'a NodeArgs,
     setup: Setup,
+    demand: Demand,
 }
 
 impl Display for Values<'_> {
@@ -67,24 +72,39 @@ impl Display for Values<'_> {
 
 impl<'a> Values<'a> {
     pub fn new(layout: &'a Family, base: &Setup, nodes: &'a NodeArgs) -> Self {
-        Self { layout, nodes, setup: layout.setup(base) }
+        Self { layout, nodes, setup: layout.setup(base), demand: Demand::default() }
+    }
+
+    pub fn under(self, demand: Demand) -> Self {
+        Self { demand, ..self }
+    }
+
+    pub fn control_plane(&self) -> ControlPlane {
+        let Self { layout, setup, .. } = self;
+        let cached_blocks = |pool: &Pool| (self.host_bytes(pool) + setup.disk_bytes) / setup.bare_block_bytes();
+        let blocks: u64 = [&layout.prefill, &layout.decode]
+            .map(|pool| u64::from(pool.nodes()) * listed_blocks(setup, cached_blocks(pool)))
+            .iter()
+            .sum();
+        let parsing = PARSING_CORES * (PARSING_BYTES + PARSING_BYTES_PER_TOKEN * setup.model.spec.max_positions as u64);
+        let idle_bytes = COORDINATOR_BYTES + INDEX_BYTES_PER_BLOCK * blocks.min(INDEX_BLOCKS_MAX) + parsing;
+        ControlPlane::new(self.demand, setup.gateways, layout.prefill.nodes() + layout.decode.nodes(), idle_bytes)
     }
 
     fn coordinator(&self, out: &mut Formatter<'_>) -> fmt::Result {
         let Self { layout, setup, .. } = self;
-        let cached_bytes = |pool: &Pool| u64::from(pool.nodes()) * (self.host_bytes(pool) + setup.disk_bytes);
-        let blocks = (cached_bytes(&layout.prefill) + cached_bytes(&layout.decode) + setup.shared_bytes) / setup.bare_block_bytes();
-        let parsing = PARSING_CORES * (PARSING_BYTES + PARSING_BYTES_PER_TOKEN * setup.model.spec.max_positions as u64);
-        let gib = (COORDINATOR_BYTES + INDEX_BYTES_PER_BLOCK * blocks.min(INDEX_BLOCKS_MAX) + parsing).div_ceil(1 << 30);
-        writeln!(out, "coordinator:\n  replicas: {}", setup.gateways)?;
-        writeln!(out, "  resources: {{requests: {{cpu: 2, memory: {gib}Gi}}, limits: {{memory: {gib}Gi}}}}")?;
+        let ControlPlane { gateways, voters, proxies } = self.control_plane();
+        writeln!(out, "coordinator:\n  replicas: {voters}\n  resources: {}", gateways.resources())?;
+        if gateways.count > voters {
+            writeln!(out, "  learners: {}", gateways.count - voters)?;
+        }
         if setup.serves_late {
             writeln!(out, "  serveLate: true")?;
         }
         if layout.mode == Mode::Disaggregated {
             writeln!(out, "  extraArgs: [--route=split]")?;
         }
-        Ok(())
+        writeln!(out, "proxy:\n  replicas: {}\n  resources: {}", proxies.count, proxies.resources())
     }
 
     fn pool(&self, out: &mut Formatter<'_>, role: &str, pool: &Pool) -> fmt::Result {
@@ -145,6 +165,11 @@ impl<'a> Values<'a> {
     pub fn host_bytes(&self, pool: &Pool) -> u64 {
         self.setup.pool_bytes(pool).unwrap_or_default().host
     }
+}
+
+/// About the entries that a node with so many cached blocks has in the KV index.
+pub fn listed_blocks(setup: &Setup, cached_blocks: u64) -> u64 {
+    cached_blocks.min(LISTED_BLOCKS + cached_blocks * u64::from(setup.model.layout.block_tokens) / GRID_TOKENS)
 }
 
 /// The data-parallel ranks of one pod.

@@ -4,6 +4,7 @@ mod agents;
 mod breakpoints;
 mod caveats;
 mod check;
+mod control_plane;
 mod drafts;
 mod flags;
 mod helm;

@@ -9,6 +9,7 @@ use millrace_files::escape::terminal;
 use millrace_simulator::Pool;
 use serde_json::{Value, json};
 
+use super::control_plane::Demand;
 use super::flags::NodeArgs;
 use super::helm::Values;
 use super::layouts::{Family, Mode, Search, Trial, describe_pool, describe_ranks};
@@ -166,6 +167,7 @@ impl<'a> Recommendation<'a> {
         }
         if let Some(best) = self.best() {
             let _ = writeln!(out, "\n{}\n{}", best.served.text(), self.host_memory(best));
+            let _ = writeln!(out, "{}", self.values(best).control_plane());
         }
         out
     }
@@ -223,8 +225,18 @@ impl<'a> Recommendation<'a> {
         })
     }
 
+    fn values<'t>(&'t self, trial: &'t Trial) -> Values<'t> {
+        let per_s = trial.summary.as_ref().map_or(0.0, |summary| summary.requests_per_s);
+        let latency_ms = trial.summary.as_ref().and_then(|summary| summary.times.get("e2e")).map_or(0.0, |times| times.mean);
+        Values::new(&trial.layout, self.search.base, self.nodes).under(Demand::new(
+            self.search.plan,
+            per_s * latency_ms / 1e3,
+            per_s,
+        ))
+    }
+
     fn helm_values(&self, trial: &Trial) -> String {
-        let values = Values::new(&trial.layout, self.search.base, self.nodes);
+        let values = self.values(trial);
         format!("# {}\n# {}\n{values}", terminal(&self.question()), self.answer())
     }
 

@@ -9,9 +9,10 @@ use millload::kind::{History, class_and_kind};
 use millload::plan::Plan;
 use millload::record::{Digest, Outcome, Record, ServerTimes};
 use millload::retry::Refusal;
+use millrace_control::failure::FailureReason;
 use millrace_control::pause::Answered;
 use millrace_control::types::{
-    DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSION_RETRY_AFTER_S, SESSIONS_FULL_PREFIX, SubmitError, Timings, Usage,
+    DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSION_RETRY_AFTER_S, SubmitError, Timings, Usage,
 };
 use millrace_core::message::{Breakpoint, PromptImages, Retain, TOKENS_MAX};
 use millrace_core::sampling::{Sampling, mix};
@@ -259,7 +260,11 @@ fn session_key(Ids { session, subagent }: Ids) -> u64 {
 
 /// The 429 that the HTTP API makes of a failure for lack of capacity.
 fn refusal(detail: &str) -> Refusal {
-    Refusal::retry_after_s(if detail.starts_with(SESSIONS_FULL_PREFIX) { SESSION_RETRY_AFTER_S } else { RETRY_AFTER_S })
+    Refusal::retry_after_s(if FailureReason::of(detail) == Some(FailureReason::SessionsFull) {
+        SESSION_RETRY_AFTER_S
+    } else {
+        RETRY_AFTER_S
+    })
 }
 
 const fn status(kind: FailureKind) -> u16 {

@@ -35,7 +35,7 @@ const MODES: [Mode; 3] = [Mode::Elastic, Mode::Aggregated, Mode::Disaggregated];
 
 #[derive(Args, Debug)]
 #[command(
-    mut_arg("gateways", |arg| arg.default_value("3").help("Coordinators that take requests in turn; the chart runs 1, 3, 5 or 7")),
+    mut_arg("gateways", |arg| arg.default_value("3").help("Simulated coordinators, and the fewest that the result has")),
     after_help = "Examples:\n  millload size conversation.jsonl --model llama-70b --device h100 --slo ttft=5s,tpot=30ms --speed 2\n  \
     millload size conversation.jsonl --model llama-8b --slo ttft=2s,tpot=15ms --devices 8\n  \
     millload size sessions.jsonl --model llama-70b --slo ttft=10s,tpot=40ms --sessions 64\n  \
@@ -101,9 +101,6 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
     let base = args.nodes.for_plan(&plan).setup(&args.workload.slo, args.largest_step())?;
     let has_slo = args.workload.slo != Slo::default() || plan.header.classes.iter().any(|class| class.slo != Slo::default());
     ensure!(has_slo, "give an SLO, such as --slo ttft=2s,tpot=30ms");
-    if args.nodes.gateways.is_multiple_of(2) {
-        eprintln!("warning: the chart will refuse the values for --gateways {}; it runs an odd number", args.nodes.gateways);
-    }
     if let Some(goal) = args.agents.goal(&plan)? {
         return agents::main(args, goal, &plan, &base);
     }

@@ -77,6 +77,7 @@ impl Drive {
             self.run_to_end(shutdown).await.inspect_err(|_| self.status.send_modify(|status| status.phase = Phase::Failed));
         if result.is_ok() {
             super::storage::metrics::log_unwritten(&self.node.tier_load(), self.record_bytes);
+            super::storage::metrics::log_drain(self.node.drain_progress().unwrap_or_default());
         }
         // To close a link drops what waits on it.
         let drain = |link: Link| async move { link.drain(LAST_WORD_WAIT_MAX, "the node has stopped").await };

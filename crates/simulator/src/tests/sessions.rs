@@ -269,6 +269,13 @@ mod slow {
     }
 
     #[test]
+    fn histories_that_idle_nodes_compute_again_cost_no_throughput() {
+        let fitting = Run::new(cluster(), 22, 3).until(150);
+        let overfull = Run::new(cluster(), 56, 3).until(150);
+        assert!(overfull.turns as f64 >= 0.95 * fitting.turns as f64, "{overfull:?} against {fitting:?}");
+    }
+
+    #[test]
     fn disks_and_shared_storage_take_the_sessions_that_memory_cannot() {
         let in_memory = run(cluster(), 40, 5);
         for is_shared in [false, true] {

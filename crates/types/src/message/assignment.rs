@@ -49,6 +49,9 @@ pub struct Assignment {
     /// The rank of that session.
     #[doc(hidden)]
     pub session_rank: super::SessionRank,
+    /// The leading blocks that the router expects to be cached or loaded.
+    #[doc(hidden)]
+    pub expected_blocks: Option<u32>,
     /// No client waits for it: it only fills the cache, on spare compute and spare blocks. Sent only to a node that has reported
     /// [`NodeDetails::takes_background`](super::NodeDetails::takes_background).
     pub is_background: bool,
@@ -75,6 +78,7 @@ impl Assignment {
             session: None,
             session_rank: super::SessionRank::default(),
             is_background: false,
+            expected_blocks: None,
             unsupported: None,
         }
     }

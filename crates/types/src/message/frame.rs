@@ -122,6 +122,15 @@ pub enum Frame {
     /// On a link for a probe: bytes that the target sends back. The target also sends one first, and one for each stream.
     #[doc(hidden)]
     ProbeEcho(Vec<u8>),
+    /// From a coordinator to a draining node: the nodes that can take its prefixes.
+    #[doc(hidden)]
+    Successors(Vec<super::Successor>),
+    /// As [`Self::Offer`], with the session whose history the chain is.
+    #[doc(hidden)]
+    HistoryOffer(Offer, Option<(super::SessionReport, super::SessionRank)>),
+    /// The answer: the last block of the offer, and whether the node now holds the whole chain.
+    #[doc(hidden)]
+    HistoryTaken(crate::ids::BlockHash, bool),
 }
 
 crate::kinds! {
@@ -177,6 +186,10 @@ crate::kinds! {
     200 rev 1 since 4: (order) => { Self::Probe(order) }
     201 rev 1 since 4: (report) => { Self::Probed(report) }
     202 rev 1 since 4: (bytes) => { Self::ProbeEcho(bytes) }
+    // Sent only in answer to the tag 221, to a node that has reported the tag 220, and in answer to that.
+    220 rev 1 since 4: (successors) => { Self::Successors(successors) }
+    221 rev 1 since 4: (offer, session) => { Self::HistoryOffer(offer, session) }
+    222 rev 1 since 4: (last, is_whole) => { Self::HistoryTaken(last, is_whole) }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
@@ -248,6 +261,7 @@ impl Frame {
         ) || matches!(self, Self::StoragePolicy(_) | Self::FetchRequest(_) | Self::FetchByLayer(_) | Self::FetchWindow(..))
             || matches!(self, Self::Indexing | Self::Indexed(..) | Self::RoleReport(_) | Self::NodeDetails(_))
             || matches!(self, Self::ShortFetch(..) | Self::Unwritten(_) | Self::WillWrite(..))
+            || matches!(self, Self::Successors(_) | Self::HistoryOffer(..) | Self::HistoryTaken(..))
     }
 
     /// As [`Message::may_send`].
@@ -255,7 +269,8 @@ impl Frame {
     pub const fn may_send(&self, role: Role) -> bool {
         match self {
             Self::Message(message) => message.may_send(role),
-            Self::Probe(_) => matches!(role, Role::Coordinator),
+            Self::Probe(_) | Self::Successors(_) => matches!(role, Role::Coordinator),
+            Self::HistoryOffer(..) | Self::HistoryTaken(..) => matches!(role, Role::Prefill | Role::Decode),
             Self::Probed(_) | Self::ProbeEcho(_) => matches!(role, Role::Prefill | Role::Decode),
             Self::WeightsReady | Self::WeightsAnswer(_) => matches!(role, Role::Coordinator),
             Self::WeightsQuery(_) | Self::WeightsRead(_) => matches!(role, Role::Prefill | Role::Decode),

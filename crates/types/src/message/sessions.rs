@@ -120,6 +120,15 @@ pub struct CacheUse {
     /// The turns of those frames since the last report.
     #[doc(hidden)]
     pub queued_turns: Vec<QueuedTurn>,
+    /// The node takes [`Frame::HistoryOffer`](super::Frame::HistoryOffer), and reports its drains.
+    #[doc(hidden)]
+    pub takes_histories: bool,
+    /// Set during a drain. The gateway answers with [`Frame::Successors`](super::Frame::Successors).
+    #[doc(hidden)]
+    pub drain: Option<super::DrainProgress>,
+    /// `None` from release 0.6 and older.
+    #[doc(hidden)]
+    pub traffic: Option<super::NodeTraffic>,
 }
 
 impl CacheUse {

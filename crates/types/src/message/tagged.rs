@@ -92,6 +92,7 @@ tables! {
         160 optional: session,
         165 optional: session_rank,
         182 optional: is_background,
+        223 optional: expected_blocks,
     }
     OpenTransfer includes assignment, unsupported {
         17 required since V3: window_from,
@@ -146,6 +147,9 @@ tables! {
         168 optional: queued_turns,
         172 optional: storage_faults,
         173 optional: losses,
+        220 optional: takes_histories,
+        221 optional: drain,
+        222 optional: traffic,
     }
 }
 

@@ -1,7 +1,7 @@
 {{- $name := include "millrace.name" . -}}
 {{- $byId := list -}}
 {{- $byName := list -}}
-{{- range until (int .Values.coordinator.replicas) -}}
+{{- range until (add .Values.coordinator.replicas (.Values.coordinator.learners | default 0) | int) -}}
   {{- $pod := printf "%s-coordinator-%d" $name (add1 .) -}}
   {{- $address := printf "%s.%s:7000" $pod (include "millrace.coordinatorDomain" $) -}}
   {{- $byId = append $byId (printf "%d=%s" (add1 .) $address) -}}

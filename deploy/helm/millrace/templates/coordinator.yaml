@@ -1,5 +1,7 @@
 {{- $cluster := include "millrace.name" . -}}
 {{- $values := .Values.coordinator -}}
+{{- $learners := $values.learners | default 0 -}}
+{{- if and $learners .Values.backup.restore }}{{ fail "backup.restore needs coordinator.learners=0; add the learners afterwards" }}{{ end -}}
 {{- $this := dict "root" . "name" (printf "%s-coordinator" $cluster) "component" "coordinator" "image" "control" "values" $values -}}
 {{- $models := include "millrace.models" . | fromJsonArray -}}
 {{- $responses := .Values.responses | default dict -}}
@@ -48,7 +50,7 @@ metadata:
   {{- include "millrace.metadata" $this | nindent 2 }}
 spec:
   serviceName: {{ $this.name }}
-  replicas: {{ $values.replicas }}
+  replicas: {{ add $values.replicas $learners }}
   ordinals: {start: 1}
   # OrderedReady would wait for the first pod, which waits for a quorum.
   podManagementPolicy: Parallel
@@ -94,6 +96,9 @@ spec:
             - --name=$(POD_NAME)
             - --peers=$(COORDINATORS)
             - --auto-join
+            {{- if $learners }}
+            - --voters={{ $values.replicas }}
+            {{- end }}
             - --listen=0.0.0.0:7000
             - --http=0.0.0.0:8080
             - --dir=/data/raft
@@ -228,5 +233,5 @@ spec:
           requests: {storage: {{ $values.storage.size }}}
 {{- /* A budget for a single replica would block every machine drain. */}}
 {{- if gt (int $values.replicas) 1 }}
-{{- include "millrace.disruptionBudget" (set $this "budget" (dict "minAvailable" (div $values.replicas 2 | add1))) }}
+{{- include "millrace.disruptionBudget" (set $this "budget" (dict "minAvailable" (div $values.replicas 2 | add1 | add $learners))) }}
 {{- end }}

@@ -30,25 +30,32 @@ fn assert_quarantined(reply: &Reply) {
     assert_eq!(reply.headers["x-should-retry"], "false");
 }
 
+/// A node that aborts reports no failure, and looks like a lost machine.
+fn assert_suspended(reply: &Reply) {
+    assert!(reply.status == 503 && reply.text.contains("nodes_lost") && reply.text.contains("2 nodes were lost"), "{reply:?}");
+    assert!((1..=30).contains(&reply.headers["retry-after"].to_str().unwrap().parse::<u32>().unwrap()), "{reply:?}");
+}
+
 /// Sends a fatal request with four choices while streams run on every node.
 async fn a_fatal_request_ends_two_nodes(plan: Plan, token: u32) {
+    let assert_refused = if token == ABORTS { assert_suspended } else { assert_quarantined };
     let (cluster, pids) = start(plan).await;
     let bodies = (0..10).map(|n| body(&cluster, &prompt(n, 20 + n), 200)).collect();
     let asked = Asked::undisturbed(cluster.http, COMPLETIONS, bodies).await;
     let (begun, running): (Vec<_>, Vec<_>) = (0..10).map(|n| asked.start(n, "beside", 5)).unzip();
     drop(join_all(begun).await);
     let fatal = json!({"model": cluster.model, "prompt": ([prompt(20, 40), vec![token]].concat()), "n": 4}).to_string();
-    assert_quarantined(&http::send(cluster.http, "POST", COMPLETIONS, fatal.clone()).await.unwrap());
+    assert_refused(&http::send(cluster.http, "POST", COMPLETIONS, fatal.clone()).await.unwrap());
     let (gateways, mut added) = (Vec::from_iter(cluster.status().await.unwrap().members.iter().filter_map(gateway)), 0.0);
     assert_eq!(gateways.len(), 3);
     for at in gateways {
-        assert_quarantined(&http::send(at, "POST", COMPLETIONS, fatal.clone()).await.unwrap());
+        assert_refused(&http::send(at, "POST", COMPLETIONS, fatal.clone()).await.unwrap());
         assert_eq!(http::metric(at, "millrace_quarantine_requests", "").await, Ok(1.0));
         assert_eq!(http::metric(at, "millrace_quarantine_refused_total", "").await, Ok(1.0));
         added += http::metric(at, "millrace_quarantine_added_total", "").await.unwrap();
     }
-    asked.same("beside a fatal request", running).await;
     let doctor = cluster.millctl(&["doctor"]).await.stdout;
+    asked.same("beside a fatal request", running).await;
     assert!(doctor.contains("died under request") && doctor.contains("of tenant default"), "{doctor}");
     assert_eq!((added, pids.iter().filter(|pid| !process::lives(**pid)).count()), (1.0, 2));
 }

@@ -244,10 +244,9 @@ async fn ci_a_full_working_set_holds_only_new_sessions_at_every_gateway() {
     assert!(!waiting.is_finished(), "{:?}", waiting.await);
     let refused = cluster.millctl(&["config", "set", "sessions.wait_max_ms=0"]).await;
     assert!(refused.stderr.contains("sessions.wait_max_ms"), "{refused:?}");
-    cluster.ctl("config set sessions.wait_max_ms=1000").await;
-    until_metric(patient_at, "millrace_sessions_waiting", 0.0).await;
     drop(turns);
     let _ = waiting.await.unwrap().ok();
+    until_metric(patient_at, "millrace_sessions_waiting", 0.0).await;
     until_metric(patient_at, "millrace_sessions_delayed_total", 1.0).await;
     assert!(http::metric(patient_at, "millrace_sessions_wait_seconds_total", "").await.unwrap() > 0.0);
 }

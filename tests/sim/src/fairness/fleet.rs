@@ -183,16 +183,26 @@ impl Fleet {
         self.gateways[0].machine.commit(&settings::entry(&[(&SESSION_WAIT_MAX, wait_max_ms)]));
     }
 
-    /// A node with a request has at least one, so most nodes are idle while there are requests for fewer than half.
+    /// A wait must gain something. It does not while most nodes are idle, or while half of the pools' blocks would stay free with every
+    /// waiting prompt in them.
     fn check_idle(&mut self) {
         let queues = self.gateways.iter().flat_map(|gateway| gateway.machine.gateway().queue_stats(self.clock()).into_values());
         let tenants: Vec<_> = queues.flat_map(|queue| queue.tenants.into_values()).collect();
         let held: u64 = tenants.iter().map(|tenant| tenant.held).sum();
-        let running: u64 = tenants.iter().map(|tenant| tenant.running).sum();
-        if held == 0 || 2 * running >= self.hosts.len() as u64 {
+        let waiting_blocks = tenants.iter().map(|tenant| tenant.waiting_tokens).sum::<u64>() / u64::from(BLOCK_TOKENS);
+
+        let batches = || self.hosts.iter().map(|host| host.machine.batch());
+        let are_busy = 2 * batches().filter(|batch| !batch.is_idle()).count() >= self.hosts.len();
+        let free_blocks: u32 = batches().map(|batch| batch.pool_stats().free).sum();
+        let total_blocks: u32 = batches().map(|batch| batch.pool_stats().total).sum();
+        let all_fits = u64::from(free_blocks) >= waiting_blocks + u64::from(total_blocks / 2);
+        if held == 0 || are_busy && !all_fits {
             self.was_in_order = self.now;
         }
-        assert!(self.now.since(self.was_in_order) < SECOND_US, "I24: {held} turns have waited for a second beside idle nodes");
+        assert!(
+            self.now.since(self.was_in_order) < SECOND_US,
+            "I24: {held} turns have waited for a second beside idle nodes or free blocks"
+        );
         self.schedule(SECOND_US / 10, Event::CheckIdle);
     }
 

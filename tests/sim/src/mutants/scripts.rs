@@ -1,8 +1,8 @@
-//! Scripted history worlds for the planted bugs that few random ones show. They assert nothing themselves: the world's checks must.
+//! Scripted history worlds for the planted bugs that few random ones show. Those here assert nothing themselves: the world's checks must.
 
 use millrace_core::planted::TierBug;
 
-use crate::tiers::histories::{DECODE_1, Script, Setup, Trouble};
+use crate::tiers::histories::{DECODE_1, Script, Setup, Trouble, drains};
 
 /// The world that shows a bug, if it is a scripted one.
 pub const fn of(bug: TierBug) -> Option<fn(u64)> {
@@ -10,6 +10,9 @@ pub const fn of(bug: TierBug) -> Option<fn(u64)> {
         TierBug::UnwrittenEvicted => Some(evict_an_unwritten_history),
         TierBug::LostHistoryCalledNew => Some(evict_without_storage),
         TierBug::LostNodePassedOver => Some(kill_a_holder),
+        TierBug::PausedHistoryDropped => Some(drains::roll_during_a_pause),
+        TierBug::DrainEndsAtSilence => Some(drains::drain_past_a_silent_successor),
+        TierBug::RestartNotAwaited => Some(drains::lose_power),
         _ => None,
     }
 }

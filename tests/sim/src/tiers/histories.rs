@@ -11,6 +11,8 @@
 mod attempts;
 mod causes;
 mod clients;
+#[doc(hidden)]
+pub mod drains;
 mod explanations;
 mod incidents;
 mod ledger;

@@ -37,6 +37,11 @@ fn quick_nobody_waits_beside_idle_nodes() {
     holds(fairness::idle_nodes, 3);
 }
 
+#[test]
+fn quick_large_tool_results_hold_nobody_in_a_cache_that_is_half_full() {
+    holds(fairness::large_tool_results, 3);
+}
+
 mod slow {
     use super::*;
 

@@ -3,6 +3,7 @@
 mod breakpoints;
 mod causes;
 mod damage;
+mod drains;
 mod network;
 mod roles;
 mod sessions;

@@ -13,6 +13,9 @@ use crate::sessions::{SessionStats, Turn};
 /// How often the other gateways hear again of a turn that still waits.
 const REPEAT_INTERVAL: Duration = Duration::from_micros(CacheUse::REPEAT_US / 2);
 
+/// The longest wait while storage keeps up.
+const STORED_WAIT_MAX: Duration = Duration::from_secs(30);
+
 /// A request's wait for room.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
@@ -43,7 +46,7 @@ impl Entry {
     }
 
     /// Its turn, if older sessions may go before it.
-    pub(super) fn ranked_turn(&self) -> Option<&Turn> {
+    fn ranked_turn(&self) -> Option<&Turn> {
         self.turn.as_ref().filter(|turn| turn.may_wait() && !self.is_resumed)
     }
 
@@ -172,6 +175,16 @@ impl FairQueue {
         }
     }
 
+    /// Lets the longest waiting turn in if storage can serve it. One goes in each update, so that its read shows before the next.
+    pub(super) fn admit_stored_session(&mut self, now: Instant) {
+        let mut overdue = self.held.values().take_while(|id| now >= self.entries[id].arrived + STORED_WAIT_MAX);
+        if self.sessions.storage_keeps_up()
+            && let Some(&id) = overdue.find(|id| !self.entries[id].tenant.is_flex)
+        {
+            self.admit_session(now, id);
+        }
+    }
+
     /// Turns that began to wait together must all be computed by the end of the longest wait, so they start up to a quarter sooner.
     pub(super) fn passed_over_max(&self) -> Duration {
         let capacity = &self.window.capacity;
@@ -184,7 +197,7 @@ impl FairQueue {
     }
 
     /// Whether older sessions may no longer go before a turn.
-    pub(super) fn has_waited_enough(&self, now: Instant, entry: &Entry) -> bool {
+    fn has_waited_enough(&self, now: Instant, entry: &Entry) -> bool {
         entry.waited(now) >= self.passed_over_max && !planted_queue(QueueBug::HeldForGood)
     }
 

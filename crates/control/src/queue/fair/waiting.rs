@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use millrace_core::ids::RequestId;
 
 use super::Entry;
-use crate::sessions::Place;
 
 /// Earlier fields count first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,8 +18,6 @@ struct Urgency {
 #[derive(Debug, Default)]
 pub(super) struct Windowed {
     by_urgency: BTreeMap<Urgency, RequestId>,
-    /// The turns that older sessions may go before.
-    by_session: BTreeMap<(Place, u64), RequestId>,
 }
 
 impl Urgency {
@@ -36,17 +33,11 @@ impl Windowed {
             return;
         }
         self.by_urgency.insert(Urgency::of(entry), id);
-        if let Some(turn) = entry.ranked_turn() {
-            self.by_session.insert((turn.place(), entry.number), id);
-        }
     }
 
     pub fn remove(&mut self, entry: &Entry) {
         let was_listed = self.by_urgency.remove(&Urgency::of(entry)).is_some();
         assert_eq!(was_listed, entry.due.is_none(), "a waiting request keeps its order");
-        if let Some(turn) = entry.ranked_turn() {
-            self.by_session.remove(&(turn.place(), entry.number));
-        }
     }
 
     pub fn len(&self) -> usize {
@@ -56,10 +47,5 @@ impl Windowed {
     /// Resumed streams first, then by priority, then the one with the least to compute.
     pub fn by_urgency(&self) -> impl Iterator<Item = RequestId> {
         self.by_urgency.values().copied()
-    }
-
-    /// The oldest session first.
-    pub fn by_session(&self) -> impl Iterator<Item = RequestId> {
-        self.by_session.values().copied()
     }
 }

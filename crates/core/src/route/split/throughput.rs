@@ -9,13 +9,14 @@
 //! Rows, KV blocks and the TPOT SLO bound the requests. If some nodes only prefill, their speed and the links bound the throughput.
 //! If all decode, each round also waits for the longest chunk of a prompt on any rank.
 
+use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::{Group, Pool};
 use crate::internal::pairs;
-use crate::message::StepTimes;
+use crate::message::{NodeTraffic, StepTimes};
 use crate::pool::largest;
-use crate::route::LINK_HEADROOM;
+use crate::route::{Candidate, LINK_HEADROOM};
 
 /// The time constant of [`Traffic`], and the requests that it remembers however old they are.
 const TRAFFIC_US: f64 = 5e6;
@@ -49,6 +50,21 @@ impl Mean {
 }
 
 impl Traffic {
+    /// The traffic of all gateways, as the nodes report it. `None` while a node or all gateways are too old for that.
+    pub(super) fn reported(nodes: &[Candidate]) -> Option<Self> {
+        let reports: Vec<_> = nodes.iter().filter(|node| node.view.usable).map(|node| node.traffic).collect::<Option<_>>()?;
+        let sum = |field: fn(&NodeTraffic) -> u64| reports.iter().map(|report| field(report) as f64).sum::<f64>();
+        let prompts = sum(|report| report.prompts);
+        let answers = sum(|report| report.answers);
+        let samples = sum(|report| report.answers_total);
+
+        (prompts > 0.0 && answers > 0.0).then(|| Self {
+            computed_tokens: Mean { value: sum(|report| report.computed_tokens) / prompts, samples },
+            pairs: Mean { value: sum(|report| report.pairs) / prompts, samples },
+            answer_tokens: Mean { value: sum(|report| report.answer_tokens) / answers, samples },
+        })
+    }
+
     pub(super) fn add_prompt(&mut self, computed: Range<u32>) {
         self.computed_tokens.add(computed.len().max(1) as f64);
         self.pairs.add(pairs(computed.start.into(), computed.end.into()) as f64);

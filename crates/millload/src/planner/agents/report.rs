@@ -11,9 +11,10 @@ use serde_json::{Value, json};
 
 use super::search::{Finding, Question};
 use super::tally::Shortfall;
-use super::trial::{Cluster, Run, Trial, size};
+use super::trial::{Run, Trial, size};
 use super::{Goal, commands};
 use crate::planner::caveats;
+use crate::planner::control_plane::Demand;
 use crate::planner::helm::Values;
 use crate::planner::layouts::{describe_pool, describe_ranks};
 use crate::planner::output::{Files, describe_slo, gib, html_table, pool_json, text_table};
@@ -285,6 +286,9 @@ impl<'a> Report<'a> {
         for line in self.findings.iter().take(1).flat_map(|best| self.details(best)) {
             let _ = writeln!(out, "{line}");
         }
+        if let Some(best) = self.findings.first() {
+            let _ = writeln!(out, "{}", self.values(&best.trial).control_plane());
+        }
         for warning in &self.warnings {
             let _ = writeln!(out, "warning: {warning}");
         }
@@ -333,7 +337,7 @@ impl<'a> Report<'a> {
             let note = "Labels are numbers of agents, in brackets if the layout does not hold them. Layouts are numbered as below.";
             let _ = write!(out, "<section class=\"card wide\"><h2>{title}</h2><p>{note}</p>{}</section>", self.plot());
             out += &html_table("Simulated layouts", &self.table());
-            let values = self.helm_values(&best.trial.run.cluster);
+            let values = self.helm_values(&best.trial);
             card(&mut out, "Helm values", "Also in values.yaml.", &format!("<pre>{}</pre>", escape(&values)));
             let commands = format!("<pre style=\"white-space:pre-wrap\">{}</pre>", escape(&self.commands(best.trial.run)));
             card(&mut out, "Commands", "", &commands);
@@ -344,9 +348,16 @@ impl<'a> Report<'a> {
         out
     }
 
-    fn helm_values(&self, cluster: &Cluster) -> String {
+    fn values<'t>(&'t self, trial: &'t Trial) -> Values<'t> {
         let runner = self.question.runner;
-        let values = Values::new(&cluster.layout, &cluster.setup(runner.base), &runner.args.nodes);
+        let Run { cluster, sessions, .. } = &trial.run;
+        let turns_per_s = trial.figures.as_ref().and_then(|figures| figures.steady).map_or(0.0, |steady| steady.turns_per_s);
+        let demand = Demand::new(runner.load.trace, f64::from(*sessions), turns_per_s);
+        Values::new(&cluster.layout, &cluster.setup(runner.base), &runner.args.nodes).under(demand)
+    }
+
+    fn helm_values(&self, trial: &Trial) -> String {
+        let values = self.values(trial);
         format!("# {}\n# {}\n{values}", terminal(&self.asked()), self.answer())
     }
 
@@ -396,7 +407,7 @@ impl<'a> Report<'a> {
     }
 
     pub fn files(&self) -> Files {
-        let values = self.findings.first().map(|best| self.helm_values(&best.trial.run.cluster));
+        let values = self.findings.first().map(|best| self.helm_values(&best.trial));
         Files { values, page: self.page(), json: self.json() }
     }
 }

@@ -58,6 +58,22 @@ pub(in crate::serve) fn log_fault(fault: &StorageFault) {
     tracing::warn!(tier, kind, path = fault.path, blocks = fault.blocks, error = fault.error, "KV records are lost");
 }
 
+/// Says what an exiting node has passed on to others.
+pub(in crate::serve) fn log_drain(progress: millrace_core::message::DrainProgress) {
+    let millrace_core::message::DrainProgress { moved_prefixes, moved_tokens, left_prefixes, left_tokens, .. } = progress;
+    if progress.pending_prefixes > 0 {
+        tracing::warn!(
+            moved_prefixes,
+            moved_tokens,
+            left_prefixes,
+            left_tokens,
+            "cached prefixes stay behind; raise --shutdown-timeout"
+        );
+    } else if moved_prefixes + left_prefixes > 0 {
+        tracing::info!(moved_prefixes, moved_tokens, left_prefixes, left_tokens, "drained");
+    }
+}
+
 /// Warns of the blocks that an exiting node has not written, with records of `record_bytes`.
 pub(in crate::serve) fn log_unwritten(tiers: &TierLoad, record_bytes: u64) {
     for (tier, store) in tiers.stores() {

@@ -76,3 +76,19 @@ async fn scale_up_adds_voters_and_a_replica_that_missed_a_replacement_catches_up
     pods.voters(&[1, 3, 4, 5, 1002]).await;
     pods.assert_serves().await;
 }
+
+#[tokio::test]
+async fn replicas_above_the_voters_serve_and_never_count_for_the_quorum() {
+    let mut pods = Pods::new(3).await;
+    pods.flags = " --voters 1";
+    pods.start(&["prefill-a", "decode-a", "c-3", "c-2", "c-1"]);
+    pods.members(&[1, 2, 3], &[2, 3]).await;
+    pods.assert_serves().await;
+
+    pods.kill(&["c-2"]).await;
+    pods.wipe(&["c-3"]).await;
+    pods.ctl("tenants create acme").await;
+    pods.start(&["c-2", "c-3"]);
+    pods.assert_serves().await;
+    pods.members(&[1, 2, 1003], &[2, 1003]).await;
+}

@@ -16,6 +16,8 @@ const PORT: u16 = 17_946;
 pub struct Pods {
     /// How many coordinators the flags of the next process list.
     pub replicas: u64,
+    /// Further flags of the next coordinator.
+    pub flags: &'static str,
     running: BTreeMap<String, (Process, Ipv4Addr)>,
     bed: Testbed,
 }
@@ -27,7 +29,7 @@ pub fn address(name: &str) -> String {
 impl Pods {
     /// Role certificates in `certs/` and a millctl context; no process yet.
     pub async fn new(replicas: u64) -> Self {
-        let pods = Self { replicas, running: BTreeMap::new(), bed: Testbed::new().await };
+        let pods = Self { replicas, flags: "", running: BTreeMap::new(), bed: Testbed::new().await };
         fs::write(pods.path("resolver.c"), include_str!("resolver.c")).unwrap();
         pods.shell("mkdir zone; cc -shared -fPIC resolver.c -o resolver.so -ldl");
         pods.ctl("certs init --dir @certs --cluster k").await;
@@ -66,7 +68,7 @@ impl Pods {
                 ("c", n) => {
                     fs::create_dir_all(self.path(name).join("lost+found")).unwrap();
                     let flags = format!("--id {n} --auto-join --peers {peers} --dir {name} --http {ip}:{PORT} --route split");
-                    ("coordinator".into(), "coordinator", flags)
+                    ("coordinator".into(), "coordinator", flags + self.flags)
                 }
                 (role, _) => {
                     let flags = format!("--coordinators {peers} --advertise {} --threads 1 --kv-blocks 64", address(name));
@@ -119,8 +121,13 @@ impl Pods {
 
     /// Waits until exactly these Raft ids are members, each a reachable voter with its pod's name and host name.
     pub async fn voters(&self, ids: &[u64]) {
+        self.members(ids, &[]).await;
+    }
+
+    /// The same, but these of them do not vote.
+    pub async fn members(&self, ids: &[u64], learners: &[u64]) {
         let name = |id: &u64| format!("c-{}", id % 1000);
-        let expected: Vec<_> = ids.iter().map(|id| json!([id, name(id), address(&name(id)), true])).collect();
+        let expected: Vec<_> = ids.iter().map(|id| json!([id, name(id), address(&name(id)), !learners.contains(id)])).collect();
         eventually("the voters", WAIT_MAX, async || {
             let ended = self.try_ctl("members list --fresh -o json").await;
             let list: Value = serde_json::from_str(&ended.stdout).map_err(|_| ended.stderr)?;

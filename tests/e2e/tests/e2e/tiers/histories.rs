@@ -72,16 +72,16 @@ async fn a_stopping_node_spreads_more_histories_than_one_successor_holds() {
     let mut rig = Rig::mock().await;
     let nodes = [FIRST, "decode-2", "decode-3", "decode-4"];
     for node in nodes {
-        // Each has three histories. The first may retain all of its own, and the others have room for one more.
-        let blocks = if node == FIRST { 4000 } else { 2800 };
-        rig.add(node, &format!("--checksum-engine 0 --kv-blocks {blocks} --step-tokens 8192")).await;
+        // Each has three histories and room for one more. It may retain only half of its pool.
+        rig.add(node, "--checksum-engine 0 --kv-blocks 2800 --step-tokens 8192").await;
     }
     let histories = Vec::from_iter((0..12).map(|number| history(number, TOKENS)));
     for (node, own) in nodes.into_iter().zip(histories.chunks(3)) {
         rig.steer_to(node).await;
         for tokens in own {
-            let body = json!({"model": "m", "prompt": tokens, "max_tokens": 1, "stream": true, "prompt_cache_retention": "24h"});
-            assert_eq!(complete(rig.http(), "/v1/completions", &body).await.end, End::Whole);
+            // A second turn makes it a session.
+            rig.ask(&tokens[..TOKENS - 32]).await;
+            rig.ask(tokens).await;
         }
     }
     for node in nodes {

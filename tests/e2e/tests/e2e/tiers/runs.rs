@@ -120,16 +120,16 @@ async fn a_node_that_is_killed_amid_writes_and_evictions_stores_no_wrong_block()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_lists_its_share_and_finds_the_exact_hit() {
-    let mut cluster = Cluster::start_with(alone(48), &["--kv-disk-size", "4MiB", "--kv-index-share", "64"]).await;
+    let mut cluster = Cluster::start_with(alone(48), &["--kv-disk-size", "4MiB", "--kv-index-share", "80"]).await;
     flood(&cluster).await;
     cluster.restart().await;
     index_is_current(&cluster).await;
     let stat = cluster.ctl("cache stat").await;
-    // Of each chain of 25 blocks: the first, and every eighth.
-    assert_eq!([&stat["nodes"][0]["disk"]["blocks"], &stat["holders"]], [8 * 25, 8 * 4]);
+    // Of each chain of 25 blocks: blocks 1, 2, 3, 4, 6, 8, 12, 16 and 24 of the grid, and the end.
+    assert_eq!([&stat["nodes"][0]["disk"]["blocks"], &stat["holders"]], [8 * 25, 8 * 10]);
     let tokens = prompt(100, FIRST_TOKENS + 1);
     let lookup = format!("cache lookup --tokens {}", listed(&tokens));
-    assert_eq!(cluster.ctl(&lookup).await["nodes"][0]["cached_blocks"], 24);
+    assert_eq!(cluster.ctl(&lookup).await["nodes"][0]["cached_blocks"], 25);
     assert_eq!(hits(&ask(&cluster, &tokens).await, "disk"), 400);
     indexed(&cluster, &tokens, "decode-1", 25).await;
 
@@ -140,5 +140,5 @@ async fn a_node_lists_its_share_and_finds_the_exact_hit() {
     indexed(&cluster, &prompt(239, FIRST_TOKENS), "decode-1", 25).await;
     index_is_current(&cluster).await;
     let stat = cluster.ctl("cache stat").await;
-    assert!(stat["holders"].as_u64() <= Some(64) && stat["drift"]["found"] == 0, "{stat}");
+    assert!(stat["holders"].as_u64() <= Some(80) && stat["drift"]["found"] == 0, "{stat}");
 }

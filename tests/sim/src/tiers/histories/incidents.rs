@@ -1,5 +1,6 @@
 //! What can go wrong in these worlds, how it begins and ends, and how long the cluster may take to recover.
 
+use millrace_core::cluster::NodeState;
 use millrace_core::ids::{BlockHash, Time};
 use millrace_core::message::Evict;
 use millrace_core::node::NodeInput;
@@ -35,6 +36,8 @@ pub enum Trouble {
     Stop(Host),
     /// The same with SIGKILL.
     Kill(Host),
+    /// An operator drains the node, and later uncordons it.
+    Drain(Host),
     /// The gateway of this number is down.
     GatewayDown(usize),
     /// An operator evicts the blocks of this tenant everywhere.
@@ -143,6 +146,7 @@ impl Histories {
             Trouble::StoragePause(host) => self.world.storage.pause(host, until),
             Trouble::SlowReads(..) | Trouble::SlowWrites(..) | Trouble::Cut(_) => self.apply_troubles(),
             Trouble::LinkReset(host) => self.reset_links(host),
+            Trouble::Drain(host) => _ = self.change_states(&[host], NodeState::Up, NodeState::Draining),
             Trouble::Freeze(host) => self.world.hosts[host].frozen_until = until,
             Trouble::Stop(host) => {
                 self.world.tell(host, NodeInput::Stop);
@@ -177,6 +181,7 @@ impl Histories {
                 self.world.start_replica(at);
                 self.world.coordinate(at, |_, _| {});
             }
+            Trouble::Drain(host) => _ = self.change_states(&[host], NodeState::Draining, NodeState::Up),
             Trouble::Deletion(_) => {
                 self.ledger.read_all(&self.world);
                 self.ledger.set_deleting(None);

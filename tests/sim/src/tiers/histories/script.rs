@@ -2,7 +2,7 @@
 
 use millrace_core::cluster::NodeState;
 use millrace_core::ids::{Time, TokenId};
-use millrace_core::message::TierLoad;
+use millrace_core::message::{DrainProgress, TierLoad};
 
 use super::clients::{Answer, Ask};
 use super::incidents::{Damage, Trouble};
@@ -88,6 +88,21 @@ impl Script {
         self.0.run_until("a node's stop", |histories| histories.world.hosts[host].node.is_none());
     }
 
+    /// Drains a node as an operator does, waits until it has passed on all that it can, and returns its report.
+    pub fn drain(&mut self, host: Host) -> DrainProgress {
+        let progress = |histories: &Histories| histories.world.hosts[host].node.as_ref()?.machine.drain_progress();
+        self.0.begin(Trouble::Drain(host), NEVER_US);
+        self.0.run_until("a drain", |histories| progress(histories).is_some_and(|progress| progress.pending_prefixes == 0));
+        progress(&self.0).expect("it has reported")
+    }
+
+    /// The number of open links between a node and others.
+    #[must_use]
+    pub fn peer_links(&self, host: Host) -> usize {
+        let world = &self.0.world;
+        world.links_of(crate::tiers::net::End::Node(host)).into_iter().filter(|link| world.links[link].is_between_nodes()).count()
+    }
+
     /// Starts a node after [`Self::stop`], and waits until gateways use it.
     pub fn start(&mut self, host: Host) {
         let number = self.0.incidents.iter().rposition(|incident| incident.trouble.ends(host)).expect("the node was stopped");
@@ -115,6 +130,13 @@ impl Script {
         let blocks = histories.block_hashes(0, tokens);
         let held = blocks.iter().filter_map(|block| histories.ledger.blocks.get(block));
         held.filter(|block| block.was_in(place, histories.world.now)).count() * histories.block_tokens()
+    }
+
+    /// How many blocks of a prompt of tenant 0 a running node lists in the KV index.
+    pub fn listed_blocks(&mut self, host: Host, tokens: &[TokenId]) -> usize {
+        let blocks = std::collections::BTreeSet::from_iter(self.0.block_hashes(0, tokens));
+        let listed = self.0.world.hosts[host].node.as_ref().expect("the node runs").machine.listed_blocks();
+        listed.iter().filter(|block| blocks.contains(block)).count()
     }
 
     /// The number of files on a volume.

@@ -136,6 +136,7 @@ impl Histories {
             Kind::Outage => (Trouble::Cut(Cut::between(Side::All, Side::All)), silence_us),
             Kind::LinkReset => (Trouble::LinkReset(source), 0),
             Kind::Freeze => (Trouble::Freeze(source), silence_us),
+            Kind::Stop if silence_us > 5_000_000 => (Trouble::Drain(source), silence_us),
             Kind::Stop => (Trouble::Stop(source), down_us),
             Kind::Kill => (Trouble::Kill(source), down_us),
             Kind::GatewayDown => (Trouble::GatewayDown(gateway), down_us),

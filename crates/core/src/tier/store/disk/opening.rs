@@ -211,9 +211,7 @@ fn renew_leases(base: &mut Base, now: Time, Listed { index, kept, .. }: &mut Lis
         && let Some(Kept { first, blocks, left_us }) = kept.pop()
     {
         let Some((owner, hashes, depth)) = index.run_from(&first) else { continue };
-        for (depth, hash) in (depth..).zip(hashes).take(blocks) {
-            base.retention.keep(now, owner, (*hash, depth), left_us.max(base.retention.left_us(now, hash)));
-        }
+        base.retention.keep(now, owner, (&hashes[..blocks.min(hashes.len())], depth as usize), &[(blocks, left_us.max(1))]);
         leased += blocks;
     }
     for (hash, is_retained) in base.retention.take_changes() {

@@ -22,12 +22,12 @@ const HEADERS: [&str; 8] = [
 const PARENT_HEADERS: [&str; 3] = ["x-codex-parent-thread-id", "x-claude-code-session-id", "session-id"];
 
 /// A hash of the id, or 0. Ids only count within a tenant, so a collision costs that tenant a hint.
-pub(super) fn id(headers: &HeaderMap) -> u64 {
+pub fn id(headers: &HeaderMap) -> u64 {
     first_of(&HEADERS, headers)
 }
 
 /// The same of the parent's id.
-pub(super) fn parent_id(headers: &HeaderMap) -> u64 {
+pub fn parent_id(headers: &HeaderMap) -> u64 {
     first_of(&PARENT_HEADERS, headers)
 }
 
