@@ -38,6 +38,7 @@ import routes
 import sandbox
 import scenarios
 import sizing
+import wiring
 from machine import KUBECONFIG
 from mock_hub import Hub
 from release import Release
@@ -265,6 +266,7 @@ def main() -> int:
         configuration.rendering()
         sizing.rendering()
         routes.rendering()
+        wiring.rendering()
         print("test result: ok")
         return 0
     for number in (signal.SIGTERM, signal.SIGHUP):
