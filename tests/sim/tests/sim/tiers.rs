@@ -3,8 +3,8 @@
 use millrace_sim::tiers::{Reached, run};
 
 #[test]
-fn sixty_worlds_with_tiers_hold_every_invariant() {
-    let runs: Vec<Reached> = (1..=60).map(|seed| run(seed, 10_000)).collect();
+fn worlds_with_tiers_hold_every_invariant() {
+    let runs: Vec<Reached> = (1..=120).map(|seed| run(seed, 10_000)).collect();
     let sum = |of: fn(&Reached) -> u64| runs.iter().map(of).sum::<u64>();
     let reached = [
         ("answers", sum(|r| r.answers), 1_000),
