@@ -33,7 +33,7 @@ STAGES = (
         "packages": f"{MAKE} test-packages TESTS=test_an_install_can_be_repeated_and_serves",
         "pressure": f"{MAKE} test-pressure TESTS='test_3000_chats_through_serve test_stops_admit_no_held_session'",
     },
-    {"cuda": f"{MAKE} test-cuda TESTS='test_fp8_kv.*transformers_tokens test_a_step_is_seven_host_calls'"},
+    {"cuda": f"{MAKE} test-cuda TESTS='to_two_ranks_and_from_host_and_disk test_a_step_is_seven_host_calls'"},
     {"hosts": f"{MAKE} test-hosts TESTS=test_a_short_stream_of_a_killed_node_resumes"},
 )
 

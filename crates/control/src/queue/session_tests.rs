@@ -521,3 +521,18 @@ fn a_turn_that_its_node_drops_keeps_its_room_until_its_gateway_has_had_time_to_r
         assert_eq!(cluster.is_admitted(held), !is_retried);
     }
 }
+
+#[test]
+fn a_turn_keeps_its_room_when_two_later_copies_fall_silent() {
+    let mut cluster = Cluster::new();
+    for chain in 1..=10 {
+        cluster.start(first(chain));
+    }
+    for _ in 0..2 {
+        let copy = cluster.send(Ask { gateway: 1, ..later(10) });
+        cluster.report(copy, None);
+    }
+    let held = cluster.send(Ask { gateway: 2, ..first(11) });
+    cluster.pass(30 * SECOND);
+    assert!(!cluster.is_admitted(held));
+}

@@ -143,7 +143,8 @@ impl History {
             self.original = None;
             copy.original = Some(Box::new(self));
             return copy;
-        } else if self.original.as_ref().is_none_or(|original| copy.replaces(original)) {
+        } else if self.original.as_ref().is_none_or(|original| original.request.is_none() || copy.replaces(original)) {
+            // Of several copies at other gateways, the one that was heard of last is known to run.
             self.original = Some(Box::new(copy));
         }
         self

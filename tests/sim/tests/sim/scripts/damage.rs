@@ -80,7 +80,10 @@ fn a_cut_run_of_a_system_prompt_costs_no_session_its_history() {
     for tokens in &sessions {
         script.ask_on(DECODE_1, tokens);
     }
-    script.stop(DECODE_1);
+    // A node that stops passes its histories on to any other.
+    for host in [PREFILL, DECODE_2, DECODE_1] {
+        script.stop(host);
+    }
     script.damage(Place::Disk(DECODE_1), &system, 0, Damage::Cut);
     let lost = RUN_TOKENS - script.tokens_in(Place::Disk(DECODE_1), &system);
     script.start(DECODE_1);
