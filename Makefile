@@ -245,6 +245,16 @@ test-hosts: tested-programs #- inject faults of hosts and the network under long
 test-pressure: tested-programs #- serve thousands of requests and batch jobs with too little CPU time and memory (TESTS=)
 	MILLRACE_BIN="$(tested)" $(unittest) discover -v -s tests/pressure $(selected)
 
+test-fine-tunes: tested-programs #- switch weights under load, serve trainers' files, and swap adapters (TESTS=)
+	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
+	MILLRACE_BIN="$(tested)" $(unittest) discover -v -s tests/fine_tunes $(selected)
+
+test-trainer: tested-programs #- train an adapter with TRL against a cluster (installs 8 GB once)
+	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
+	python3 -m venv '$(cache)/trl'
+	'$(cache)/trl/bin/pip' install --quiet --requirement docs/examples/grpo-requirements.txt
+	MILLRACE_BIN="$(tested)" '$(cache)/trl/bin/python' -B -m unittest discover -v -s tests/fine_tunes -p trainer_test.py
+
 test-nfs: tested-programs #- run shared storage on NFS 4.2 and on mounts that vanish; needs root and Debian (installs 150 MB once; TESTS=)
 	tests/nfs/install-tools
 	MILLRACE_BIN="$(tested)" tests/nfs/run $(selected)

@@ -7,7 +7,7 @@ mod cache;
 mod config;
 mod groups;
 mod health;
-mod lora;
+pub(crate) mod lora;
 mod members;
 mod models;
 mod probes;
@@ -22,6 +22,7 @@ mod snapshot;
 mod tenants;
 mod trace;
 mod view;
+mod weights;
 mod zones;
 
 use std::sync::Arc;
@@ -41,6 +42,7 @@ use serde_json::{Value, json};
 use self::health::Refusals;
 use crate::config::ReplicaConfig;
 use crate::dispatch::{DEFAULT_TENANT, Dispatcher};
+use crate::freshness::STALE_MAX;
 use crate::http::ResponseStore;
 use crate::models::Checkpoints;
 use crate::propose::{NoAnswer, Proposer};
@@ -131,6 +133,7 @@ enum Query {
     Revoked,
     Tenants(tenants::TenantQuery),
     Lora(lora::LoraQuery),
+    SwitchWeights(weights::Switch),
     Config(config::ConfigQuery),
     Cache(cache::CacheQuery),
     Snapshot(snapshot::SnapshotQuery),
@@ -261,6 +264,7 @@ impl Admin {
             Query::Unrevoke { node } => self.unrevoke(&node).await?,
             Query::Revoked => json!(crate::revocation::names(&self.proposer.cluster.read())),
             Query::Tenants(query) => self.tenants(query).await?,
+            Query::SwitchWeights(switch) => self.switch_weights(&switch).await?,
             Query::Lora(query) => self.lora(query).await?,
             Query::Config(query) => self.settings(query).await?,
             Query::Cache(query) => self.cache(query).await?,
@@ -291,6 +295,9 @@ impl Admin {
         let states = [NodeState::Up, NodeState::Cordoned, NodeState::Draining];
         let state = states.into_iter().find(|s| s.as_str() == state).ok_or("usage: state: up, cordoned or draining")?;
         let set = async |name: &str| self.change_node(name, state.as_str(), |node| Command::SetState { node, state }).await;
+        if state != NodeState::Up {
+            self.switch_before_drain(name).await?;
+        }
         let answer = set(name).await?;
         for other in self.group_names(name).iter().filter(|other| *other != name) {
             set(other).await?;
@@ -322,6 +329,23 @@ impl Admin {
             Ok(other) => Err(format!("unexpected response {other:?}")),
             Err(error) => Err(no_answer(&error)),
         }
+    }
+
+    /// Puts a change into the log, and returns once every gateway has applied it or refuses requests as stale.
+    async fn change_everywhere(&self, entry: &Entry) -> Result<(), String> {
+        const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+        self.change_by(entry).await?;
+
+        // Any small query will do: `fresh` makes the replica catch up first.
+        let query = json!({"q": "revoked", "fresh": true}).to_string();
+        let applied_at = async |replica| {
+            while self.proposer.replicas.query(replica, query.clone(), STALE_MAX).await.is_err() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+        let others = join_all(self.proposer.roster.others().into_keys().map(|replica| applied_at(replica)));
+        let _ = tokio::time::timeout(STALE_MAX, async { tokio::join!(self.freshen(), others) }).await;
+        Ok(())
     }
 
     fn tokens(checkpoint: &Checkpoint, text: &Text) -> Result<Vec<TokenId>, String> {

@@ -82,6 +82,10 @@ pub struct Flags {
     #[arg(long, env = "MILLRACE_SCALE_TO_ZERO_AFTER", value_name = "SECONDS", help_heading = "Cluster")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub scale_to_zero_after: Option<u64>,
+    /// Switch a model to standby weights once the serving ones have had no node for this many seconds; requests wait meanwhile
+    /// [default: 60, or 600 after `millctl model switch`]
+    #[arg(long, env = "MILLRACE_WEIGHTS_TIMEOUT", value_name = "SECONDS", help_heading = "Cluster")]
+    pub weights_timeout: Option<u32>,
     /// Cap on the mean rate of KV from one zone to another, in gigabits a second; 0 keeps KV in its zone [default: no cap]
     #[arg(long = "max-cross-zone-gbps", env = "MILLRACE_MAX_CROSS_ZONE_GBPS", value_name = "GBPS", help_heading = "Cluster")]
     #[arg(value_parser = millrace_net::args::parse_gbps)]

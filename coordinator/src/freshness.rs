@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::lifecycle::LEADER_TIMEOUT;
 
 /// The longest that a replica with a leader can miss a change and still take requests.
-const STALE_MAX: Duration = Duration::from_secs(5);
+pub(crate) const STALE_MAX: Duration = Duration::from_secs(5);
 /// How often it asks the leader what is committed, and how long it waits to have applied that.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);

@@ -98,6 +98,8 @@ impl ModelSpec {
         let path = Hub::from_env().requiring(requirements).resolve(&self.path, Files::All, &|line| info!("{line}"))?;
         let mut checkpoint = Checkpoint::open_with(&path, WeightFiles::Optional, &self.overrides)?;
         let context = self.served.context(checkpoint.config.max_positions).map_err(anyhow::Error::msg)?;
+        let tokenizer_content = checkpoint.text.as_ref().and_then(millrace_checkpoint::TextCodec::content_digest);
+        let config_digest = checkpoint.weightless_digest();
         if let Some(ChatTemplateSource(source)) = &self.chat_template {
             let text = checkpoint.text.as_ref().context("--chat-template needs a model with a tokenizer")?;
             checkpoint.text = Some(text.with_chat_template(source).map_err(anyhow::Error::msg).context("--chat-template")?);
@@ -108,6 +110,9 @@ impl ModelSpec {
         let model = self.name.clone().or_else(|| ModelId::name_of_gguf(&self.path)).unwrap_or_else(|| checkpoint.default_name());
         if let Some(note) = defaults.api.defaults.apply(&mut checkpoint).map_err(anyhow::Error::msg)? {
             info!(model, "{note}");
+        }
+        if let Some(warning) = checkpoint.unapplied_adapter() {
+            warn!(model, "{warning}");
         }
         for setting in &checkpoint.generation().unsupported {
             warn!(model, setting, "this sampling default of the model is not supported, so requests do not get it");
@@ -129,12 +134,12 @@ impl ModelSpec {
         let weights = if checkpoint.has_weights() { Weights::Local } else { Weights::Nodes };
         if weights == Weights::Nodes {
             info!(model, "no weights here; their digest comes from the nodes");
-            declared.weights = checkpoint.weightless_digest();
+            declared.weights = config_digest;
         }
         // Last, because the digests above cover the model's own context length.
         checkpoint.config.max_positions = context;
         let windows = checkpoint.spec().kv_windows_or_states(declared.layout);
-        let served = Served::new(declared, weights).with_windows(windows);
+        let served = Served::new(declared, weights).with_digests(config_digest, tokenizer_content).with_windows(windows);
         Ok((served.with_alias(alias).with_other_names(self.other_names.clone()), checkpoint))
     }
 }

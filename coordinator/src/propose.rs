@@ -83,7 +83,7 @@ impl Proposer {
 
     /// [`Self::propose`] for any entry, with the outcome as the machines of `millrace_control::drive` take it.
     pub(crate) async fn propose_entry(&self, entry: Entry) -> Proposed {
-        let bytes = self.cluster.read().encode_entry(&entry).map_err(|error| error.to_string())?;
+        let bytes = self.encode(&entry).map_err(|error| error.to_string())?;
         self.submit(bytes).await.map_err(|error| error.to_string())
     }
 
@@ -129,6 +129,7 @@ impl Proposer {
             Entry::Command(
                 Command::Enroll { replica, .. } | Command::Announce { replica, .. } | Command::Checksum { replica, .. },
             ) => *replica,
+            Entry::Weights(_, cluster::weights::WeightsChange::Declare { replica, .. }) => *replica,
             Entry::RaiseVersion { .. } => return Err("only the leader raises the cluster version".into()),
             _ => from,
         };

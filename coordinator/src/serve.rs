@@ -192,6 +192,9 @@ fn start(
     let dispatcher =
         Dispatcher::serving(config.me, models, cluster.clone(), nodes.clone(), raft.watch_status()).with_journal(journal);
     dispatcher.place_by(config.flags.route);
+    if let Some(seconds) = config.flags.weights_timeout {
+        dispatcher.gateway().set_weights_timeout(std::time::Duration::from_secs(seconds.into()));
+    }
     dispatcher.gateway().routing.serve_late(config.flags.serve_late);
     config.flags.scale_to_zero().into_iter().for_each(|settings| dispatcher.gateway().scale_to_zero(settings));
     config.flags.cross_zone_bytes_per_s.into_iter().for_each(|cap| dispatcher.gateway().routing.zones.cap(cap));

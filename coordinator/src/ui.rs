@@ -97,8 +97,8 @@ async fn page(State(ui): State<Ui>, request: Request) -> Response {
 async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
     let tenant = ui.viewer(request)?.tenant();
     let which = Which { tenant: tenant.clone(), limit: Some(REQUESTS_SHOWN), ..Which::default() };
-    let (status, requests, adapters) =
-        tokio::join!(ui.admin.status(), ui.admin.requests(&which), ui.admin.adapters_view(tenant.clone()));
+    let (status, requests) = tokio::join!(ui.admin.status(), ui.admin.requests(&which));
+    let adapters = ui.admin.adapters_view(tenant.as_deref());
     let requests = requests.map_err(refusal)?;
     let member_fields = [MEMBER_FIELDS, if tenant.is_none() { &["traffic"] } else { &[] }].concat();
     let state = json!({

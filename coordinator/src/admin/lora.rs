@@ -1,9 +1,10 @@
 //! LoRA adapters, for operators. The coordinator that is asked reads and checks an adapter's files before it enters the log.
 
 use data_encoding::HEXLOWER;
+use millrace_checkpoint::CheckpointError;
 use millrace_checkpoint::lora::{LoraAdapter, LoraModule};
 use millrace_core::cluster::{AdapterChange, Entry, RegisteredAdapter};
-use millrace_core::message::NodeDetails;
+use millrace_core::message::{Adapter, AdapterDigest, NodeDetails};
 use millrace_core::version::Version;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -20,25 +21,43 @@ pub(super) enum LoraQuery {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Add {
-    name: String,
-    path: String,
-    tenant: Option<String>,
-    model: Option<String>,
+pub(crate) struct Add {
+    pub name: String,
+    pub path: String,
+    pub tenant: Option<String>,
+    pub model: Option<String>,
     #[serde(default)]
-    replace: bool,
+    pub replace: bool,
 }
 
 impl Admin {
     pub(super) async fn lora(&self, query: LoraQuery) -> Result<Value, String> {
         match query {
-            LoraQuery::List { tenant } => self.list_adapters(tenant.as_deref()),
-            LoraQuery::Add(add) => self.add_adapter(add).await,
+            LoraQuery::List { tenant } => self.with_warnings(self.list_adapters(tenant.as_deref())?).await,
+            LoraQuery::Add(add) => self.add_adapter(add, CheckpointError::to_string).await,
             LoraQuery::Remove { name, tenant } => self.remove_adapter(name, tenant).await,
         }
     }
 
-    fn list_adapters(&self, tenant: Option<&str>) -> Result<Value, String> {
+    /// Tells of each listed adapter whose chat format is not applied.
+    async fn with_warnings(&self, mut listed: Value) -> Result<Value, String> {
+        let checkpoints = self.checkpoints.clone();
+        let warning = move |shown: &Value| {
+            let adapter = Adapter::new(shown["name"].as_str()?.into(), shown["source"].as_str()?.into(), AdapterDigest([0; 32]));
+            checkpoints.get(shown["model"].as_str()?)?.unapplied_text_of(&adapter)
+        };
+        let read = move || {
+            for shown in listed["adapters"].as_array_mut().into_iter().flatten() {
+                if let Some(warning) = warning(shown) {
+                    shown["warning"] = warning.into();
+                }
+            }
+            listed
+        };
+        tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())
+    }
+
+    pub(super) fn list_adapters(&self, tenant: Option<&str>) -> Result<Value, String> {
         self.check_tenant(tenant)?;
         let declared = self.dispatcher.gateway().declared_adapters().into_iter();
         let declared =
@@ -58,7 +77,9 @@ impl Admin {
         Ok(json!({"adapters": shown.collect::<Vec<_>>()}))
     }
 
-    async fn add_adapter(&self, Add { name, path, tenant, model, replace }: Add) -> Result<Value, String> {
+    /// `describe` words a fault of the adapter's files for the caller.
+    pub(crate) async fn add_adapter(&self, add: Add, describe: fn(&CheckpointError) -> String) -> Result<Value, String> {
+        let Add { name, path, tenant, model, replace } = add;
         LoraModule::check_name(&name).map_err(|reason| format!("usage: {reason}"))?;
         self.check_tenant(tenant.as_deref())?;
         if self.models().named(&name).is_some() {
@@ -69,10 +90,14 @@ impl Admin {
         let rank_max = self.bound(Some(&model)).ok().and_then(|bound| bound.gateway().max_lora_rank());
         let read = move || {
             let files = LoraAdapter::open(&path, &|line| tracing::info!("{line}"))?;
-            files.check(&checkpoint.lora_base(&checkpoint.spec())).map(|()| (files.named(&name), files.rank()))
+            files.check(&checkpoint.lora_base(&checkpoint.spec()))?;
+            let adapter = files.named(&name);
+            let warning = checkpoint.unapplied_text_of(&adapter);
+            Ok((adapter, files.rank(), warning))
         };
         let adapter = tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?;
-        let (adapter, rank) = adapter.map_err(|error| format!("usage: the coordinator cannot use the adapter: {error}"))?;
+        let (adapter, rank, warning) =
+            adapter.map_err(|error| format!("usage: the coordinator cannot use the adapter: {}", describe(&error)))?;
         if let Some(max) = rank_max.filter(|max| (1..rank).contains(&(*max as usize))) {
             return Err(format!("conflict: the adapter has rank {rank}, and no node has a --max-lora-rank above {max}"));
         }
@@ -82,12 +107,16 @@ impl Admin {
             return Err(format!("conflict: --lora-modules names another adapter {:?}; --replace hides it", adapter.name));
         }
         let registered = RegisteredAdapter::new(tenant, model, adapter);
-        let shown = adapter_json(&registered);
+        let mut shown = adapter_json(&registered);
+        if let Some(warning) = warning {
+            tracing::warn!("{warning}");
+            shown["warning"] = warning.into();
+        }
         self.change_adapters(if replace { AdapterChange::Replace(registered) } else { AdapterChange::Add(registered) }).await?;
         Ok(shown)
     }
 
-    async fn remove_adapter(&self, name: String, tenant: Option<String>) -> Result<Value, String> {
+    pub(crate) async fn remove_adapter(&self, name: String, tenant: Option<String>) -> Result<Value, String> {
         self.freshen().await?;
         let is_declared = self.dispatcher.gateway().declared_adapters().iter().any(|offered| offered.adapter.name == name);
         let (version, is_added) = {
@@ -110,7 +139,7 @@ impl Admin {
         self.proposer
             .encode(&entry)
             .map_err(|error| format!("conflict: adapters need every coordinator reachable and upgraded: {error}"))?;
-        self.change_by(&entry).await.map(drop)
+        self.change_everywhere(&entry).await
     }
 
     /// The adapters that a node has failed to load, unless they have been removed or replaced since.

@@ -8,7 +8,6 @@ use millrace_core::cluster::Node;
 use millrace_core::message::{Adapter, Role};
 use serde_json::{Value, json};
 
-use super::lora::LoraQuery;
 use super::{Admin, health};
 use crate::dispatch::Dispatcher;
 
@@ -29,7 +28,7 @@ impl Admin {
                 fallbacks.last.map(|(at, reason)| json!({"reason": reason.as_str(), "ago_ms": at.elapsed().as_millis() as u64}));
             json!({
                 "name": served.name(), "fingerprint": fingerprint, "weights": served.weights, "ready": !nodes.is_empty(),
-                "prefill": count(Role::Prefill), "decode": count(Role::Decode),
+                "prefill": count(Role::Prefill), "decode": count(Role::Decode), "loaded_weights": self.weights_view(served),
                 "pools": gateway.bind(served, None).ok().map(|bound| super::roles::pools(&bound)),
                 "route_fallbacks": fallbacks.counts.values().sum::<u64>(), "last_route_fallback": last,
             })
@@ -38,8 +37,8 @@ impl Admin {
     }
 
     /// The LoRA adapters that one tenant can use, or those of all.
-    pub(crate) async fn adapters_view(&self, tenant: Option<String>) -> Value {
-        self.lora(LoraQuery::List { tenant }).await.map(|mut listed| listed["adapters"].take()).unwrap_or_default()
+    pub(crate) fn adapters_view(&self, tenant: Option<&str>) -> Value {
+        self.list_adapters(tenant).map(|mut listed| listed["adapters"].take()).unwrap_or_default()
     }
 
     /// The name under which clients reach a node's model.

@@ -12,6 +12,7 @@ mod clock;
 mod embeddings;
 mod images;
 mod limits;
+mod lora;
 mod metrics;
 mod models;
 mod parsing;
@@ -100,6 +101,7 @@ struct Gateway {
     renderer: Arc<pause::Renderer>,
     overrides: Overrides,
     prefix_caching: bool,
+    allows_lora_updates: bool,
     images: ImageRules,
     keys: Option<KeyFile>,
     admin_keys: Option<KeyFile>,
@@ -148,6 +150,7 @@ pub(crate) fn serve(
         renderer: Arc::new(pause::Renderer::new(processors)),
         overrides: port.api.overrides(),
         prefix_caching: !port.api.defaults.no_enable_prefix_caching,
+        allows_lora_updates: port.api.allow_runtime_lora_updating,
         images: ImageRules::new(&port.api),
         keys: port.keys,
         admin_keys: port.ui.admin_keys.clone(),
@@ -200,6 +203,9 @@ fn router(gateway: Gateway) -> Router {
         .route("/detokenize", tokenizes(Api::Chat, adapters::detokenize))
         .route("/tokenizer_info", get(models::tokenizer))
         .route("/openapi.json", get(async || Json(openapi())))
+        .route("/v1/load_lora_adapter", post(lora::load))
+        .route("/v1/unload_lora_adapter", post(lora::unload))
+        .route("/server_info", get(lora::server_info))
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::get))
         .route("/livez", get(|| async { "ok" }))

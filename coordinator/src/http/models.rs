@@ -148,7 +148,7 @@ impl Gateway {
     }
 
     /// The longest sequence that can run now: the context length, `request.tokens_max` and the largest KV pool all bound it.
-    fn max_model_len(&self, served: &Arc<Served>) -> usize {
+    pub(super) fn max_model_len(&self, served: &Arc<Served>) -> usize {
         let dispatcher = &self.app.dispatcher;
         let pool = dispatcher.gateway().pool_tokens_max(Instant::now(), served).unwrap_or(usize::MAX);
         self.checkpoints[served.name()].config.max_positions.min(dispatcher.tokens_max()).min(pool)

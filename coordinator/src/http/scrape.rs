@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use millrace_api::auth::{API_KEY_PREFIX, is_listed};
+use millrace_api::auth::API_KEY_PREFIX;
 use millrace_api::probes::metrics_response;
 
 use super::Gateway;
@@ -38,7 +38,7 @@ pub(super) async fn metrics(State(gateway): State<Gateway>, headers: HeaderMap) 
 
 impl Gateway {
     fn view(&self, headers: &HeaderMap) -> Result<View, ApiError> {
-        if self.admin_keys.as_ref().is_some_and(|file| is_listed(file, headers)) {
+        if self.has_admin_key(headers) {
             return Ok(View::All);
         }
         let mut keys = ["authorization", "x-api-key"].into_iter().filter_map(|name| headers.get(name)).peekable();

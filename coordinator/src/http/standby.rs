@@ -47,7 +47,10 @@ impl Gateway {
                 return Ok(());
             }
         }
-        let detail = format!("the model `{model}` has no usable node, and none started within {timeout:?}");
+        let mut detail = format!("the model `{model}` has no usable node, and none started within {timeout:?}");
+        if gateway.weights_wait(&gateway.cluster.read(), served).is_some() {
+            detail += "; other weights stand by, and `millctl model switch` serves them";
+        }
         // After a 503 the proxy would have each other gateway hold the request too.
         Err(ApiError { status: StatusCode::GATEWAY_TIMEOUT, ..ApiError::failed(FailureKind::NoNodes, &detail) })
     }

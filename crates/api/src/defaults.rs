@@ -17,6 +17,9 @@ pub struct DefaultArgs {
     /// Let no request reuse the KV of another
     #[arg(long)]
     pub no_enable_prefix_caching: bool,
+    /// Report sampled tokens' log probabilities before or after penalties, temperature, top-k and top-p [default: raw_logprobs]
+    #[arg(long, value_name = "MODE", value_parser = ["raw_logprobs", "processed_logprobs"])]
+    logprobs_mode: Option<String>,
     /// Where sampling defaults come from: `auto` (the model), `vllm` (none), or a directory with a generation_config.json [default: auto]
     #[arg(long, value_name = "auto|vllm|DIR")]
     generation_config: Option<String>,
@@ -46,6 +49,7 @@ impl DefaultArgs {
             model.override_generation(fields).map_err(|reason| format!("--override-generation-config: {reason}"))?;
         }
         model.request_defaults.template_kwargs = self.default_chat_template_kwargs.clone().unwrap_or_default();
+        model.request_defaults.processed_logprobs = self.logprobs_mode.as_deref() == Some("processed_logprobs");
         let Some(arguments) = &self.mm_processor_kwargs else { return Ok(None) };
         let Ok(Some(vision)) = model.vision() else {
             return Ok(Some("--mm-processor-kwargs is ignored: the model takes no images"));
@@ -60,6 +64,7 @@ impl DefaultArgs {
         let json = |name: &str, object: &Option<Object>| object.clone().map(|object| format!("--{name}={}", Value::Object(object)));
         let flags = [
             self.seed.map(|seed| format!("--seed={seed}")),
+            self.logprobs_mode.as_ref().map(|mode| format!("--logprobs-mode={mode}")),
             self.no_enable_prefix_caching.then(|| "--no-enable-prefix-caching".into()),
             self.generation_config.as_ref().map(|source| format!("--generation-config={source}")),
             json("override-generation-config", &self.override_generation_config),

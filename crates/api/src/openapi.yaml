@@ -247,6 +247,44 @@ paths:
             application/json:
               schema: {type: object, required: [eos_token, bos_token, chat_template], additionalProperties: {type: [string, "null"]}}
         default: {$ref: "#/components/responses/Error"}
+  /v1/load_lora_adapter:
+    post:
+      operationId: loadLoraAdapter
+      summary: Add a LoRA adapter for all tenants; needs --allow-runtime-lora-updating
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [lora_name, lora_path]
+              properties:
+                lora_name: {type: string}
+                lora_path: {type: string}
+                load_inplace: {type: boolean}
+                base_model_name: {type: [string, "null"]}
+      responses:
+        "200": {description: Every gateway serves the adapter, content: {text/plain: {schema: {type: string}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/unload_lora_adapter:
+    post:
+      operationId: unloadLoraAdapter
+      summary: Remove a LoRA adapter; needs --allow-runtime-lora-updating
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {type: object, required: [lora_name], properties: {lora_name: {type: string}}}
+      responses:
+        "200": {description: No gateway serves the adapter, content: {text/plain: {schema: {type: string}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /server_info:
+    get:
+      operationId: getServerInfo
+      summary: The parts of vLLM's configuration that trainers read, for the first model
+      responses:
+        "200": {description: The configuration, content: {application/json: {schema: {type: object, required: [vllm_config]}}}}
+        default: {$ref: "#/components/responses/Error"}
   /v1/models:
     get:
       operationId: listModels

@@ -39,6 +39,9 @@ pub struct ApiArgs {
     /// Most images in a request, as image=N or {"image": N}; 0 refuses all [default: 500]
     #[arg(long, value_name = "LIMIT", env = "MILLRACE_LIMIT_MM_PER_PROMPT", value_parser = parse_image_limit)]
     pub limit_mm_per_prompt: Option<usize>,
+    /// Serve /v1/load_lora_adapter and /v1/unload_lora_adapter, which name files on the server; with API keys they need an admin key
+    #[arg(long, env = "VLLM_ALLOW_RUNTIME_LORA_UPDATING", value_parser = clap::builder::FalseyValueParser::new())]
+    pub allow_runtime_lora_updating: bool,
     /// Stored responses.
     #[command(flatten)]
     pub responses: crate::response_store::ResponseStoreArgs,

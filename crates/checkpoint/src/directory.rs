@@ -58,6 +58,9 @@ fn open_weights(directory: &Path, config: &ModelConfig, quantization: Option<&Me
 pub(crate) fn stored_tensors(directory: &Path, quantization: Option<&Method>) -> Result<(Weights, Vec<(String, Slot)>)> {
     let mut weights = Weights::default();
     let mut slots = add_files(&mut weights, directory)?;
+    for (name, _) in &mut slots {
+        *name = crate::fine_tunes::unwrapped(name);
+    }
     if let Some(method) = quantization {
         slots = quantized::assemble(method, &weights.files, slots)?;
     }

@@ -15,7 +15,11 @@ type Result<T> = std::result::Result<T, CheckpointError>;
 pub(crate) fn read(directory: &Path, name: String, overrides: &HfOverrides) -> Result<(ModelConfig, Extras, Option<Method>)> {
     let path = directory.join("config.json");
     let Some(json) = overrides.config(directory)? else {
-        return Err(CheckpointError::NotAModel { file: directory.into(), reason: "there is no config.json".into() });
+        let mut reason = "there is no config.json".to_owned();
+        if directory.join(crate::lora::CONFIG).exists() {
+            reason += &format!(", but a LoRA adapter; serve its base model with --lora-modules NAME={}", directory.display());
+        }
+        return Err(CheckpointError::NotAModel { file: directory.into(), reason });
     };
     let (architecture, text) = text_model(&json)?;
     let quantization = Method::read(&json)?;

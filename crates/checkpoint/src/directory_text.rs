@@ -101,6 +101,12 @@ pub(crate) fn open(
     Ok(Ok(TextCodec::new(tokenizer, settings, chat, config.vocab_size)))
 }
 
+/// The chat template and the end token that a directory's files name.
+pub(crate) fn chat_format(directory: &Path) -> Result<(Option<String>, Option<String>)> {
+    let files = Files::read(directory, false)?;
+    Ok((files.template("default", "chat_template.jinja")?, files.special_tokens().remove("eos_token")))
+}
+
 /// The template of a model whose makers define its prompt in code, or why there is none.
 fn built_in_template(config: &ModelConfig, tekken_version: Option<&str>) -> std::result::Result<String, String> {
     let deepseek = template_deepseek::of_model_type(config.architecture.name()).map(Ok);

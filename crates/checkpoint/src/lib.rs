@@ -26,6 +26,7 @@ mod embedding;
 mod error;
 mod extras;
 mod families;
+mod fine_tunes;
 mod generation;
 mod gguf;
 mod gguf_keys;
@@ -131,6 +132,8 @@ pub struct Checkpoint {
     generation: GenerationDefaults,
     embedding_input: OnceLock<EmbeddingInput>,
     grammars: Option<Grammars>,
+    /// The end token that only the model's own chat template names.
+    turn_end: Option<u32>,
     weights: Weights,
     tokenizer_digest: [u8; 32],
     weights_digest: OnceLock<[u8; 32]>,
@@ -206,8 +209,11 @@ impl Checkpoint {
             Ok(codec) => (Some(codec), None),
             Err(reason) => (None, Some(reason)),
         };
+        let turn_end = text.as_ref().and_then(|text| text.turn_end(&parts.config.eos));
+        let ends = [&parts.config.eos, turn_end.as_slice()].concat();
         let mut checkpoint = Self {
-            grammars: text.clone().map(|text| Grammars::new(text, parts.config.vocab_size, &parts.config.eos)),
+            grammars: text.clone().map(|text| Grammars::new(text, parts.config.vocab_size, &ends)),
+            turn_end,
             generation: parts.generation,
             embedding_input: OnceLock::new(),
             config: parts.config,
@@ -250,6 +256,16 @@ impl Checkpoint {
     /// The model's own sampling defaults.
     pub fn generation(&self) -> &GenerationDefaults {
         &self.generation
+    }
+
+    /// The tokens that end a chat's answer: those of the config, and the one with which the template closes the turn. A base model
+    /// that was tuned for chat often names that one nowhere else. It is no part of the fingerprint.
+    #[doc(hidden)]
+    pub fn chat_end_tokens(&self) -> Vec<u32> {
+        let mut ends = [&self.config.eos, self.turn_end.as_slice()].concat();
+        // `--chat-template` may have replaced the model's own.
+        ends.extend(self.text.as_ref().and_then(|text| text.turn_end(&ends)));
+        ends
     }
 
     /// The compiler of grammars for this model's tokens; `None` without a tokenizer.

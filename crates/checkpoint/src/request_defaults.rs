@@ -19,6 +19,8 @@ pub struct RequestDefaults {
     pub processor: Option<Processor>,
     /// The most tokens of an answer, whatever the request asks for.
     pub new_tokens_max: Option<u32>,
+    /// Sampled tokens are scored after penalties, temperature and filters.
+    pub processed_logprobs: bool,
 }
 
 impl Checkpoint {

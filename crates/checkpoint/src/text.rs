@@ -2,6 +2,8 @@
 //!
 //! Follows transformers: `tokenizer(text)` for a raw prompt, `apply_chat_template` and then `add_special_tokens=False` for a chat.
 
+mod content;
+
 use crate::control_tokens::{BREAK, ControlTokens, makers_sanitize};
 use crate::template::{ChatTemplate, ChatTemplates};
 use crate::text_cache::{Cuts, TokenScope};
@@ -72,6 +74,8 @@ pub struct TextCodec {
     /// See [`Self::remembering`].
     scope: Option<TokenScope>,
     cuts: Arc<OnceLock<Cuts>>,
+    /// See [`Self::turn_end`].
+    closing_tokens: Arc<OnceLock<Vec<u32>>>,
     pub(crate) fast: Arc<FastEncoder>,
     /// Token ids of the model; some tokenizers have more.
     vocab_size: usize,
@@ -89,6 +93,7 @@ impl TextCodec {
             for_chats: false,
             scope: None,
             cuts: Arc::default(),
+            closing_tokens: Arc::default(),
             fast: Arc::default(),
             vocab_size,
         }
@@ -101,7 +106,8 @@ impl TextCodec {
         let chat = ChatTemplates::compile(Ok(source), None, &self.chat.tokens);
         chat.get(false)?;
         let by_template = self.settings.sanitize.is_none() && makers_sanitize(&self.tokenizer, &chat.sources());
-        Ok(Self { chat: Arc::new(chat), ..self.clone() }.with_sanitized_chats(self.control_tokens.is_some() || by_template))
+        let codec = Self { chat: Arc::new(chat), closing_tokens: Arc::default(), ..self.clone() };
+        Ok(codec.with_sanitized_chats(self.control_tokens.is_some() || by_template))
     }
 
     /// The same codec, in whose chats the text of a control token stays text, or becomes that token.

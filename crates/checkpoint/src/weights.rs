@@ -97,6 +97,9 @@ impl Weights {
         for Weight { name, shape, .. } in tensors {
             let (tensor, expected) = (name.clone(), shape.clone());
             let Some(slot) = self.slots.get(&tensor) else {
+                if let Some(reason) = crate::fine_tunes::explain_missing_tensor(&tensor, self.names()) {
+                    return Err(CheckpointError::malformed(file, "tensor names", reason));
+                }
                 return Err(CheckpointError::MissingTensor { file: file.into(), tensor, expected });
             };
             let file = self.files[slot.file].path().into();

@@ -51,18 +51,24 @@ pub fn refusal(gateway: &Gateway, now: Instant, who: &Identity, join: &Join) -> 
 
 fn model_refusal(gateway: &Gateway, join: &Join) -> Option<Message> {
     let (models, config) = (&gateway.models, gateway.nodes.config(&join.name, join.instance));
-    let Some(served) = models.accepting(&Offer::new(&join.model, config)) else {
+    let offer = offer_of(gateway, join);
+    let Some(served) = models.accepting(&offer) else {
         // A new model's nodes often start just before the first coordinator that serves it.
         let retry = models.named(&join.model.name).is_none();
-        return Some(Message::JoinRefused { reason: models.mismatch(&join.model, config), retry });
+        return Some(Message::JoinRefused { reason: models.mismatch(&join.model, &offer, config), retry });
     };
     let allowed = served.name() == models.first().name() || gateway.cluster.read().allows_several_models();
     (!allowed).then(|| Message::NotNow(NEEDS_VERSION_3.into()))
 }
 
+fn offer_of(gateway: &Gateway, join: &Join) -> Offer {
+    let offer = Offer::new(&join.model, gateway.nodes.config(&join.name, join.instance));
+    offer.with_tokenizer_content(gateway.nodes.tokenizer_content(&join.name, join.instance))
+}
+
 /// The model of a join, if this replica does not serve it. Ask the others about it, and pass their answers to [`defer`].
 pub fn unserved(gateway: &Gateway, join: &Join) -> Option<Offer> {
-    let offer = Offer::new(&join.model, gateway.nodes.config(&join.name, join.instance));
+    let offer = offer_of(gateway, join);
     gateway.models.accepting(&offer).is_none().then_some(offer)
 }
 

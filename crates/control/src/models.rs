@@ -3,10 +3,13 @@
 //! A request runs on the [`Gateway`] that [`Gateway::bind`] returns, which sees only the nodes of one fingerprint. Block hashes are
 //! rooted in that fingerprint, so models share no entry of the KV index. See `docs/models.md`.
 
+pub mod choice;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
+use millrace_core::cluster::weights::ModelKey;
 use millrace_core::cluster::{Cluster, Node};
 use millrace_core::identity::Fingerprint;
 use millrace_core::layout::{KvLayout, Windows};
@@ -47,6 +50,10 @@ pub struct Served {
     pub(crate) splitter: Mutex<millrace_core::route::split::Splitter>,
     pub(crate) io_waits: Mutex<crate::io_waits::IoWaits>,
     pub(crate) standby: Mutex<crate::standby::Standby>,
+    /// The digest of the config alone. Without it, only nodes with the declared weights are accepted.
+    config: Option<[u8; 32]>,
+    tokenizer_content: Option<[u8; 32]>,
+    key: ModelKey,
     alias: Option<String>,
     other_names: Vec<String>,
     windows: Option<Windows>,
@@ -56,6 +63,9 @@ impl Served {
     /// A model that has had no request yet.
     pub fn new(declared: ModelIdentity, weights: Weights) -> Self {
         Self {
+            config: (weights == Weights::Nodes).then_some(declared.weights),
+            tokenizer_content: None,
+            key: ModelKey { name: declared.name.clone(), shape: shape(&declared, declared.weights) },
             declared,
             weights,
             asked: AskedPrefixes::default(),
@@ -70,6 +80,13 @@ impl Served {
             other_names: Vec::new(),
             windows: None,
         }
+    }
+
+    /// The same model, which also accepts nodes with other weights for this `config`, and with the same tokenizer in other files.
+    #[must_use]
+    pub fn with_digests(mut self, config: [u8; 32], tokenizer_content: Option<[u8; 32]>) -> Self {
+        self.key.shape = shape(&self.declared, config);
+        Self { config: Some(config), tokenizer_content, ..self }
     }
 
     /// The same model with a second name, which requests and nodes may use but which is not listed.
@@ -122,13 +139,23 @@ impl Served {
         &self.declared.name
     }
 
-    /// Whether a node has this model's files, as far as the coordinator has them.
+    /// Whether a node has this model's files, or other weights that it can be switched to.
     pub(crate) fn accepts(&self, offer: &Offer) -> bool {
-        let declared = self.declared.fingerprint().0;
-        match self.weights {
-            Weights::Local => offer.fingerprint == declared,
-            Weights::Nodes => self.is_called(&offer.name) && offer.weightless == Some(declared),
+        if self.own_files().is_some_and(|own| own.fingerprint().0 == offer.fingerprint) {
+            return true;
         }
+        let is_equal = self.config.is_some() && offer.weightless == Offer::new(&self.declared, self.config).weightless;
+        let is_saved_anew = offer.shape == Some(self.key.shape) && self.has_tokenizer_content(offer.tokenizer_content);
+        self.is_called(&offer.name) && (is_equal || is_saved_anew)
+    }
+
+    fn has_tokenizer_content(&self, content: Option<[u8; 32]>) -> bool {
+        content.is_some() && content == self.tokenizer_content
+    }
+
+    /// The model in this coordinator's files, if they have weights.
+    fn own_files(&self) -> Option<&ModelIdentity> {
+        (self.weights == Weights::Local).then_some(&self.declared)
     }
 }
 
@@ -139,13 +166,21 @@ pub struct Offer {
     fingerprint: [u8; 32],
     /// The fingerprint with the config's digest in place of the weights'.
     weightless: Option<[u8; 32]>,
+    /// See [`ModelKey::shape`].
+    shape: Option<[u8; 32]>,
+    tokenizer_content: Option<[u8; 32]>,
 }
 
 impl Offer {
     /// `config` is the digest that the node reported on its link.
     pub fn new(model: &ModelIdentity, config: Option<[u8; 32]>) -> Self {
         let weightless = config.map(|weights| ModelIdentity { weights, ..model.clone() }.fingerprint().0);
-        Self { name: model.name.clone(), fingerprint: model.fingerprint().0, weightless }
+        let shape = config.map(|config| shape(model, config));
+        Self { name: model.name.clone(), fingerprint: model.fingerprint().0, weightless, shape, tokenizer_content: None }
+    }
+
+    pub(crate) fn with_tokenizer_content(self, tokenizer_content: Option<[u8; 32]>) -> Self {
+        Self { tokenizer_content, ..self }
     }
 }
 
@@ -203,13 +238,23 @@ impl Models {
     }
 
     /// Why [`Self::accepting`] found no model for a node.
-    pub(crate) fn mismatch(&self, model: &ModelIdentity, config: Option<[u8; 32]>) -> String {
+    pub(crate) fn mismatch(&self, model: &ModelIdentity, offer: &Offer, config: Option<[u8; 32]>) -> String {
         let name = &model.name;
         let only = Some(self.first()).filter(|first| self.0.len() == 1 && first.weights == Weights::Local);
         let Some(served) = self.named(name).or(only) else {
             return format!("the cluster serves {:?}, not this node's {name:?}; check --model-name and --serve", self.names());
         };
+        let is_same_tokenizer = served.has_tokenizer_content(offer.tokenizer_content);
+        let model = &ModelIdentity {
+            tokenizer: if is_same_tokenizer { served.declared.tokenizer } else { model.tokenizer },
+            ..model.clone()
+        };
+        let is_fine_tune = config.is_some() && config == served.config;
         let field = match served.weights {
+            Weights::Local if is_fine_tune => {
+                let field = differs_beside_weights(&served.declared, model).or_else(|| served.declared.differs(model));
+                field.or(Some("--model-name"))
+            }
             Weights::Local => served.declared.differs(model),
             Weights::Nodes if config.is_none_or(|config| config == model.weights) => {
                 return format!("this node reports no config digest; upgrade it, or give the coordinators the weights of {name:?}");
@@ -250,36 +295,10 @@ impl Gateway {
     ///
     /// Takes the state's lock. O(nodes) when they all have the same weights.
     pub fn bind(&self, served: &Arc<Served>, required: Option<Fingerprint>) -> Result<Self, Unbound> {
-        let allowed = |model: &ModelIdentity| required.is_none_or(|required| required == model.fingerprint());
-        let model = match served.weights {
-            Weights::Local => Some(served.declared.clone()).filter(allowed),
-            Weights::Nodes => self.adopt(served, allowed),
-        };
+        let model = self.identity(served, required);
         let unbound = if required.is_some() { Unbound::Fingerprint } else { Unbound::NoNodes };
         let model = model.ok_or_else(|| unbound(served.name().to_owned()))?;
         Ok(Self { fingerprint: model.fingerprint(), model, served: served.clone(), ..self.clone() })
-    }
-
-    /// The weights of the longest-standing member with the declared name, config, tokenizer and layout; members that are up come first.
-    ///
-    /// The order comes from the log alone. A replica that has not heard a candidate's config yet chooses nothing, rather than
-    /// other weights than its peers.
-    fn adopt(&self, served: &Served, allowed: impl Fn(&ModelIdentity) -> bool) -> Option<ModelIdentity> {
-        let (cluster, declared) = (self.cluster.read(), &served.declared);
-        let fits = |model: &ModelIdentity| served.is_called(&model.name) && differs_beside_weights(declared, model).is_none();
-        let mut candidates: Vec<&Node> =
-            cluster.nodes().filter(|n| n.state.alive() && fits(&n.model) && allowed(&n.model)).collect();
-        candidates.sort_by_key(|node| (!node.state.usable(), node.epoch));
-        for candidate in &candidates {
-            // The weights' digest covers the config, so one node speaks for all that share it.
-            let same = candidates.iter().filter(|node| node.model.weights == candidate.model.weights);
-            let mut configs = same.filter_map(|node| self.nodes.config(&node.name, node.instance)).peekable();
-            configs.peek()?;
-            if configs.any(|config| config == declared.weights) {
-                return Some(ModelIdentity { name: declared.name.clone(), ..candidate.model.clone() });
-            }
-        }
-        None
     }
 
     /// The fingerprint that this gateway is bound to.
@@ -344,6 +363,11 @@ impl Gateway {
     pub fn can_serve(&self, now: Instant) -> bool {
         self.models.iter().any(|served| !self.usable_nodes(now, served).is_empty())
     }
+}
+
+/// See [`ModelKey::shape`].
+fn shape(model: &ModelIdentity, config: [u8; 32]) -> [u8; 32] {
+    ModelIdentity { weights: config, tokenizer: [0; 32], ..model.clone() }.fingerprint().0
 }
 
 fn differs_beside_weights(ours: &ModelIdentity, theirs: &ModelIdentity) -> Option<&'static str> {

@@ -455,6 +455,11 @@ impl Nodes {
         self.table.read().by_name.get(name)?.iter().find(|process| process.instance == instance)?.config
     }
 
+    /// The digest of its tokenizer's content that a process reported here.
+    pub(crate) fn tokenizer_content(&self, name: &str, instance: u128) -> Option<[u8; 32]> {
+        self.table.read().by_name.get(name)?.iter().find(|process| process.instance == instance)?.details.tokenizer_content
+    }
+
     fn with_link(&self, name: &str, link: LinkId, change: impl FnOnce(&mut Process)) {
         let mut table = self.table.write();
         let processes = table.by_name.get_mut(name).into_iter().flatten();

@@ -46,6 +46,7 @@ pub struct Routing {
     policy: OnceLock<Policy>,
     serves_late: AtomicBool,
     pub(crate) scale_to_zero: OnceLock<crate::standby::ScaleToZero>,
+    pub(crate) weights_timeout: OnceLock<std::time::Duration>,
     pub(crate) stored: Mutex<StoredPrompts>,
     /// When requests last overlapped on nodes that share cores.
     pub(crate) overlapped: Mutex<Option<Instant>>,
@@ -90,6 +91,7 @@ impl Routing {
             policy: OnceLock::new(),
             serves_late: AtomicBool::new(false),
             scale_to_zero: OnceLock::new(),
+            weights_timeout: OnceLock::new(),
         }
     }
 

@@ -96,9 +96,11 @@ impl Gateway {
         let _ = self.routing.scale_to_zero.set(settings);
     }
 
-    /// Takes the state's lock. O(nodes) with scale from zero, else O(1).
+    /// Takes the state's lock. O(nodes) with scale from zero or a choice of weights, else O(1).
     pub fn availability(&self, now: Instant, served: &Arc<Served>) -> Availability {
-        let Some(settings) = self.routing.scale_to_zero.get() else { return Availability::Routed };
+        let weights_wait = self.weights_wait(&self.cluster.read_recursive(), served);
+        let start_wait = self.routing.scale_to_zero.get().map(|settings| settings.timeout);
+        let Some(timeout) = weights_wait.max(start_wait) else { return Availability::Routed };
         let is_usable = |bound: Self| bound.pool(&self.cluster.read()).any(|node| self.nodes.is_usable(now, node));
         if self.bind(served, None).is_ok_and(is_usable) {
             served.standby.lock().unheard = None;
@@ -107,6 +109,8 @@ impl Gateway {
         let newest = {
             let cluster = self.cluster.read();
             let up = cluster.nodes().filter(|node| node.state.usable() && !self.nodes.is_indexing(&node.name, node.epoch));
+            let choice = self.weights_choice(&cluster, served);
+            let up = up.filter(|node| choice.is_none_or(|choice| choice.weights == node.model.weights));
             up.filter(|node| self.models.of_node(&node.model).is_some_and(|own| Arc::ptr_eq(own, served)))
                 .map(|node| node.epoch)
                 .max()
@@ -114,7 +118,7 @@ impl Gateway {
         let unheard = &mut served.standby.lock().unheard;
         *unheard = newest.map(|epoch| unheard.filter(|(known, _)| *known == epoch).unwrap_or((epoch, now)));
         let is_cut_off = unheard.is_some_and(|(_, since)| now.saturating_duration_since(since) >= UNHEARD_MAX);
-        if is_cut_off { Availability::Routed } else { Availability::Held(settings.timeout) }
+        if is_cut_off { Availability::Routed } else { Availability::Held(timeout) }
     }
 
     /// Whether requests for some model wait for its first node, so that the gateway is ready without one.

@@ -6,6 +6,7 @@
 //! `pace` leaves them. The machine holds block tables, never KV bytes; it does not compute, send or wait.
 //! Ideas: vLLM v1's scheduler (one token budget, no phases), Sarathi-Serve (chunks beside decodes, OSDI '24).
 
+mod adapter_blocks;
 mod adapters;
 mod ahead;
 mod background;
@@ -190,6 +191,7 @@ pub struct Batch {
     late_masks: late_masks::Awaited,
     images: images::Images,
     adapters: adapters::Adapters,
+    adapter_blocks: adapter_blocks::AdapterBlocks,
     trial: Option<trials::CurrentTrial>,
     background: background::Background,
 }
@@ -236,6 +238,7 @@ impl Batch {
             late_masks: late_masks::Awaited::default(),
             images: images::Images::default(),
             adapters: adapters::Adapters::default(),
+            adapter_blocks: adapter_blocks::AdapterBlocks::default(),
             trial: None,
             background: background::Background::default(),
         }
@@ -569,7 +572,11 @@ impl Batch {
 
     /// Makes newly completed full blocks of a sequence findable.
     fn publish(&mut self, rank: Rank) {
-        self.sequences.get_mut(&rank).expect("ranks in use name sequences").publish(&mut self.pool);
+        let sequence = self.sequences.get_mut(&rank).expect("ranks in use name sequences");
+        sequence.publish(&mut self.pool);
+        if let Some((adapter, root)) = sequence.adapter().zip(sequence.names.first()) {
+            self.adapter_blocks.note_root(adapter.digest, *root);
+        }
     }
 
     /// Asserts every invariant of the batch and its pool. O(sequences + slots), for tests and the simulator.

@@ -19,6 +19,8 @@ mod refound;
 mod settings;
 mod storage;
 mod tags;
+#[doc(hidden)]
+pub mod weights;
 
 pub use adapters::{ADAPTERS_MAX, AdapterChange, RegisteredAdapter};
 pub use audit::{Audit, Checksum};
@@ -85,6 +87,8 @@ pub struct Cluster {
     storage: storage::Storage,
     settings: settings::TenantSettings,
     adapters: adapters::Adapters,
+    removed_adapters: adapters::Removed,
+    choices: Vec<weights::Choice>,
     replicas: BTreeMap<ReplicaId, ReplicaInfo>,
     members: BTreeMap<ReplicaId, Member>,
     removed: BTreeSet<ReplicaId>,
@@ -245,6 +249,7 @@ impl Cluster {
         }
         self.storage.validate(self.applied)?;
         self.validate_settings()?;
+        self.validate_choices()?;
         self.validate_adapters()?;
         self.policy.validate()
     }

@@ -411,6 +411,7 @@ impl Node {
         self.drain_batch();
         self.turn_migrations();
         self.turn_precopies();
+        self.evict_removed_adapters();
         self.turn_tiers();
         self.turn_startup();
         self.begin_step();

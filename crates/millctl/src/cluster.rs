@@ -60,6 +60,14 @@ const MODELS: &[Column] = &[
     wide("WEIGHTS", "weights"),
 ];
 
+const LOADED_WEIGHTS: &[Column] = &[
+    column("MODEL", "model"),
+    column("WEIGHTS", "fingerprint"),
+    column("STATE", "state"),
+    column("CAUSE", "cause"),
+    column("NODES", "nodes"),
+];
+
 /// A field of a status in a heading; `model` lists all models.
 pub(super) fn heading(status: &Value, field: &str) -> Cell {
     let models: Vec<String> = list(&status["models"]).iter().map(|model| text(&model["name"])).collect();
@@ -75,6 +83,10 @@ fn page(status: &Value) -> Page {
     let mut page = unknown(page, status).objects("member", "name", MEMBERS, &status["members"]);
     if let models @ [_, _, ..] = list(&status["models"]) {
         page = page.table(MODELS, models);
+    }
+    let loaded: Vec<Value> = list(&status["models"]).iter().flat_map(|model| list(&model["loaded_weights"])).cloned().collect();
+    if loaded.iter().any(|weights| weights["state"] == "standby") {
+        page = page.table(LOADED_WEIGHTS, &loaded);
     }
     page.objects("node", "name", &node_columns(&status["nodes"]), &status["nodes"])
 }

@@ -165,7 +165,7 @@ enum Command {
     /// Save, inspect and restore snapshots of the replicated state
     #[command(subcommand)]
     Snapshot(snapshot::Snapshot),
-    /// Download, inspect and test models
+    /// Download, inspect and test models, and switch their weights
     #[command(subcommand)]
     Model(model::Model),
     /// Show nodes, load, requests, cache hits and throughput, live

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::output::{Ask, Change};
-use super::table::{Column, Page, cell, column, text};
+use super::table::{Column, Page, cell, column, list, text};
 
 #[derive(Subcommand, Debug)]
 pub enum Lora {
@@ -84,10 +84,19 @@ const COLUMNS: &[Column] = &[
 ];
 
 fn listed(answer: &Value) -> Page {
-    Page::new().objects("adapter", "name", COLUMNS, &answer["adapters"])
+    let page = Page::new().objects("adapter", "name", COLUMNS, &answer["adapters"]);
+    list(&answer["adapters"]).iter().fold(page, with_warning)
+}
+
+fn with_warning(page: Page, adapter: &Value) -> Page {
+    match adapter["warning"].as_str() {
+        Some(warning) => page.line(format_args!("warning: {warning}")),
+        None => page,
+    }
 }
 
 fn changed(answer: &Value, how: &str) -> Page {
     let whom = answer["tenant"].as_str().map_or("all tenants".into(), |tenant| format!("tenant {tenant}"));
-    Page::new().named("adapter", "name", [answer]).line(format_args!("adapter {} is {how} for {whom}", text(&answer["name"])))
+    let page = Page::new().named("adapter", "name", [answer]);
+    with_warning(page.line(format_args!("adapter {} is {how} for {whom}", text(&answer["name"]))), answer)
 }

@@ -1,5 +1,5 @@
 //! `millctl model`: what a model on this machine is made of, and what its KV takes. Asks no cluster; reads headers only.
-//! The other subcommands are in `cached`, `pull` and `smoke`.
+//! The other subcommands are in `cached`, `pull`, `smoke` and `switch`.
 
 mod cached;
 mod kv_bytes;
@@ -7,6 +7,7 @@ mod layouts;
 mod pull;
 mod smoke;
 mod sparse;
+mod switch;
 
 use std::path::PathBuf;
 
@@ -50,6 +51,11 @@ pub enum Model {
     /// Check that models serve a short completion through the API
     #[command(after_help = "Example:\n  millctl model test smollm2 --url http://127.0.0.1:8080")]
     Test(smoke::TestArgs),
+    /// Serve a model with other weights that nodes have loaded
+    ///
+    /// Running requests finish on their weights. `millctl cluster status` shows which serve and which stand by.
+    #[command(after_help = "Example:\n  millctl model switch decode-tuned")]
+    Switch(switch::SwitchArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -80,6 +86,7 @@ pub async fn run(command: Model) -> Result<()> {
         Model::List(args) => cached::list(&args),
         Model::Remove(args) => cached::remove(&args),
         Model::Test(args) => smoke::run(&args).await,
+        Model::Switch(args) => switch::run(args).await,
     }
 }
 

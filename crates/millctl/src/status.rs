@@ -138,6 +138,8 @@ pub(crate) struct Served {
     pub fingerprint: Option<String>,
     /// Whether it has a usable node; the first release does not say.
     pub ready: Option<bool>,
+    /// What its nodes have loaded, serving or on standby.
+    pub loaded_weights: Vec<Model>,
     /// Its usable prefill nodes.
     pub prefill: Option<u64>,
     /// Attempts that ran aggregated under `--route split`, and the newest of them.

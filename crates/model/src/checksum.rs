@@ -63,6 +63,7 @@ pub struct ChecksumEngine {
     /// The slab keeps every state, so the node need not know of them.
     keeps_all_states: bool,
     pub(crate) config_digest: Option<[u8; 32]>,
+    pub(crate) tokenizer_content: Option<[u8; 32]>,
     block_file: Option<PathBuf>,
     abort_token: Option<TokenId>,
     block_token: Option<TokenId>,
@@ -113,6 +114,7 @@ impl ChecksumEngine {
             windows,
             keeps_all_states,
             config_digest,
+            tokenizer_content: None,
             block_file,
             abort_token,
             block_token,
@@ -268,6 +270,10 @@ impl Engine for ChecksumEngine {
     fn collect(&mut self, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
         let step = self.submitted.pop_front().expect("a step was submitted");
         self.execute(step, on_layer)
+    }
+
+    fn tokenizer_content(&self) -> Option<[u8; 32]> {
+        self.tokenizer_content
     }
 
     fn config_digest(&self) -> Option<[u8; 32]> {

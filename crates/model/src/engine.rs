@@ -201,7 +201,7 @@ impl ModelEngine {
         let vocabulary = Vocabulary {
             grammars: checkpoint.and_then(Checkpoint::grammars),
             text: checkpoint.and_then(|checkpoint| checkpoint.text.clone()),
-            eos: config.eos.clone(),
+            eos: checkpoint.map_or_else(|| config.eos.clone(), Checkpoint::chat_end_tokens),
         };
         let adapter_loader = checkpoint.map(|checkpoint| match &decoder {
             Passes::Alone(own) => Arc::new(RankLoader { base: checkpoint.lora_base(spec), store: own.adapters() }),
@@ -561,6 +561,10 @@ impl Engine for ModelEngine {
 
     fn weight_format(&self) -> Option<String> {
         self.weight_format.clone()
+    }
+
+    fn tokenizer_content(&self) -> Option<[u8; 32]> {
+        self.sampler.vocabulary.text.as_ref()?.content_digest()
     }
 
     fn config_digest(&self) -> Option<[u8; 32]> {

@@ -33,7 +33,11 @@ impl LoraArgs {
             }
             let files = open(path, self.0.max_lora_rank.into()).map_err(refuse)?;
             files.check(&checkpoint.lora_base(spec)).map_err(|error| refuse(error.to_string()))?;
-            declared.push(files.named(name));
+            let adapter = files.named(name);
+            if let Some(warning) = checkpoint.unapplied_text_of(&adapter) {
+                tracing::warn!("{warning}");
+            }
+            declared.push(adapter);
         }
         Ok(declared)
     }

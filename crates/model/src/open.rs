@@ -120,7 +120,11 @@ fn checkpoint_meeting(model: &Path, requirements: &Requirements) -> Result<Check
     startup::locate(model);
     let path = hub.resolve(model, Files::All, &|line| tracing::info!("{line}")).map_err(CheckpointError::from)?;
     startup::enter(Phase::Files);
-    Ok(Checkpoint::open_with(&path, WeightFiles::Required, &requirements.overrides)?)
+    let checkpoint = Checkpoint::open_with(&path, WeightFiles::Required, &requirements.overrides)?;
+    if let Some(warning) = checkpoint.unapplied_adapter() {
+        tracing::warn!("{warning}");
+    }
+    Ok(checkpoint)
 }
 
 /// A pool of a stated size needs no measurement.
@@ -394,6 +398,7 @@ impl Request<'_> {
         let (mut engine, slab) =
             ChecksumEngine::over(config, shape, spec.kv_windows_or_states(layout)).map_err(ModelError::from)?;
         engine.config_digest = Some(checkpoint.weightless_digest());
+        engine.tokenizer_content = checkpoint.text.as_ref().and_then(millrace_checkpoint::TextCodec::content_digest);
         Ok((engine, slab))
     }
 }

@@ -330,6 +330,12 @@ pub trait Engine: Send {
         None
     }
 
+    /// A digest of the tokenizer and its chat templates that does not depend on how their files were saved.
+    #[doc(hidden)]
+    fn tokenizer_content(&self) -> Option<[u8; 32]> {
+        None
+    }
+
     /// The digest of the model's config alone. A coordinator without the weights admits only nodes that report its own.
     fn config_digest(&self) -> Option<[u8; 32]> {
         None

@@ -18,10 +18,12 @@ impl Version {
     pub const V4: Self = Self(4);
     /// A KV transfer may leave out recurrent states, as it does old sliding windows. The frames are those of version 4.
     pub const V5: Self = Self(5);
+    /// Adds processed log probabilities, notices of removed adapters, and the choice of weights in the log.
+    pub const V6: Self = Self(6);
     /// The oldest version this build supports.
     pub const MIN: Self = Self::V2;
     /// The newest version this build supports.
-    pub const MAX: Self = Self::V5;
+    pub const MAX: Self = Self::V6;
 
     /// The version with this number, if this build supports it.
     #[must_use]

@@ -109,9 +109,30 @@ fn protocol_2_drops_hints_and_refuses_options_that_change_the_answer() {
 fn log_entries_match_their_golden_bytes() {
     let adapter = Adapter::new("sql".into(), "/sql".into(), AdapterDigest([7; 32]));
     let added = Entry::Adapters(AdapterChange::Add(RegisteredAdapter::new(Some("acme".into()), "m".into(), adapter)));
-    let entries: Vec<_> = samples::commands().into_iter().map(Entry::Command).chain(samples::entries()).chain([added]).collect();
+    let others = samples::entries().into_iter().chain([added]).chain(weights_entries());
+    let entries: Vec<_> = samples::commands().into_iter().map(Entry::Command).chain(others).collect();
     let tags = [Command::TAGS, Entry::TAGS].concat();
     check_kinds("entry", (&entries, &tags), |at, entry| at.encode_entry(entry).unwrap(), |bytes| Entry::decode(bytes).unwrap());
+}
+
+fn weights_entries() -> [Entry; 2] {
+    use millrace_core::cluster::weights::{Cause, ModelKey, WeightsChange};
+    let model = ModelKey { name: "m".into(), shape: [1; 32] };
+    let replica = millrace_core::ids::ReplicaId(2);
+    let declare = WeightsChange::Declare { replica, files: Some([2; 32]), serving: [2; 32] };
+    let switch = WeightsChange::Switch { from: Some([2; 32]), to: [3; 32], cause: Cause::Operator };
+    [declare, switch].map(|change| Entry::Weights(model.clone(), change))
+}
+
+#[test]
+fn a_snapshot_with_chosen_weights_matches_its_golden_bytes() {
+    let mut cluster = Cluster::new();
+    for (index, entry) in (1..).zip(weights_entries()) {
+        cluster.apply_entry(index, &entry);
+    }
+    let snapshot = cluster.snapshot();
+    assert_eq!(Cluster::restore(&snapshot).unwrap().snapshot(), snapshot);
+    assert_golden("weights-snapshot", [("v6 -".into(), snapshot)]);
 }
 
 #[test]

@@ -247,7 +247,7 @@ fn deadline_frames(ticket: &Ticket) -> [Frame; 3] {
     [Frame::Assignment(assignment), Frame::Work(work, vec![ticket.attempt]), Frame::FirstToken(ticket.attempt)]
 }
 
-fn drain_frames(ticket: &Ticket) -> [Frame; 5] {
+fn drain_frames(ticket: &Ticket) -> [Frame; 6] {
     use millrace_core::message::{CacheUse, SessionRank, SessionReport, SessionTurn, Successor};
     let owner = ticket.tenant_key.owner();
     let last = BlockHash([1; 16]);
@@ -264,6 +264,7 @@ fn drain_frames(ticket: &Ticket) -> [Frame; 5] {
         Frame::Assignment(assignment),
         Frame::CacheUse(cache),
         Frame::Successors(vec![Successor::new(Source::new(peer, Role::Decode))]),
+        Frame::AdaptersRemoved(vec![millrace_core::message::AdapterDigest([7; 32])]),
         Frame::HistoryOffer(Offer::new(owner, vec![last], 6), Some(session)),
         Frame::HistoryTaken(last, true),
     ]

@@ -260,7 +260,8 @@ impl Plan {
 
     /// Most worlds run the newest release everywhere; the others one older release, or any on each host.
     fn versions(random: &mut Random) -> [Version; HOSTS] {
-        let all: Vec<_> = Version::MAX.and_older().collect();
+        // These worlds use nothing that protocol 6 adds to protocol 5.
+        let all: Vec<_> = Version::MAX.and_older().filter(|version| *version != Version::V5).collect();
         match random.below(10) {
             0 => [random.pick(&all[1..]); HOSTS],
             1 | 2 => std::array::from_fn(|_| random.pick(&all)),

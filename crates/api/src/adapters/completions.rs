@@ -32,6 +32,7 @@ pub(super) fn accept(context: &Context, fields: Fields) -> Result<Accepted, ApiE
         max_tokens_default: Some(COMPLETION_TOKENS_DEFAULT),
         max_tokens_within_context: true,
         has_choices: true,
+        is_raw: true,
         logprobs: top,
         prompt_logprobs: prompt_top.max(top.filter(|_| echo)),
         ..Dialect::default()

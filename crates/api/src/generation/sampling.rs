@@ -41,6 +41,8 @@ pub(crate) struct Dialect {
     pub stop_field: Option<&'static str>,
     /// Whether the response has room for several choices.
     pub has_choices: bool,
+    /// The prompt is not rendered by the chat template.
+    pub is_raw: bool,
     pub logprobs: Option<u8>,
     pub prompt_logprobs: Option<u8>,
 }
@@ -52,6 +54,10 @@ impl Generation {
         let (checkpoint, longest) = (context.checkpoint(), prompts.tokens.iter().map(Vec::len).max().unwrap_or(0));
         let max_new = max_new(&context.rules, (longest, prompts.field), dialect)?;
         let mut sampling = sampling(checkpoint, fields, max_new)?;
+        // A grammar may end with any of these.
+        if !dialect.is_raw || prompts.grammar.is_some() {
+            sampling.eos = checkpoint.chat_end_tokens();
+        }
         let stops = stops(fields, dialect.stop_field)?;
         let stop_tokens = stop_tokens(checkpoint, fields, &stops)?;
         if sampling.ignore_eos && !stop_tokens.is_empty() {
@@ -70,6 +76,7 @@ impl Generation {
         token_rules(checkpoint, fields, logits)?;
         logits.min_tokens = fields.integer_in("min_tokens", 0..=max_new.into())?.unwrap_or(0) as u32;
         (logits.logprobs, logits.prompt_logprobs) = (dialect.logprobs, prompt_logprobs(dialect.prompt_logprobs, longest)?);
+        logits.processed_logprobs = logits.logprobs.is_some() && checkpoint.request_defaults.processed_logprobs;
         logits.grammar = prompts.grammar;
         logits.thinking = super::thinking::budget(checkpoint, fields, &prompts.parser, max_new)?;
         let special = if fields.boolean("skip_special_tokens")? == Some(false) { Special::Keep } else { prompts.special };

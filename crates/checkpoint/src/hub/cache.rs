@@ -13,6 +13,11 @@ use super::{Files, Hub, HubError, HubErrorKind, ModelId, Progress, Result, is_pl
 const SHA256_DIGITS: usize = 64;
 
 impl Hub {
+    /// The directory of an adapter that has been downloaded.
+    pub(crate) fn cached_adapter(&self, id: &ModelId) -> Option<PathBuf> {
+        Store::new(self.cache.as_ref()?, id).cached(Files::Adapter)
+    }
+
     /// The snapshot directory of `id` in the cache, after downloading what it lacks. If the Hub does not answer with a file list, a
     /// cached snapshot is used.
     ///

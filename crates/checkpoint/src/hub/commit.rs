@@ -181,11 +181,14 @@ impl Commit {
             }
             if files == Files::Adapter {
                 let weights = crate::lora::WEIGHTS.into_iter().find(|name| self.file(name).is_some());
-                return [weights.unwrap_or(crate::lora::WEIGHTS[0]), crate::lora::CONFIG].into_iter().try_for_each(one);
+                let chat_format =
+                    ["chat_template.jinja", "tokenizer_config.json"].into_iter().filter(|name| self.file(name).is_some());
+                return chat_format.chain([weights.unwrap_or(crate::lora::WEIGHTS[0]), crate::lora::CONFIG]).try_for_each(one);
             }
             save(client, CONFIG, PENDING_CONFIG).map_err(|error| error.within(CONFIG))?;
             let vocabularies = VOCABULARIES.into_iter().filter(|_| self.file(TOKENIZER).is_none());
-            let mut small = OPTIONAL.into_iter().chain(POOLING).chain(vocabularies).filter(|name| self.file(name).is_some());
+            let optional = OPTIONAL.into_iter().chain(POOLING).chain(vocabularies).chain([crate::lora::CONFIG]);
+            let mut small = optional.filter(|name| self.file(name).is_some());
             small.try_for_each(one)?;
             if files == Files::All {
                 let single = self.single_weights();

@@ -61,7 +61,7 @@ impl Requirements {
             self.parallel.iter().try_for_each(|parallel| check_gpu(model, *parallel, gpu_bytes))?;
         }
         self.adapters.iter().try_for_each(|LoraModule { name, path }| {
-            let checked = self.check_adapter(model, path, progress);
+            let checked = self.check_adapter(model, name, path, progress);
             checked.map_err(|reason| unsupported(CheckpointError::NotAnAdapter { name: name.clone(), reason }))
         })
     }
@@ -71,15 +71,25 @@ impl Requirements {
         let config = crate::python_json::parse(config).map_err(|error| unsupported(error).within("config.json"))?;
         let model = described(dir, &self.overrides.of_pending(config)).map_err(unsupported)?;
         if !tensors.is_empty() {
-            check_index(&model, tensors).map_err(unsupported)?;
+            let tensors: Vec<String> = tensors.iter().map(|name| crate::fine_tunes::unwrapped(name)).collect();
+            check_index(&model, &tensors).map_err(unsupported)?;
         }
         self.check(&model, progress)
     }
 
-    fn check_adapter(&self, model: &Checkpoint, source: &str, progress: Progress<'_>) -> std::result::Result<(), String> {
+    fn check_adapter(
+        &self,
+        model: &Checkpoint,
+        name: &str,
+        source: &str,
+        progress: Progress<'_>,
+    ) -> std::result::Result<(), String> {
         let adapter = LoraAdapter::open(source, progress).map_err(|error| error.to_string())?;
         if let Some(rank_max) = self.lora_rank_max.filter(|rank_max| adapter.rank() > *rank_max) {
             return Err(format!("its rank is {}, over --max-lora-rank {rank_max}", adapter.rank()));
+        }
+        if let Some(warning) = model.unapplied_text_of(&adapter.named(name)) {
+            progress(&format!("warning: {warning}"));
         }
         adapter.check(&model.lora_base(&model.spec())).map_err(|error| error.to_string())
     }

@@ -15,6 +15,7 @@ use super::{NewTenantKey, Proposed, missing_default_tenant};
 use crate::forget::{Forgetting, Retention};
 use crate::gateway::Gateway;
 use crate::leases::{LOG, Leases, Renewal};
+use crate::models::choice::WeightsWatch;
 use crate::quarantine::Quarantined;
 use crate::types::DEFAULT_TENANT;
 
@@ -22,7 +23,7 @@ use crate::types::DEFAULT_TENANT;
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 const LEADER_DUTIES: [Duty; 3] = [Duty::RaiseVersion, Duty::CreateDefaultTenant, Duty::RenewLeases];
-const REPLICA_DUTIES: [Duty; 4] = [Duty::Enroll, Duty::Announce, Duty::Vouch, Duty::ReportChecksum];
+const REPLICA_DUTIES: [Duty; 5] = [Duty::Enroll, Duty::Announce, Duty::Vouch, Duty::ReportChecksum, Duty::ChooseWeights];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Duty {
@@ -41,6 +42,8 @@ enum Duty {
     Vouch,
     /// Say what the state came to after the last renewal, so that the replicas can compare.
     ReportChecksum,
+    /// Record which weights serve, and switch from those that have lost their nodes.
+    ChooseWeights,
 }
 
 /// What a replica knows of its log.
@@ -109,6 +112,7 @@ pub struct Duties {
     setup: DutiesSetup,
     leases: Leases,
     forgetting: Forgetting,
+    weights: WeightsWatch,
     status: LogStatus,
     /// What is left of this round.
     round: VecDeque<Duty>,
@@ -132,6 +136,7 @@ impl Duties {
             forgetting: Forgetting::new(gateway.cluster.clone(), gateway.nodes.clone(), setup.retention),
             gateway,
             setup,
+            weights: WeightsWatch::default(),
             status: LogStatus::default(),
             round: VecDeque::new(),
             awaited: None,
@@ -210,6 +215,10 @@ impl Duties {
         let (cluster, replica) = (&self.gateway.cluster, self.gateway.me);
         let command = match duty {
             Duty::RaiseVersion => return cluster.read().next_version(self.status.versions.iter().copied()),
+            Duty::ChooseWeights => {
+                let entry = self.weights.due(&self.gateway, now, self.status.is_leader);
+                return entry.filter(|entry| cluster.read().encode_change(entry, self.status.versions.iter().copied()).is_ok());
+            }
             Duty::CreateDefaultTenant => missing_default_tenant(cluster, self.setup.new_tenant_key)?,
             Duty::RenewLeases => self.renewal.insert(self.leases.renew(now)?).command(),
             Duty::Forget(node) => Command::Forget { node },
@@ -249,7 +258,7 @@ impl Duties {
             (Duty::Enroll, Ok(other)) => warn!(target: LOG, ?other, "this replica cannot be enrolled"),
             (Duty::Announce, Ok(Answer::Done)) => info!(target: LOG, http = self.setup.info.http_address, "announced"),
             (Duty::Announce, Ok(other)) => warn!(target: LOG, ?other, "this replica cannot be announced"),
-            (Duty::Forget(_) | Duty::Vouch | Duty::ReportChecksum, Ok(_)) => {}
+            (Duty::Forget(_) | Duty::Vouch | Duty::ReportChecksum | Duty::ChooseWeights, Ok(_)) => {}
         }
     }
 

@@ -129,6 +129,8 @@ struct Told {
     /// Log index of the storage policy.
     policy: Option<u64>,
     successor: (Option<Source>, bool),
+    /// Log index up to which it has heard of removed adapters.
+    adapters: u64,
 }
 
 /// The node's statement that the log has its stored blocks, up to the delta `seq`. A follower applies them a moment later.
@@ -353,10 +355,24 @@ impl NodeLink {
             self.told.tenants = self.send(Frame::Tenants(owners));
         }
         self.told.policy = self.send_policy(node, epoch, self.told.policy).or(self.told.policy);
+        self.send_removed_adapters(epoch);
         let successor = self.shared.gateway.successor(now, node);
         if successor != self.told.successor {
             self.send(Frame::Successor(successor.0.clone(), successor.1));
             self.told.successor = successor;
+        }
+    }
+
+    fn send_removed_adapters(&mut self, epoch: Epoch) {
+        let cluster = self.shared.gateway.cluster.read();
+        let mut removed: Vec<_> = cluster.adapters_removed_since(self.told.adapters).collect();
+        self.told.adapters = cluster.applied();
+        drop(cluster);
+
+        if !removed.is_empty() && self.version >= Version::V6 {
+            let declared = self.shared.gateway.nodes.details(&self.who.name, epoch).unwrap_or_default().adapters;
+            removed.retain(|digest| declared.iter().all(|adapter| adapter.digest != *digest));
+            self.send(Frame::AdaptersRemoved(removed));
         }
     }
 

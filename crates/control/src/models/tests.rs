@@ -310,3 +310,58 @@ fn a_long_prompt_of_a_hybrid_model_moves_one_state() {
     assert_eq!(hybrid.moved_block_bytes(10), 4 * page_bytes);
     assert!((page_bytes + 1..page_bytes * 101 / 100).contains(&hybrid.moved_block_bytes(101_000)));
 }
+
+impl Replica {
+    fn commit(&self, entry: Option<Entry>) {
+        let Some(entry) = entry else { return };
+        let mut cluster = self.gateway.cluster.write();
+        let index = cluster.applied() + 1;
+        cluster.apply_entry(index, &entry);
+        *cluster = Cluster::restore(&cluster.snapshot()).unwrap();
+    }
+
+    /// The weights that serve the model `m` after the leader's duties at this second.
+    fn weights_at(&self, watch: &mut choice::WeightsWatch, second: u64) -> u8 {
+        self.commit(watch.due(&self.gateway, self.now + std::time::Duration::from_secs(second), true));
+        self.bind("m", None).unwrap().model.weights[0]
+    }
+}
+
+#[test]
+fn standby_weights_take_over_only_after_a_long_absence() {
+    for (is_chosen, timeout_s) in [(false, 60), (true, 600)] {
+        let replica = Replica::new(3, vec![weightless("m")]);
+        let watch = &mut choice::WeightsWatch::default();
+        let node = replica.member("old", model("m", 1), CONFIG);
+        assert_eq!(watch.due(&replica.gateway, replica.now, true), None, "one set of weights needs no entry");
+        replica.member("new", model("m", 2), CONFIG);
+        assert_eq!(replica.weights_at(watch, 0), 1);
+        replica.commit(is_chosen.then(|| replica.gateway.served.switch_to([1; 32])));
+
+        replica.apply(&Command::SetState { node, state: NodeState::Draining });
+        assert!(replica.gateway.holds_requests(replica.now));
+        assert_eq!([0, timeout_s - 1, timeout_s].map(|second| replica.weights_at(watch, second)), [1, 1, 2]);
+        replica.apply(&Command::SetState { node, state: NodeState::Up });
+        assert_eq!(replica.weights_at(watch, 1000), 2);
+    }
+}
+
+#[test]
+fn only_the_operator_leaves_a_coordinators_weights_or_breaks_a_tie() {
+    for (served, others) in [(local("m", 1).with_digests([CONFIG; 32], None), 2..3), (weightless("m"), 2..4)] {
+        let replica = Replica::new(3, vec![served]);
+        let watch = &mut choice::WeightsWatch::default();
+        let node = replica.member("old", model("m", 1), CONFIG);
+        for weights in others {
+            assert_eq!(replica.refusal(model("m", weights), CONFIG), None);
+            replica.member(&format!("trial-{weights}"), model("m", weights), CONFIG);
+        }
+        assert_eq!(replica.weights_at(watch, 0), 1);
+
+        assert_eq!(replica.gateway.switch_for_drain(&["old".into()]), None);
+        replica.apply(&Command::SetState { node, state: NodeState::Draining });
+        assert_eq!([1, 10_000].map(|second| replica.weights_at(watch, second)), [1, 1]);
+        replica.commit(Some(replica.gateway.served.switch_to([2; 32])));
+        assert_eq!(replica.weights_at(watch, 10_001), 2);
+    }
+}

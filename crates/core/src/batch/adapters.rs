@@ -236,7 +236,7 @@ impl Sequence {
         self.is_seated() || self.phase == Phase::Waiting
     }
 
-    fn adapter(&self) -> Option<&Adapter> {
+    pub(super) fn adapter(&self) -> Option<&Adapter> {
         self.extras.as_ref()?.options.adapter.as_ref()
     }
 

@@ -7,13 +7,15 @@ use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{Answer, Cluster, NAME_BYTES_MAX, PolicyAnswer, PolicyError};
-use crate::message::Adapter;
+use crate::message::{Adapter, AdapterDigest};
 use crate::version::Version;
 
 /// Adapters of a cluster; a further one is refused.
 pub const ADAPTERS_MAX: usize = 4096;
 /// Bytes of an adapter's path or id.
 const SOURCE_BYTES_MAX: usize = 4096;
+/// Removals that are remembered until the nodes have been told.
+const REMOVED_MAX: usize = 256;
 
 /// An adapter of the replicated state.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -70,6 +72,18 @@ impl Cluster {
         index.ok().map(|index| &self.adapters[index])
     }
 
+    /// The adapters that have lost their last name after the log entry `index`.
+    #[doc(hidden)]
+    pub fn adapters_removed_since(&self, index: u64) -> impl Iterator<Item = AdapterDigest> {
+        let removed = self.removed_adapters.iter().take_while(move |(at, _)| *at > index).map(|(_, digest)| *digest);
+        removed.filter(|digest| self.adapters.iter().all(|each| each.adapter.digest != *digest))
+    }
+
+    fn note_removed(&mut self, removed: &RegisteredAdapter) {
+        self.removed_adapters.truncate(REMOVED_MAX - 1);
+        self.removed_adapters.push_front((self.applied, removed.adapter.digest));
+    }
+
     /// The version rises even after a refusal, since the entry is in the log.
     pub(super) fn change_adapters(&mut self, change: &AdapterChange) -> Answer {
         self.version = self.version.max(Version::V4);
@@ -106,7 +120,10 @@ impl Cluster {
             return Err(PolicyError::NotFound(format!("no tenant {tenant:?}")));
         }
         match self.adapter_index(new.key()) {
-            Ok(index) if replaces || self.adapters[index] == *new => self.adapters[index] = new.clone(),
+            Ok(index) if replaces || self.adapters[index] == *new => {
+                let replaced = core::mem::replace(&mut self.adapters[index], new.clone());
+                self.note_removed(&replaced);
+            }
             Ok(_) => {
                 return Err(PolicyError::Conflict(format!(
                     "another adapter is named {:?}; --replace replaces it",
@@ -122,10 +139,15 @@ impl Cluster {
     fn remove_adapter(&mut self, tenant: Option<&str>, name: &str) -> Result<(), PolicyError> {
         let whose = tenant.map_or("all tenants".into(), |tenant| format!("tenant {tenant:?}"));
         let index = self.adapter_index((tenant, name));
-        self.adapters.remove(index.map_err(|_| PolicyError::NotFound(format!("no adapter {name:?} was added for {whose}")))?);
+        let index = index.map_err(|_| PolicyError::NotFound(format!("no adapter {name:?} was added for {whose}")))?;
+        let removed = self.adapters.remove(index);
+        self.note_removed(&removed);
         Ok(())
     }
 }
 
 /// Sorted by [`RegisteredAdapter::key`].
 pub(super) type Adapters = Vec<RegisteredAdapter>;
+
+/// The log index and digest of recent removals, newest first. Snapshots and checksums leave them out.
+pub(super) type Removed = alloc::collections::VecDeque<(u64, AdapterDigest)>;

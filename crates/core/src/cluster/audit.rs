@@ -128,6 +128,9 @@ impl Cluster {
             bytes.extend_from_slice(&codec::archive(&self.settings.image()));
             bytes.extend_from_slice(&codec::archive(&self.adapters));
         }
+        if self.version >= crate::version::Version::V6 {
+            bytes.extend_from_slice(&codec::archive(&self.choices));
+        }
         Checksum { method: METHOD, index: self.applied, sum: xxhash_rust::xxh3::xxh3_128(&bytes) }
     }
 

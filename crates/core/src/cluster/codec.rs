@@ -1,7 +1,7 @@
 //! Bytes of commands, answers and snapshots: one version byte, then an rkyv archive, always validated. Equal states give equal bytes.
 //! A snapshot's archive has its length before it and the blocks of the index after it, in pieces ([`Cluster::snapshot_pieces`]).
 //! Between them come the archives of storage policy, if there is any, and from cluster version 4 of the tenants' settings
-//! and of the adapters.
+//! and of the adapters, and from version 6 of the choices of weights.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -210,7 +210,8 @@ impl Cluster {
         first.extend_from_slice(&head);
         let settings = (self.version >= Version::V4).then(|| archive(&self.settings.image()));
         let adapters = (self.version >= Version::V4).then(|| archive(&self.adapters));
-        for part in storage.into_iter().chain(settings).chain(adapters) {
+        let choices = (self.version >= Version::V6).then(|| archive(&self.choices));
+        for part in storage.into_iter().chain(settings).chain(adapters).chain(choices) {
             first.extend_from_slice(&(part.len() as u32).to_le_bytes());
             first.extend_from_slice(&part);
         }
@@ -255,6 +256,12 @@ impl Cluster {
             let (archive, _, rest) = split_archive(blocks)?;
             (adapters, blocks) = (from_archive(archive)?, rest);
         }
+        let mut choices = Vec::new();
+        if version >= Version::V6 {
+            let (archive, _, rest) = split_archive(blocks)?;
+            choices = from_archive(archive)?;
+            blocks = rest;
+        }
         let listed = [image.nodes.len(), image.replicas.len(), image.assemblies.len()];
         let listed_members = (image.members.len(), image.removed.len());
         let mut holders = Holders::default();
@@ -271,6 +278,8 @@ impl Cluster {
             storage,
             settings,
             adapters,
+            removed_adapters: super::adapters::Removed::new(),
+            choices,
             replicas: image.replicas.into_iter().collect(),
             members: image.members.into_iter().collect(),
             removed: image.removed.into_iter().collect(),

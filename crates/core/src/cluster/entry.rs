@@ -7,6 +7,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::codec::{self, TAGGED_VERSION};
+use super::weights::{ModelKey, WeightsChange};
 use super::{AdapterChange, Answer, Cluster, CodecError, Command, Eviction, TenantSetting};
 use crate::kinds::{KindError, Kinds, TooNew};
 use crate::version::Version;
@@ -40,6 +41,9 @@ pub enum Entry {
     },
     /// Adds or removes a LoRA adapter, and raises the cluster version to 4.
     Adapters(AdapterChange),
+    /// Records which weights serve a model, and raises the cluster version to 6.
+    #[doc(hidden)]
+    Weights(ModelKey, WeightsChange),
 }
 
 /// Why an entry cannot be read. A replica stops at a committed entry that it cannot read.
@@ -71,7 +75,7 @@ impl Entry {
         match &entry {
             Self::Command(command) => codec::check_bounds(command)?,
             Self::RaiseVersion { to } => _ = Version::new(*to).ok_or(UnreadableEntry::Version(*to))?,
-            Self::SetStorageQuota { .. } | Self::SetTenantSettings { .. } | Self::Adapters(_) => {}
+            Self::SetStorageQuota { .. } | Self::SetTenantSettings { .. } | Self::Adapters(_) | Self::Weights(..) => {}
             Self::Evicted(eviction) => codec::check_eviction(eviction)?,
         }
         Ok(entry)
@@ -126,7 +130,7 @@ impl Cluster {
     pub fn encode_change(&self, entry: &Entry, members: impl IntoIterator<Item = Option<Version>>) -> Result<Vec<u8>, TooNew> {
         let is_common = members.into_iter().min().flatten().is_some_and(|common| entry.allowed_at(common).is_ok());
         match entry {
-            Entry::SetTenantSettings { .. } | Entry::Adapters(_) if is_common => Ok(codec::tagged(entry)),
+            Entry::SetTenantSettings { .. } | Entry::Adapters(_) | Entry::Weights(..) if is_common => Ok(codec::tagged(entry)),
             _ => self.encode_entry(entry),
         }
     }
@@ -139,6 +143,7 @@ impl Cluster {
             Entry::RaiseVersion { to } => self.apply_once(index, |cluster| cluster.raise_version(*to)),
             Entry::SetStorageQuota { tenant, bytes } => self.apply_once(index, |cluster| cluster.set_storage_quota(tenant, *bytes)),
             Entry::Evicted(eviction) => self.apply_once(index, |cluster| cluster.record_eviction(eviction)),
+            Entry::Weights(model, change) => self.apply_once(index, |cluster| cluster.change_weights(model, *change)),
             Entry::Adapters(change) => self.apply_once(index, |cluster| cluster.change_adapters(change)),
             Entry::SetTenantSettings { tenant, values } => {
                 self.apply_once(index, |cluster| cluster.set_tenant_settings(tenant, values))

@@ -38,6 +38,7 @@ crate::kinds! {
     // The first entry of this kind raises the cluster version. `Cluster::encode_change` guards it.
     27 rev 1 since 4: (tenant, values) => { Self::SetTenantSettings { tenant, values } }
     30 rev 1 since 4: (change) => { Self::Adapters(change) }
+    31 rev 1 since 6: (model, change) => { Self::Weights(model, change) }
 }
 
 crate::kinds! {

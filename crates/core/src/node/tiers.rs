@@ -264,6 +264,18 @@ impl Node {
         EvictCount { dropped: count.dropped + on_disk as u32, ..count }
     }
 
+    pub(super) fn evict_removed_adapters(&mut self) {
+        let roots = self.batch.take_obsolete_roots();
+        if roots.is_empty() {
+            return;
+        }
+        for store in &mut self.tiers.stores {
+            store.drop_trees(self.now, &roots);
+        }
+        self.drain_stores();
+        self.drop_blocks(LossReason::Deleted, |batch| batch.drop_trees(&roots));
+    }
+
     /// The first policy lists evictions from before this process, which only storage can have missed.
     fn on_storage_policy(&mut self, policy: &StoragePolicy) {
         match self.tiers.policy_index {
@@ -339,6 +351,7 @@ impl Node {
         match frame {
             Frame::Successor(successor, draining) if from_replica => self.on_successor(link, successor, draining),
             Frame::Successors(list) if from_replica => self.tiers.succession.on_successors(self.now, list),
+            Frame::AdaptersRemoved(adapters) if from_replica => self.batch.note_removed_adapters(adapters),
             Frame::Tenants(owners) if from_replica => {
                 self.tiers.store_mut(Medium::Disk).into_iter().for_each(|disk| disk.keep_tenants(self.now, &owners));
                 self.drain_stores();

@@ -113,7 +113,7 @@ impl Pool {
     }
 
     /// A block and all that continue it, apart from its child `skipped` and what continues that.
-    fn branch(&self, root: u32, skipped: Option<u32>) -> Vec<u32> {
+    pub(super) fn branch(&self, root: u32, skipped: Option<u32>) -> Vec<u32> {
         let mut slots = alloc::vec![root];
         let mut visited = 0;
         while let Some(&slot) = slots.get(visited) {

@@ -126,6 +126,20 @@ impl Pool {
         count
     }
 
+    /// Drops a block and all that continue it, apart from those in use. Returns how many. O(those blocks).
+    pub(crate) fn drop_tree(&mut self, root: &BlockHash) -> u32 {
+        let Some(&root) = self.by_name.get(root) else { return 0 };
+        let mut dropped = 0;
+        for slot in self.branch(root, None).into_iter().rev() {
+            if self.block(slot).children == 0 && !self.entries[slot as usize].busy() {
+                self.take_out(slot);
+                self.free.push(slot);
+                dropped += 1;
+            }
+        }
+        dropped
+    }
+
     /// Drops a block whose bytes are wrong, and all that continues it, pinned or not; what a sequence uses stays. O(slots).
     pub fn drop_damaged(&mut self, name: &BlockHash) -> EvictCount {
         let Some(&root) = self.by_name.get(name) else { return EvictCount::default() };

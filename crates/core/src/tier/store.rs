@@ -466,6 +466,13 @@ impl Store {
         blocks
     }
 
+    /// Frees the space of these blocks and of all that continue them. Shared storage has no index, and deletes them by their age.
+    pub fn drop_trees(&mut self, now: Time, roots: &[BlockHash]) {
+        if let Kind::Disk(disk) = &mut self.kind {
+            disk.drop_trees(&mut self.base, now, roots);
+        }
+    }
+
     fn begin_eviction(&mut self, now: Time, what: &Evict) {
         self.base.pending.forget(what);
         self.base.evictions.begin(now, what);

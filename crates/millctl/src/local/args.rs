@@ -17,6 +17,7 @@ use millrace_options::FromNode;
 use super::hosts::HostArgs;
 use super::join;
 use super::keys::KeyArgs;
+use super::more_models::{FetchedModel, ModelArg};
 use super::node_args::NodeArgs;
 
 #[derive(Parser, Clone, Debug)]
@@ -28,6 +29,12 @@ pub struct UpArgs {
     /// Model directory, GGUF file or Hugging Face id (ORG/NAME[:QUANTIZATION][@REVISION])
     #[arg(long)]
     pub model: PathBuf,
+    /// Also serve this model, on one node of its own. Repeat for several. The options are dtype, kv-dtype, block-tokens,
+    /// max-model-len and chat-template
+    #[arg(long = "serve", value_name = "[NAME=]MODEL[,OPTION=VALUE...]")]
+    pub more_models: Vec<ModelArg>,
+    #[arg(skip)]
+    pub fetched_models: Vec<FetchedModel>,
     /// The name that clients use (default: the Hugging Face id, or the last part of the path)
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), conflicts_with = "served_model_name")]
     pub model_name: Option<String>,
@@ -128,6 +135,8 @@ impl UpArgs {
             return (0, 1);
         }
         let (gpus, sizes) = (self.nodes.devices.gpus(), self.nodes.ranks());
+        // Each further model takes a GPU.
+        let gpus = gpus.saturating_sub(self.more_models.len() as u16);
         let unlike = u16::from(self.nodes.names_both_sizes());
         let third = if self.decode.is_some() { 0 } else { gpus / 3 / sizes.prefill };
         let prefill = self.prefill.unwrap_or(third.max(unlike));

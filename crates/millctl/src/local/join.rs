@@ -3,6 +3,7 @@
 //! `token` makes and checks tokens, `wire` is the exchange, `server` is the first machine's side of it and `names` its record of who
 //! joined. Here the machine gets its certificate, remembers the cluster, and keeps one node running.
 
+mod models;
 mod names;
 pub mod server;
 pub mod token;
@@ -66,9 +67,13 @@ pub struct JoinArgs {
     /// The node's name, unique in the cluster [default: as before, or ROLE-HOSTNAME]
     #[arg(long)]
     name: Option<String>,
-    /// This machine's copy of the model [default: the cluster's, from its nodes or the Hub if this machine lacks it]
+    /// This machine's copy of the model, or other weights for it, which stand by until `millctl model switch` [default: the cluster's,
+    /// from its nodes or the Hub if this machine lacks it]
     #[arg(long)]
     model: Option<PathBuf>,
+    /// Which of the cluster's models the node serves [default: the one that --model fits, as before, or the first]
+    #[arg(long, value_name = "NAME")]
+    served_model_name: Option<String>,
     /// The address of this machine that other nodes reach [default: the one that reaches the first machine]
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     listen: Option<IpAddr>,
@@ -202,17 +207,23 @@ async fn enroll(args: &JoinArgs, dir: &Path) -> Result<Membership> {
     let mut membership = match (wire::ask(&address, &pin, &request).await, former) {
         (Ok((granted, own_ip)), former) => {
             key.install(&granted.ca, &granted.certificate)?;
-            let own_model =
-                former.filter(|former| former.welcome.model == granted.welcome.model).and_then(|former| former.own_model);
-            Membership { version: VERSION, address, pin, own_ip, own_model, zone: None, welcome: granted.welcome }
+            let welcome = models::choose(args, granted, former.as_ref().map(|former| &former.welcome))?;
+            let own_model = former.filter(|former| former.welcome.model == welcome.model).and_then(|former| former.own_model);
+            Membership { version: VERSION, address, pin, own_ip, own_model, zone: None, welcome }
         }
         (Err(error), Some(former)) if Exit::of(&error) == Exit::Unavailable && request.is_for(&former.welcome) => {
+            if args.served_model_name.as_ref().is_some_and(|name| name != former.welcome.settings.name()) {
+                return Err(error);
+            }
             tell(&format!("{error:#}; starting with the saved certificate and settings"));
             former
         }
         (Err(error), _) => return Err(error),
     };
-    if let Some(model) = &args.model {
+    let is_only_name = |model: &Path| !model.exists() && model == Path::new(membership.welcome.settings.name());
+    if args.model.as_deref().is_some_and(is_only_name) {
+        membership.own_model = None;
+    } else if let Some(model) = &args.model {
         membership.own_model = Some(args.nodes.hub.fetch("--model", model, &requirements(args, &membership.welcome))?);
     }
     membership.zone = zone;

@@ -16,6 +16,7 @@ mod keys;
 mod loading;
 mod logs;
 mod model;
+mod more_models;
 mod node_args;
 mod nvidia_smi;
 mod obstacles;
@@ -101,6 +102,7 @@ pub async fn up(mut args: UpArgs) -> Result<()> {
         args.nodes.resolve_data_parallel(&args.model, &requirements)?;
     }
     args.nodes.fetch_draft_model()?;
+    args.fetched_models = more_models::fetch(&args)?;
     if args.nodes.hosts > 1 && args.nodes.replicas() != (1, 1) {
         let message = "--data-parallel-size over several hosts needs --enable-expert-parallel and a mixture-of-experts model";
         return Err(Exit::Usage.hinted(message, "for replicas, start with --listen, and add machines with `millctl join`"));
@@ -130,6 +132,7 @@ async fn check_before_download(args: &UpArgs) -> Result<()> {
     let notes = millrace_api::environment::check(args.keys.are_required(), args.tls_cert.is_some());
     notes.map_err(|error| Exit::Usage.error(error))?.iter().for_each(|note| tell(note));
     check_tokenizer(args)?;
+    more_models::check(args)?;
     binaries()?;
     if !args.hosts.is_follower() {
         Server::new(&args.tls(), true).await?;
@@ -294,7 +297,10 @@ impl Local {
         announce(&format!("{scheme}://{}", self.http));
         if let Some(listener) = joins {
             let (dir, settings, view, say) = (self.dir.clone(), self.settings.clone(), self.view.clone(), self.say.clone());
-            join::server::Server { dir, model, settings, view, say, granting: parking_lot::Mutex::default() }.run(listener).await;
+            let other_models = args.fetched_models.iter().map(|model| model.shared.clone()).collect();
+            join::server::Server { dir, model, settings, other_models, view, say, granting: parking_lot::Mutex::default() }
+                .run(listener)
+                .await;
         }
         std::future::pending().await
     }

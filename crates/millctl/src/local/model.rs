@@ -28,6 +28,8 @@ pub struct Settings {
     checksum_engine: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     hf_overrides: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    config_digest: Option<[u8; 32]>,
 }
 
 impl Settings {
@@ -35,9 +37,14 @@ impl Settings {
     pub fn checked(args: &UpArgs) -> Result<Self> {
         let requirements = args.requirements();
         let mut model = Checkpoint::open_with(&args.model, WeightFiles::Required, &requirements.overrides)?;
-        requirements.check(&model, &download::tell).map_err(|error| exit_of(&error).error(error))?;
         if let Some((text, source)) = model.text.as_ref().zip(args.chat_template.as_ref()) {
-            text.with_chat_template(&source.0).map_err(|reason| Exit::Usage.error(format!("--chat-template: {reason}")))?;
+            let text =
+                text.with_chat_template(&source.0).map_err(|reason| Exit::Usage.error(format!("--chat-template: {reason}")))?;
+            model.text = Some(text);
+        }
+        requirements.check(&model, &download::tell).map_err(|error| exit_of(&error).error(error))?;
+        if let Some(warning) = model.unapplied_adapter() {
+            download::tell(&format!("warning: {warning}"));
         }
         let note = args.api.defaults.apply(&mut model).map_err(|reason| Exit::Usage.error(reason))?;
         let is_same =
@@ -46,7 +53,21 @@ impl Settings {
         for note in note.into_iter().chain(is_idle.then_some("--hf-overrides does not change the model's shape or positions")) {
             download::tell(&format!("note: {note}"));
         }
-        Ok(Self::of(args, model.config.max_positions))
+        let mut settings = Self::of(args, model.config.max_positions);
+        settings.name.get_or_insert_with(|| model.default_name());
+        settings.config_digest = Some(model.weightless_digest());
+        Ok(settings)
+    }
+
+    pub fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or_default()
+    }
+
+    /// Whether the model at `path` has this model's config.
+    pub fn has_config_of(&self, path: &Path) -> bool {
+        let overrides = self.hf_overrides.as_ref().and_then(|json| json.parse().ok()).unwrap_or_default();
+        Checkpoint::open_with(path, WeightFiles::Optional, &overrides)
+            .is_ok_and(|model| Some(model.weightless_digest()) == self.config_digest)
     }
 
     /// For a model with a context length of `positions`.
@@ -59,6 +80,7 @@ impl Settings {
             max_model_len: args.served.tokens_max(),
             pool_tokens: (args.served.max_model_len == Some(ModelLen::Auto)).then_some(positions),
             checksum_engine: args.checksum_engine,
+            config_digest: None,
             hf_overrides: args.hf_overrides.as_ref().map(ToString::to_string),
         }
     }

@@ -155,6 +155,24 @@ impl NodeArgs {
         requirements
     }
 
+    /// These flags without those that concern only the first model: its ranks, draft model and adapters.
+    pub fn for_other_model(&self) -> Self {
+        let one = Sizes { prefill: 1, decode: 1, both: false };
+        let mut forwarded = self.forwarded.clone();
+        forwarded.expert_parallel = false;
+        forwarded.words.retain(|word| word != "--enable-expert-parallel");
+        Self {
+            forwarded,
+            draft_model: None,
+            speculative_config: None,
+            lora_modules: Vec::new(),
+            tensor_parallel_size: one,
+            pipeline_parallel_size: one,
+            data_parallel_size: None,
+            ..self.clone()
+        }
+    }
+
     /// The value of a forwarded flag.
     pub fn given(&self, name: &str) -> Option<String> {
         self.forwarded.words.iter().rev().find_map(|word| word.strip_prefix(&format!("--{name}="))).map(str::to_owned)
@@ -194,20 +212,35 @@ impl NodeArgs {
     /// The flags of each of `nodes`, which share this machine and keep their files under `dir`.
     /// With a `core_group` they each get all cores where that is possible: the router then keeps them from computing at once.
     pub fn flags(&self, dir: &Path, nodes: &[(Role, &str)], core_group: Option<u64>) -> Result<Vec<Vec<String>>> {
+        self.flags_with_other_models(dir, nodes, 0, core_group)
+    }
+
+    /// As [`Self::flags`], where the last `others` of the nodes serve other models.
+    pub fn flags_with_other_models(
+        &self,
+        dir: &Path,
+        nodes: &[(Role, &str)],
+        others: usize,
+        core_group: Option<u64>,
+    ) -> Result<Vec<Vec<String>>> {
         self.notes(nodes).iter().for_each(|note| tell(&format!("note: {note}")));
-        let ranks: Vec<usize> = nodes.iter().map(|(kind, _)| self.ranks().of(*kind).into()).collect();
+        let other = self.for_other_model();
+        let args_of = |index: usize| if index + others < nodes.len() { self } else { &other };
+        let ranks: Vec<usize> =
+            nodes.iter().enumerate().map(|(index, (kind, _))| args_of(index).ranks().of(*kind).into()).collect();
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let devices = self.devices.flags(&ranks).map_err(|reason| Exit::Usage.error(reason))?;
-        let is_plain = self.threads == 0 && self.devices.gpus() == 0 && self.pin_roles.is_empty();
+        let is_plain = self.threads == 0 && self.devices.gpus() == 0 && self.pin_roles.is_empty() && others == 0;
         let core_group = core_group.filter(|_| is_plain && ranks.len() > 1 && ranks.iter().all(|ranks| *ranks == 1));
         let threads = if core_group.is_some() { vec![cores; nodes.len()] } else { threads(self.threads, cores, &ranks) };
-        let shares = devices.into_iter().zip(threads);
-        let node = |(&(kind, name), (devices, threads)): (&(Role, &str), (Vec<String>, usize))| {
-            let cores = [flag("threads", Some(threads)), flag("core-group", core_group)];
-            [cores.into_iter().flatten().collect(), devices, self.of_kind(kind), self.disk(dir, name), self.forwarded.words.clone()]
+        let node = |(index, devices): (usize, Vec<String>)| {
+            let (kind, name) = nodes[index];
+            let args = args_of(index);
+            let cores = [flag("threads", Some(threads[index])), flag("core-group", core_group)];
+            [cores.into_iter().flatten().collect(), devices, args.of_kind(kind), args.disk(dir, name), args.forwarded.words.clone()]
                 .concat()
         };
-        Ok(nodes.iter().zip(shares).map(node).collect())
+        Ok(devices.into_iter().enumerate().map(node).collect())
     }
 
     /// Names the flags that none of `nodes` can apply. They are no error, so that one command line suits every machine.

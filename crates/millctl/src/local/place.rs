@@ -214,7 +214,7 @@ fn describe(args: &UpArgs, dir: &Path, former: Option<ClusterFile>, http: Socket
         certs,
         pid: Some(std::process::id()),
         coordinators,
-        nodes: node(Role::Prefill, prefill).chain(node(Role::Decode, decode)).collect(),
+        nodes: node(Role::Prefill, prefill).chain(node(Role::Decode, decode + args.fetched_models.len() as u16)).collect(),
     })
 }
 

@@ -81,6 +81,15 @@ impl Restored {
         let is_other_model = last.as_ref().map_or(*former_model != self.file.model, |last| last.fingerprint != fingerprint);
         let mut notes = Vec::new();
 
+        for loaded in list(&status["models"]).iter().flat_map(|model| list(&model["loaded_weights"])) {
+            let own = self.file.nodes.iter().find(|node| list(&loaded["nodes"]).iter().any(|name| *name == *node.name));
+            if let Some(node) = own.filter(|_| loaded["state"] == "standby") {
+                let command = format!("millctl model switch {} {}", node.name, self.selector);
+                notes
+                    .push(format!("{} is switched to another machine's weights; `{command}` serves these", text(&loaded["model"])));
+            }
+        }
+
         let tenants = asker.ask(&json!({"q": "tenants", "op": "list"})).await?;
         let tenants = list(&tenants["tenants"]).iter().map(|tenant| text(&tenant["name"])).filter(|name| name != DEFAULT_TENANT);
 
@@ -114,9 +123,10 @@ impl Restored {
         let listed = asker.ask(&json!({"q": "lora", "op": "list"})).await?;
         for adapter in list(&listed["adapters"]).iter().filter(|adapter| adapter["origin"] == "millctl") {
             let name = text(&adapter["name"]);
-            if adapter["model"] != model["name"] {
+            if list(&status["models"]).iter().all(|model| adapter["model"] != model["name"]) {
                 adapters.push(format!("{name} (unused: for the model {})", text(&adapter["model"])));
             } else if (is_other_model || last.is_none())
+                && adapter["model"] == model["name"]
                 && let Some(reason) = self.misfit(adapter).await
             {
                 asker.ask(&json!({"q": "lora", "op": "remove", "name": name, "tenant": adapter["tenant"]})).await?;

@@ -12,6 +12,7 @@ use super::UpArgs;
 const EXAMPLE: &str = "Example:
   millctl serve HuggingFaceTB/SmolLM2-135M-Instruct
   millctl serve Qwen/Qwen3-8B --port 8000 --max-model-len 32K --tensor-parallel-size 2
+  millctl serve chat=Qwen/Qwen3-8B embed=Qwen/Qwen3-Embedding-0.6B
   millctl serve model.gguf --listen 10.0.0.1";
 
 /// The flags of `local up`, with the model as an argument and other defaults.
@@ -31,6 +32,9 @@ const EXAMPLE: &str = "Example:
 pub struct ServeArgs {
     #[command(flatten)]
     up: UpArgs,
+    /// Further models, as for --serve
+    #[arg(index = 2, value_name = "[NAME=]MODEL", help_heading = None)]
+    others: Vec<super::more_models::ModelArg>,
     /// YAML file of flags and their values, as for vLLM; the command line takes precedence
     #[arg(long, value_name = "FILE", help_heading = "Processes")]
     config: Option<PathBuf>,
@@ -40,6 +44,12 @@ impl ServeArgs {
     /// As vLLM does, names the model as it was typed, and serves its full context length where that fits.
     pub fn with_defaults(self) -> UpArgs {
         let mut args = UpArgs { keeps_state: true, ..self.up };
+        args.more_models.splice(..0, self.others);
+        let named = args.model.to_str().filter(|_| !args.model.exists()).and_then(|text| text.split_once('='));
+        if let Some((name, path)) = named.filter(|(name, _)| !name.is_empty()) {
+            args.served.served_model_name.insert(0, name.into());
+            args.model = path.into();
+        }
         if args.first_name().is_none() {
             let id = ModelId::of_missing_path(&args.model).map(|id| id.name());
             let typed = id.or_else(|| args.model.to_str().map(str::to_owned));

@@ -31,6 +31,7 @@ impl Specs {
         let own = [
             flag("route", Some(&args.route)),
             args.serve_late.then(|| "--serve-late".into()),
+            args.api.allow_runtime_lora_updating.then(|| "--allow-runtime-lora-updating".into()),
             flag("max-cross-zone-gbps", args.cross_zone_bytes_per_s.map(|bytes| bytes as f64 * 8.0 / 1e9)),
             flag("model-name", args.model_name.as_ref()),
             flag("chat-template", template.transpose()?),
@@ -42,7 +43,8 @@ impl Specs {
         let origins = args.api.cors_origins.iter().map(|origin| flag("cors-origins", origin.to_str().ok()));
         let own = own.into_iter().chain(names).chain(origins).flatten().chain(args.api.image_flags());
         let own = own.chain(args.api.defaults.flags()).chain(args.api.responses.flags(place.dir.join("responses"))).collect();
-        let gateway = [own, settings.flags(&args.model), args.keys.store(&place.dir)?].concat();
+        let other_models = args.fetched_models.iter().map(|model| model.coordinator_flag.clone()).collect();
+        let gateway = [own, settings.flags(&args.model), other_models, args.keys.store(&place.dir)?].concat();
         Ok(Self { args, settings, bin, gateway })
     }
 
@@ -68,14 +70,19 @@ impl Specs {
         let kind = |kind: &str| if kind == Role::Prefill.as_str() { Role::Prefill } else { Role::Decode };
         let nodes: Vec<(Role, &str)> = place.file.nodes.iter().map(|node| (kind(&node.kind), node.name.as_str())).collect();
         let ip = self.args.listen.map_or(IpAddr::from(Ipv4Addr::LOCALHOST), |listen| listen.ip());
-        let mut common = self.settings.node_flags(&self.args.model);
-        common.push(format!("--coordinators={}", addresses(&place.file, |entry| !entry.removed)));
-        common.push(format!("--listen={}", SocketAddr::new(ip, 0)));
-        common.push("--health=127.0.0.1:0".into());
+        let common = vec![
+            format!("--coordinators={}", addresses(&place.file, |entry| !entry.removed)),
+            format!("--listen={}", SocketAddr::new(ip, 0)),
+            "--health=127.0.0.1:0".into(),
+        ];
+        let others = &self.args.fetched_models;
+        let mut models = vec![self.settings.node_flags(&self.args.model); nodes.len() - others.len()];
+        models.extend(others.iter().map(|other| other.shared.settings.node_flags(&other.path)));
         // Mock engines sleep, and baseline policies keep every node busy. Nodes that join from elsewhere have no group.
         let core_group = (self.args.route == "auto" && self.args.checksum_engine.is_none()).then(|| u64::from(std::process::id()));
-        let own = self.args.nodes.flags(&place.dir, &nodes, core_group)?;
-        Ok(nodes.into_iter().zip(own).map(|(node, own)| self.spec(place, node, [common.clone(), own].concat())).collect())
+        let own = self.args.nodes.flags_with_other_models(&place.dir, &nodes, others.len(), core_group)?;
+        let flags = models.into_iter().zip(own).map(|(model, own)| [model, common.clone(), own].concat());
+        Ok(nodes.into_iter().zip(flags).map(|(node, flags)| self.spec(place, node, flags)).collect())
     }
 
     fn spec(&self, place: &Place, (kind, name): (Role, &str), mut flags: Vec<String>) -> Spec {

@@ -66,6 +66,10 @@ impl<'a> Row<'a> {
 
     /// With what its logits processors do.
     pub(crate) fn edited(mut self, with: Option<&'a Edits>) -> Self {
+        // The device's sampler does not say which tokens its filters kept.
+        if with.is_some_and(|edits| edits.scores_processed) {
+            self.sample = self.sample.map(|_| Sample::Logits);
+        }
         if let Some(Sample::Token { edits, .. }) = &mut self.sample {
             *edits = with;
         }

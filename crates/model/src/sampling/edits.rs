@@ -29,6 +29,8 @@ pub(crate) struct Edits {
     pub ends: Vec<TokenId>,
     pub min_p_offset: Option<f32>,
     pub top: Option<u8>,
+    /// Log probabilities are those of the sampled distribution. Only the host computes these.
+    pub scores_processed: bool,
 }
 
 /// What a row with edits gives beside its token.
@@ -36,7 +38,7 @@ pub(crate) struct Edits {
 pub(crate) struct Edited {
     /// They have masked every token.
     pub allows_none: bool,
-    /// Under the logits before them.
+    /// Under the logits before them, unless [`Edits::scores_processed`].
     pub logprobs: Option<Logprobs>,
 }
 
@@ -59,10 +61,14 @@ impl Edits {
         if logits::summary(Isa::best(), logits).is_none() {
             return (None, Edited::default());
         }
-        let raw = self.top.map(|top| (logits.to_vec(), top));
+        let raw = (self.top.is_some() && !self.scores_processed).then(|| logits.to_vec());
         let allows_none = !self.apply(logits);
         let draw = sampler::draw(logits, sampling, position);
-        (draw, Edited { allows_none, logprobs: raw.zip(draw).and_then(|((raw, top), draw)| logprobs(&raw, draw.token, top)) })
+        let logprobs = self.top.zip(draw).and_then(|(top, draw)| match &raw {
+            Some(raw) => logprobs(raw, draw.token, top),
+            None => super::processed::logprobs(logits, sampling, draw.token, top),
+        });
+        (draw, Edited { allows_none, logprobs })
     }
 
     /// Returns whether any token is left.

@@ -4,6 +4,7 @@ pub(crate) mod draft;
 pub(crate) mod edits;
 pub(crate) mod grammar;
 pub(crate) mod options;
+mod processed;
 pub(crate) mod processors;
 pub mod sampler;
 mod thinking;

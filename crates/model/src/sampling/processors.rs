@@ -88,6 +88,7 @@ impl Processor {
             (None, None) => TokenMask::Any,
         };
         let mut edits = Edits { top: options.logprobs.map(|top| top.min(TOP_LOGPROBS_MAX)), ..Edits::default() };
+        edits.scores_processed = options.processed_logprobs;
         // A grammar can forbid the closing marker for a few tokens, as in the middle of a character. Nothing else can.
         let forced = options.thinking.as_ref().and_then(|budget| self.thinking.forced(budget));
         if let Some(token) = forced.filter(|token| grammar::allows(&mask, *token)) {

@@ -139,6 +139,7 @@ impl Vllm {
         let options = |name, help| options(&self.model, name, help);
         let config = options("cache_config_info", "The KV pool's size")
             .const_label("block_size", self.block_tokens.to_string())
+            .const_label("kv_cache_size_tokens", (pool.total_blocks * u64::from(self.block_tokens)).to_string())
             .const_label("num_gpu_blocks", pool.total_blocks.to_string());
         let usage = pool.held_blocks as f64 / pool.total_blocks.max(1) as f64;
         for (options, value) in [

@@ -140,6 +140,7 @@ impl Config {
         details.offers_model = offer.as_ref().map(|offer| offer.origin());
         details.ranks = engine.ranks();
         details.answers_probes = true;
+        details.tokenizer_content = engine.tokenizer_content();
         let warnings = warnings::Warnings::new(engine.warnings(), slab, self.model.layout.block_tokens);
         details.gpu = engine.gpu();
         details.warnings = warnings.current(Time(0));

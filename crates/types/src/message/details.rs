@@ -59,6 +59,9 @@ pub struct NodeDetails {
     /// If its KV pool cuts the context: the flags that would lengthen it, each entry by itself.
     #[doc(hidden)]
     pub context_flags: Vec<String>,
+    /// See [`crate::engine::Engine::tokenizer_content`].
+    #[doc(hidden)]
+    pub tokenizer_content: Option<[u8; 32]>,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

@@ -125,6 +125,9 @@ pub enum Frame {
     /// From a coordinator to a draining node: the nodes that can take its prefixes.
     #[doc(hidden)]
     Successors(Vec<super::Successor>),
+    /// From a coordinator to a node: no new request names these adapters, so their KV can go.
+    #[doc(hidden)]
+    AdaptersRemoved(Vec<super::AdapterDigest>),
     /// As [`Self::Offer`], with the session whose history the chain is.
     #[doc(hidden)]
     HistoryOffer(Offer, Option<(super::SessionReport, super::SessionRank)>),
@@ -190,6 +193,7 @@ crate::kinds! {
     220 rev 1 since 4: (successors) => { Self::Successors(successors) }
     221 rev 1 since 4: (offer, session) => { Self::HistoryOffer(offer, session) }
     222 rev 1 since 4: (last, is_whole) => { Self::HistoryTaken(last, is_whole) }
+    223 rev 1 since 6: (digests) => { Self::AdaptersRemoved(digests) }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
@@ -261,7 +265,7 @@ impl Frame {
         ) || matches!(self, Self::StoragePolicy(_) | Self::FetchRequest(_) | Self::FetchByLayer(_) | Self::FetchWindow(..))
             || matches!(self, Self::Indexing | Self::Indexed(..) | Self::RoleReport(_) | Self::NodeDetails(_))
             || matches!(self, Self::ShortFetch(..) | Self::Unwritten(_) | Self::WillWrite(..))
-            || matches!(self, Self::Successors(_) | Self::HistoryOffer(..) | Self::HistoryTaken(..))
+            || matches!(self, Self::Successors(_) | Self::HistoryOffer(..) | Self::HistoryTaken(..) | Self::AdaptersRemoved(_))
     }
 
     /// As [`Message::may_send`].
@@ -269,7 +273,7 @@ impl Frame {
     pub const fn may_send(&self, role: Role) -> bool {
         match self {
             Self::Message(message) => message.may_send(role),
-            Self::Probe(_) | Self::Successors(_) => matches!(role, Role::Coordinator),
+            Self::Probe(_) | Self::Successors(_) | Self::AdaptersRemoved(_) => matches!(role, Role::Coordinator),
             Self::HistoryOffer(..) | Self::HistoryTaken(..) => matches!(role, Role::Prefill | Role::Decode),
             Self::Probed(_) | Self::ProbeEcho(_) => matches!(role, Role::Prefill | Role::Decode),
             Self::WeightsReady | Self::WeightsAnswer(_) => matches!(role, Role::Coordinator),

@@ -80,6 +80,9 @@ pub struct LogitsOptions {
     /// Closes the reasoning when it has this many tokens. Since protocol 4: protocol 3's archive has no place for it.
     #[rkyv(with = rkyv::with::Skip)]
     pub thinking: Option<ThinkingBudget>,
+    /// `logprobs` are those of the distribution that is sampled: after penalties, temperature and filters. Since protocol 6.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub processed_logprobs: bool,
 }
 
 /// How long an answer may reason, and how its model marks reasoning.
@@ -123,7 +126,7 @@ impl LogitsOptions {
     /// [`Self::needs_each_token`], for another reason than a grammar.
     #[must_use]
     pub const fn needs_each_token_beside_grammar(&self) -> bool {
-        self.thinking.is_some() || !self.bad_words.is_empty()
+        self.thinking.is_some() || !self.bad_words.is_empty() || self.processed_logprobs
     }
 }
 

@@ -77,6 +77,7 @@ tables! {
         180 optional: breakpoints,
         190 optional: reads.may_return,
         191 optional: reads.compute_ns_per_token,
+        224 required since V6: logits.processed_logprobs,
     }
     Assignment includes options, unsupported {
         16 optional: priority,
@@ -137,6 +138,7 @@ tables! {
         201 optional: recent_steps,
         210 optional: image_pixels_max,
         211 optional: context_flags,
+        225 optional: tokenizer_content,
     }
     CacheUse {
         162 optional: load,

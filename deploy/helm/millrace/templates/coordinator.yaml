@@ -146,6 +146,8 @@ spec:
             - name: ORDINAL
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - {name: XDG_CONFIG_HOME, value: /config}
+            {{- /* A pool's pods differ in their weights only during a rollout, whose old pods do not return. */}}
+            - {name: MILLRACE_WEIGHTS_TIMEOUT, value: "0"}
             {{- with $values.protocolMax }}
             - {name: MILLRACE_PROTOCOL_MAX, value: {{ quote . }}}
             {{- end }}

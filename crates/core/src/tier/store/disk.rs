@@ -131,6 +131,13 @@ impl Disk {
         self.reap(base, now);
     }
 
+    pub fn drop_trees(&mut self, base: &mut Base, now: Time, roots: &[BlockHash]) {
+        for root in roots {
+            base.load.deleted.count(Cause::Operator, self.index.doom(self.index.subtree(root), LossReason::Deleted));
+        }
+        self.reap(base, now);
+    }
+
     pub fn apply_quotas(&mut self, base: &mut Base, now: Time) {
         self.index.set_quotas(base.quotas.clone());
         self.refused = None;

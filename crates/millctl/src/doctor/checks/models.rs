@@ -13,6 +13,12 @@ pub(super) fn check(topic: &mut Topic, findings: &Findings) -> String {
     names.iter().for_each(|name| check_model(topic, findings, name));
     for node in findings.nodes().filter(|node| node.alive() && !node.model.fingerprint.is_empty()) {
         if !names.is_empty() && !prints.contains(node.model.fingerprint.as_str()) {
+            if all().flat_map(|model| &model.loaded_weights).any(|loaded| loaded.fingerprint == node.model.fingerprint) {
+                let detail =
+                    format!("{} stands by with other files of {} ({})", node.name, node.model.name, node.model.fingerprint);
+                topic.warn(detail, format_args!("it gets no new requests until `millctl model switch {}`", node.name));
+                continue;
+            }
             let detail = format!("{} serves {} ({})", node.name, node.model.name, node.model.fingerprint);
             topic.bad(detail, "it gets no new requests: start it with a model of the coordinators, or finish replacing the model");
         }

@@ -35,6 +35,7 @@ pub struct Server {
     /// See [`Welcome::model`].
     pub model: PathBuf,
     pub settings: Settings,
+    pub other_models: Vec<crate::local::more_models::SharedModel>,
     pub view: watch::Receiver<View>,
     pub say: Say,
     /// Held while the record of names is read and written.
@@ -82,7 +83,7 @@ impl Server {
             model: self.model.clone(),
             settings: self.settings.clone(),
         };
-        Ok(Granted { ca: authority.bundle().into(), certificate, welcome })
+        Ok(Granted { ca: authority.bundle().into(), certificate, welcome, other_models: self.other_models.clone() })
     }
 
     /// The name that the key already has, or a new one if the token is valid. A revoked key gets neither.
@@ -148,7 +149,15 @@ mod tests {
         let settings = Settings::of(&UpArgs::parse_from(["up", "--model", "m"]), 2);
         let (views, view) = watch::channel(View { leader: Some("c".into()), known: vec!["manual".into()], ..View::default() });
         let say: Say = Arc::new(|_| {});
-        let server = Server { dir: dir.path().into(), model: "m".into(), settings, view, say, granting: Mutex::default() };
+        let server = Server {
+            dir: dir.path().into(),
+            model: "m".into(),
+            settings,
+            other_models: Vec::new(),
+            view,
+            say,
+            granting: Mutex::default(),
+        };
         tokio::spawn(server.run(listener));
         First { token: tokens.create(SystemTime::now() + DEFAULT_TTL).unwrap(), address: address.to_string(), dir, view: views }
     }

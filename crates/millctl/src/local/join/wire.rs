@@ -61,6 +61,9 @@ pub struct Granted {
     pub ca: String,
     pub certificate: String,
     pub welcome: Welcome,
+    /// The models beside that of `welcome`.
+    #[serde(default)]
+    pub other_models: Vec<crate::local::more_models::SharedModel>,
 }
 
 /// What a node needs to start.

@@ -1,0 +1,116 @@
+"""vLLM's routes for LoRA trainers."""
+
+import math
+import re
+import shutil
+import statistics
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from common import DATA, NODE, PROMPT, ClusterTest, client, pressure, serving, update_json
+
+ALLOWED = {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1"}
+
+
+def resident_mib(pid):
+    return int(re.search(r"RssAnon:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) // 1024
+
+
+class Adapters(ClusterTest):
+    def start(self, coordinators, flags="", node_flags=""):
+        self.gateways = self.cluster.start_coordinators(coordinators, f"{serving(self.base)} {flags}", ALLOWED)
+        for name in ("prefill-1", "decode-1"):
+            self.cluster.start_node(name, f"{serving(self.base)} {NODE} {node_flags.format(name=name)}")
+        self.cluster.wait_until_ready()
+
+    def load(self, path, name="policy", headers=None, **fields):
+        body = {"lora_name": name, "lora_path": str(path), **fields}
+        return client.fetch(f"{self.cluster.url}/v1/load_lora_adapter", body, headers)
+
+    def unload(self, name, headers=None):
+        return client.fetch(f"{self.cluster.url}/v1/unload_lora_adapter", {"lora_name": name}, headers)[0]
+
+    def test_after_a_load_a_stopped_gateway_has_the_new_adapter(self):
+        self.start(3)
+        for name in ("plain", "patterns"):
+            self.assertEqual(self.load(DATA / "lora" / name, name)[0], 200)
+        self.assertNotEqual(self.tokens("plain"), self.tokens("patterns"))
+
+        for number, name in enumerate(["plain", "patterns"] * 3):
+            late = 1 + number % 2
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(pressure.stall, [self.cluster.named("coordinator")[late].pid], 0.4)
+                self.assertEqual(self.load(DATA / "lora" / name, load_inplace=True)[0], 200)
+                self.assertEqual(self.tokens("policy", self.gateways[late]), self.tokens(name))
+
+        status, text = self.load(DATA / "lora/plain")
+        self.assertEqual((status, "load_inplace" in text), (400, True))
+        self.assertEqual([self.unload("policy"), self.unload("policy")], [200, 404])
+
+    def test_the_routes_are_off_by_default(self):
+        pressure.serve(self.cluster, self.base, NODE)
+        status, text = self.load(DATA / "lora/plain")
+        self.assertEqual((status, "VLLM_ALLOW_RUNTIME_LORA_UPDATING" in text), (404, True))
+
+    def test_the_routes_need_the_admin_key_and_quote_no_file(self):
+        (self.cluster.folder / "admin").write_text("admin-key-0123456789")
+        flags = f"--allow-runtime-lora-updating --api-key=user-key-0123456789 {NODE}"
+        for more in ("", f"--admin-key-file={self.cluster.folder}/admin"):
+            if more:
+                self.cluster.stop("millctl")
+            pressure.serve(self.cluster, self.base, f"{flags} {more}")
+            for headers in (None, client.bearer("user-key-0123456789")):
+                self.assertEqual(self.load(DATA / "lora/plain", headers=headers)[0], 401)
+                self.assertEqual(self.unload("policy", headers), 401)
+        self.assertEqual(client.fetch(f"{self.cluster.url}/server_info")[0], 401)
+
+        admin = client.bearer("admin-key-0123456789")
+        self.assertEqual(self.load(DATA / "lora/plain", headers=admin)[0], 200)
+        for number, fields in enumerate([{"peft_type": "SECRET"}, {"r": "SECRET"}, {"SECRET": True}]):
+            adapter = shutil.copytree(DATA / "lora/plain", self.cluster.folder / f"adapter-{number}")
+            update_json(adapter / "adapter_config.json", **fields)
+            status, text = self.load(adapter, "other", admin)
+            self.assertEqual((status, "SECRET" in text), (400, False), text)
+
+    def test_processed_logprobs_follow_temperature_and_top_k(self):
+        self.start(1, "--logprobs-mode=processed_logprobs --route=split")
+        config = client.ask(f"{self.cluster.url}/server_info?config_format=json")["vllm_config"]
+        self.assertEqual(config["model_config"]["logprobs_mode"], "processed_logprobs")
+        self.assertEqual(config["lora_config"], {"max_loras": 8, "max_lora_rank": 256})
+
+        def choice(prompt, tokens, **fields):
+            fields.update(logprobs=5, return_tokens_as_token_ids=True)
+            return client.complete(self.cluster.url, prompt, tokens, **fields)["choices"][0]
+
+        sampled = choice(PROMPT, 4, temperature=1.7, top_k=3, seed=1)
+        for index, scores in enumerate(sampled["logprobs"]["top_logprobs"]):
+            raw = choice(PROMPT + sampled["token_ids"][:index], 1)["logprobs"]["top_logprobs"][0]
+            weights = {token: math.exp(raw[token] / 1.7) for token in sorted(raw, key=raw.get)[-3:]}
+            self.assertEqual(scores.keys(), weights.keys())
+            for token, weight in weights.items():
+                self.assertAlmostEqual(scores[token], math.log(weight / sum(weights.values())), delta=1e-3)
+
+    def test_500_swaps_leave_no_block_of_a_removed_adapter(self):
+        disk = f"--kv-disk={self.cluster.folder}/kv-{{name}} --kv-disk-size=1GiB --kv-write-delay=0"
+        self.start(3, "--route=split", disk)
+        self.tokens()
+        base_blocks = self.cluster.wait("the base's blocks", lambda: self.cluster.query("cache stat")["blocks"])
+
+        waits_s = []
+        for number in range(1, 501):
+            adapter = shutil.copytree(DATA / "lora/plain", self.cluster.folder / f"adapter-{number}")
+            update_json(adapter / "adapter_config.json", lora_alpha=number)
+            began = time.monotonic()
+            self.assertEqual(self.load(adapter, load_inplace=True)[0], 200)
+            self.tokens("policy")
+            waits_s.append(time.monotonic() - began)
+            if number % 100 == 0:
+                log_kib = sum(file.stat().st_size for file in self.cluster.folder.glob("coordinator-1/**/*")) // 1024
+                memory = [resident_mib(pid) for pid in pressure.pids(self.cluster)]
+                blocks = self.cluster.query("cache stat")["blocks"]
+                print(f"{number} swaps: {blocks} blocks, log {log_kib} KiB, {memory} MiB")
+        print(f"from load to answer: median {statistics.median(waits_s):.3f} s, longest {max(waits_s):.3f} s")
+
+        self.assertEqual(self.unload("policy"), 200)
+        self.cluster.wait("only the base's blocks", lambda: self.cluster.query("cache stat")["blocks"] == base_blocks)

@@ -1,0 +1,71 @@
+"""A fine-tune's files are applied, or the start names them."""
+
+import json
+import shutil
+
+from common import DATA, NODE, SMOLLM2, ClusterTest, client, pressure, serving, update_json
+
+
+def rename_tensors(model, rename):
+    data = (model / "model.safetensors").read_bytes()
+    end = 8 + int.from_bytes(data[:8], "little")
+    tensors = {rename(name): place for name, place in json.loads(data[8:end]).items() if name != "__metadata__"}
+    header = json.dumps(tensors).encode()
+    header += b" " * (-len(header) % 8)
+    (model / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + data[end:])
+
+
+class Files(ClusterTest):
+    def test_the_end_token_that_only_the_template_names_ends_a_chat(self):
+        model = self.cluster.folder / "smollm2"
+        shutil.copytree(SMOLLM2, model)
+        for name in ("config.json", "generation_config.json"):
+            update_json(model / name, eos_token_id=0)
+        update_json(model / "tokenizer_config.json", eos_token="<|endoftext|>")
+        pressure.serve(self.cluster, model, NODE)
+
+        chat = {"messages": [{"role": "user", "content": "What is the capital of France?"}], "temperature": 0}
+        for fields in ({}, {"structured_outputs": {"regex": "[A-Za-z .]+"}}):
+            answer = client.ask(f"{self.cluster.url}/v1/chat/completions", {**chat, **fields, "max_tokens": 30})
+            self.assertEqual(answer["choices"][0]["message"]["content"], "The capital of France is Paris.")
+            self.assertEqual(answer["choices"][0]["finish_reason"], "stop")
+
+    def test_an_adapter_beside_the_weights_and_its_own_chat_format_are_named(self):
+        adapter = shutil.copytree(DATA / "lora/plain", self.cluster.folder / "adapter")
+        shutil.copytree(adapter, self.base, dirs_exist_ok=True)
+        (adapter / "chat_template.jinja").write_text("{{ messages[0].content }}")
+        (adapter / "tokenizer_config.json").write_text('{"eos_token": "<end>"}')
+        pressure.serve(self.cluster, self.base, f"--lora-modules own={adapter} beside={self.base} {NODE}")
+
+        self.assertIn(f"--lora-modules NAME={self.base}", self.cluster.log("millctl"))
+        self.assertNotEqual(self.tokens("beside"), self.tokens())
+        added = self.cluster.millctl(f"lora add own {adapter}")
+        for text in (self.cluster.log("millctl"), self.cluster.log("decode"), added, self.cluster.millctl("lora list")):
+            self.assertRegex(text, '"own" is served without its own chat template .* and eos_token')
+            self.assertNotIn('"beside" is served without', text)
+        with self.assertRaisesRegex(ChildProcessError, "LoRA adapter; serve its base model with --lora-modules"):
+            self.cluster.millctl(f"serve {adapter} --port=0 --host=127.0.0.1")
+
+    def test_tensors_under_a_prefix_are_served_or_named(self):
+        compiled = self.copy("compiled")
+        rename_tensors(compiled, lambda name: f"_orig_mod.{name}")
+        pressure.serve(self.cluster, self.base, f"compiled={compiled} {NODE}")
+        self.assertEqual(self.tokens("compiled"), self.tokens())
+
+        rename_tensors(self.tuned, lambda name: name.replace("q_proj.", "q_proj.base_layer."))
+        with self.assertRaisesRegex(ChildProcessError, r"q_proj\.base_layer\.weight; merge the adapter"):
+            self.cluster.millctl(f"serve {self.tuned} --port=0 --host=127.0.0.1")
+
+    def test_a_tokenizer_that_was_saved_anew_serves_and_another_template_is_refused(self):
+        self.cluster.start_coordinators(1, serving(self.base))
+        indented = self.copy("indented")
+        update_json(indented / "tokenizer.json")
+        self.cluster.start_node("decode-1", f"{serving(indented)} {NODE}")
+        self.cluster.wait_until_ready()
+        self.assertEqual(len(self.tokens()), 8)
+        self.assertEqual(self.cluster.query("cluster status")["cluster_version"], 3)
+
+        (self.tuned / "chat_template.jinja").write_text("{{ messages[0].content }}")
+        refused = self.cluster.start_node("decode-2", f"{serving(self.tuned)} {NODE}")
+        self.assertNotEqual(refused.exit_code(), 0)
+        self.assertIn("tokenizer of this node's", refused.log())
