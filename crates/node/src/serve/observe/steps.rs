@@ -12,6 +12,8 @@ const CLASSES_MAX: usize = 2048;
 /// The steps that are kept of a class, and the fewest that say something of the engine. A busy host delays some steps, but not all.
 const STEPS_MAX: usize = 16;
 const STEPS_MIN: usize = 8;
+/// The router soon avoids a slow node, whose steps may then be spread over classes of only so many.
+const SPREAD_STEPS_MIN: usize = 3;
 /// A step is recent if it ended within this time of the newest.
 const RECENT: Duration = Duration::from_secs(60);
 /// No step is recent after this time without one. The router then forgets the node's speed too, and tries it again.
@@ -81,12 +83,14 @@ impl StepTimes {
         let Some(newest) = newest.filter(|newest| now - *newest < IDLE_MAX) else { return Vec::new() };
         let mut classes: Vec<_> = self.classes.values().collect();
         classes.sort_by_key(|steps| std::cmp::Reverse(last_ended(steps)));
-        let fastest = |steps: &VecDeque<Step>| {
-            let recent: Vec<&Step> = steps.iter().filter(|step| !step.is_starved && newest - step.ended < RECENT).collect();
-            let fastest = recent.iter().min_by_key(|step| step.elapsed_us)?;
-            (recent.len() >= STEPS_MIN).then(|| RecentStep::from(*fastest))
-        };
-        classes.into_iter().filter_map(fastest).take(RECENT_STEPS_MAX).collect()
+        let counts = |step: &&Step| !step.is_starved && newest - step.ended < RECENT;
+        let mut classes: Vec<Vec<&Step>> = classes.into_iter().map(|steps| steps.iter().filter(counts).collect()).collect();
+
+        let is_spread =
+            classes.iter().all(|steps| steps.len() < STEPS_MIN) && classes.iter().map(Vec::len).sum::<usize>() >= STEPS_MIN;
+        classes.retain(|steps| steps.len() >= if is_spread { SPREAD_STEPS_MIN } else { STEPS_MIN });
+        let fastest = classes.into_iter().filter_map(|steps| steps.into_iter().min_by_key(|step| step.elapsed_us));
+        fastest.map(RecentStep::from).take(RECENT_STEPS_MAX).collect()
     }
 
     pub(in crate::serve) fn json(&self) -> String {
@@ -107,6 +111,18 @@ mod tests {
     use millrace_core::ids::AttemptId;
 
     use super::*;
+
+    #[test]
+    fn a_node_with_few_steps_of_each_size_reports_them() {
+        let now = Instant::now();
+        let mut times = StepTimes::default();
+        for sequences in [1, 1, 1, 2, 2, 4, 4, 8] {
+            assert_eq!(times.recent(now), []);
+            times.in_flight.push_back([0, 0, sequences, 1000]);
+            times.ended(now, Some(50_000));
+        }
+        assert_eq!(Vec::from_iter(times.recent(now).iter().map(|step| step.sequences)), [1]);
+    }
 
     #[test]
     fn the_newest_good_step_of_a_class_is_kept() {
