@@ -389,6 +389,12 @@ fn without_pauses_storage_counts_by_what_it_reads_during_a_turn() {
     cluster.finish();
     cluster.pass(TICK);
     assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).blocks_max), [Some((CACHE_BLOCKS + 250) * 92 / 100); 2]);
+
+    for (queued_blocks, stored_blocks) in [(100, 50), (1000, 0)] {
+        cluster.capacity.queued_read_blocks = queued_blocks;
+        cluster.pass(TICK);
+        assert_eq!(cluster.stats(0).blocks_max, Some((CACHE_BLOCKS + stored_blocks) * 92 / 100));
+    }
 }
 
 #[test]

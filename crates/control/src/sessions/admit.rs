@@ -14,8 +14,8 @@ const GROWTH_TURNS: f64 = 4.0;
 /// It enters only with more room than that, so that it need not leave again soon: more growth, within a share of the room.
 const ENTRY_GROWTH_TURNS: f64 = 8.0;
 const ENTRY_PERCENT: u64 = 92;
-/// One turn's growth counts for at most this share of the room, so that a few large tool results hold nobody.
-const GROWTH_SHARE_MAX: f64 = 0.02;
+/// One turn's growth counts for at most this share of the room, so that nobody waits while it is half empty.
+const GROWTH_SHARE_MAX: f64 = 0.05;
 /// The share of storage's read rate that histories may count on. Reads queue well below the full rate.
 const READ_SHARE: f64 = 0.5;
 /// The share of a turn's time that reads may take where sessions do not pause.
@@ -106,6 +106,8 @@ impl Sessions {
             .map(|table| table.pause_s.value.max(TURN_SHARE * table.turn_s.value) * table.usage.blocks as f64)
             .sum();
         let read_blocks = READ_SHARE * blocks_per_s * weighted_s / self.usage.blocks.max(1) as f64;
+        // Reads that queue lengthen turns, which must not admit yet more histories.
+        let read_blocks = (read_blocks - self.capacity.queued_read_blocks as f64 / READ_SHARE).max(0.0);
         Some(cache_blocks.min(self.capacity.memory_blocks.saturating_add(read_blocks as u64)))
     }
 

@@ -186,7 +186,7 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     // A weight raises the cluster version to 4, so each release writes the newest formats that it has.
     let create = if from >= Version::V4.number() { "tenants create acme --weight 3" } else { "tenants create acme" };
     millctl(&parts, create).await;
-    // Protocol 5 changes only KV transfers, so nothing raises the cluster version to it.
+    // Only a second set of weights raises the cluster version above 4.
     let first_version = from.min(Version::V4.number());
     reaches_version(&parts, first_version).await;
     let last_version = first_version.max(automatic);
