@@ -542,3 +542,20 @@ fn a_turn_keeps_its_room_when_two_later_copies_fall_silent() {
     cluster.pass(30 * SECOND);
     assert!(!cluster.is_admitted(held));
 }
+
+#[test]
+fn a_stalled_gateway_keeps_the_room_of_a_first_turn_that_has_moved_to_another() {
+    let mut cluster = Cluster::new();
+    for chain in 1..=9 {
+        cluster.start(first(chain));
+    }
+    let original = cluster.send(first(10));
+    let held = cluster.send(first(11));
+    cluster.pass(2 * SECOND);
+
+    cluster.close(original);
+    cluster.pass(SECOND);
+    assert!(!cluster.is_admitted(held));
+    cluster.pass(15 * SECOND);
+    assert!(cluster.is_admitted(held), "no copy was heard of");
+}

@@ -15,6 +15,8 @@ use super::{Prompt, Turn};
 const MEMORY: Duration = Duration::from_secs(4 * 3600);
 /// A turn at another gateway has ended if no node has repeated it for this long.
 const SILENCE_MAX: Duration = Duration::from_micros(2 * CacheUse::REPEAT_US);
+/// The proxy sends no copy of a request that is younger than this.
+const COPY_DELAY: Duration = Duration::from_secs(1);
 /// A session that stays away for longer has ended, as far as the working set goes.
 const PAUSE_MAX: Duration = Duration::from_secs(256);
 /// An idle history counts for the mean pause and three standard deviations, within these multiples of the mean.
@@ -127,9 +129,10 @@ impl History {
             self.record.keep_s = 1;
         }
 
-        // A later turn that is withdrawn may be a copy, and the request that remains is reported again within this time.
+        // A turn that is withdrawn may be a copy or have one, and the request that remains is reported again within this time.
+        let may_go_on = self.waited.is_some_and(|waited| self.record.turn > 0 || waited >= COPY_DELAY);
         let had_room = known.is_active && known.stage != Stage::Held && !known.rank.is_outside;
-        if had_room && self.stage == Stage::Idle && self.waited.is_some() && self.record.turn > 0 {
+        if had_room && self.stage == Stage::Idle && may_go_on {
             self.is_active = true;
             self.record.keep_s = self.record.keep_s.min(SILENCE_MAX.as_secs() as u32);
         }
