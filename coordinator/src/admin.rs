@@ -337,13 +337,13 @@ impl Admin {
         self.change_by(entry).await?;
 
         // Any small query will do: `fresh` makes the replica catch up first.
-        let query = json!({"q": "revoked", "fresh": true}).to_string();
-        let applied_at = async |replica| {
+        let query = &json!({"q": "revoked", "fresh": true}).to_string();
+        let applied_at = |replica| async move {
             while self.proposer.replicas.query(replica, query.clone(), STALE_MAX).await.is_err() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
-        let others = join_all(self.proposer.roster.others().into_keys().map(|replica| applied_at(replica)));
+        let others = join_all(self.proposer.roster.others().into_keys().map(applied_at));
         let _ = tokio::time::timeout(STALE_MAX, async { tokio::join!(self.freshen(), others) }).await;
         Ok(())
     }
