@@ -425,6 +425,13 @@ fn idle_sessions_and_cancelled_turns_reserve_nothing() {
     assert!(cluster.is_admitted(sent));
     cluster.close(sent);
     cluster.pass(TICK);
+    let wanted = [0, 1].map(|gateway| cluster.stats(gateway).wanted_blocks);
+    assert_eq!(wanted, [200, 100], "its own gateway waits to hear of a copy");
+    cluster.pass(8 * SECOND);
+
+    let too_young_for_a_copy = cluster.send(first(21));
+    cluster.close(too_young_for_a_copy);
+    cluster.pass(TICK);
     assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).wanted_blocks), [100; 2]);
 }
 
