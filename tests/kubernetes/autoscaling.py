@@ -17,7 +17,7 @@ import sandbox
 from agents import Agents, samples, scrape, working
 from configuration import expect
 from release import CHART, Release
-from shell import check
+from shell import check, run
 
 API = "external.metrics.k8s.io/v1beta1"
 METRIC = "millrace_pool_recommended_nodes"
@@ -98,6 +98,7 @@ def keep_replicas(release: Release) -> None:
         release.helm("uninstall", "millrace", "--cascade=foreground", "--wait")
     for server_side in ("true", "false"):
         check_rollback(release, server_side)
+        check_return(release, server_side)
 
 
 def check_rollback(release: Release, server_side: str) -> None:
@@ -109,6 +110,22 @@ def check_rollback(release: Release, server_side: str) -> None:
     release.kubectl("scale", "deployment", POOL, "--replicas=7")
     release.helm("rollback", "millrace")
     expect(size(release), 7)
+    release.helm("uninstall", "millrace", "--cascade=foreground", "--wait")
+
+
+def check_return(release: Release, server_side: str) -> None:
+    """A revision that enables autoscaling stores a count. Its notes say how to return to it and keep the pods."""
+    release.helm("install", "millrace", CHART, f"--server-side={server_side}", *release.values({}))
+    notes = release.helm("upgrade", "millrace", CHART, *release.values({"decode.autoscaling.enabled": True}))
+    template = release.get("deployment", POOL)["spec"]["template"]
+    release.kubectl("scale", "deployment", POOL, "--replicas=7")
+    release.helm("upgrade", "millrace", CHART, "--reuse-values", "--set=image.tag=bad")
+
+    commands = [line.replace("CHART", str(CHART)) for line in notes.splitlines() if "revision.yaml" in line]
+    expect(len(commands), 2)
+    run("env", "-C", release.work, f"KUBECONFIG={release.kubeconfig}", "sh", "-ec", "\n".join(commands))
+    expect(size(release), 7)
+    expect(release.get("deployment", POOL)["spec"]["template"], template)
     release.helm("uninstall", "millrace", "--cascade=foreground", "--wait")
 
 

@@ -336,7 +336,7 @@ def external_autoscaler() -> None:
 
 
 def tolerations() -> None:
-    """Only pods that can be replaced leave a lost machine early, and the values have the last word."""
+    """Only pods that are quickly replaced leave a lost machine early, and the values have the last word."""
 
     def seconds(*settings: str) -> dict[str, list[int | None]]:
         pods = {name: pod["spec"].get("tolerations", []) for name, pod in pod_templates(specs_of(*settings))}
@@ -344,6 +344,7 @@ def tolerations() -> None:
 
     proxy = {"Deployment/proxy": [20, 20]}
     expect(seconds(), {**proxy, "Deployment/a-prefill": [20, 20], "Deployment/a-decode": [20, 20]})
+    expect(seconds("prefill.gpu=true,decode.gpu=true"), proxy)
     claim = "prefill.kvDisk.size=1GiB,prefill.kvDisk.claim.size=2Gi"
     expect(seconds(claim, "decode.nnodes=2,decode.tensorParallelSize=2"), proxy)
     own = "decode.tolerations[0].key=node.kubernetes.io/unreachable,decode.tolerations[0].tolerationSeconds=600"

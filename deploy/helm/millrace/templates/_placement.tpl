@@ -1,11 +1,12 @@
 {{/*
-Takes values, and isReplaceable: whether another pod can start while this one is on a lost machine. A StatefulSet's cannot.
-Kubernetes would leave the pod there for 300 s. A toleration in the values that covers one of the two taints replaces the chart's.
+Takes values, and leavesEarly: whether the pod leaves a machine that is not ready after 20 s, instead of Kubernetes' 300 s.
+A StatefulSet's pod would not be replaced. A GPU pod may still serve, and would lose its weights and KV.
+A toleration in the values that covers one of the two taints replaces the chart's.
 */}}
 {{- define "millrace.tolerations" -}}
 {{- $given := .values.tolerations | default list -}}
 {{- $tolerations := $given -}}
-{{- if .isReplaceable -}}
+{{- if .leavesEarly -}}
   {{- range $taint := list "node.kubernetes.io/not-ready" "node.kubernetes.io/unreachable" -}}
     {{- $isCovered := false -}}
     {{- range $given -}}

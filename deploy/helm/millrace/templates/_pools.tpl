@@ -192,3 +192,12 @@ apply, that ends once the autoscaler has taken the field over. With client-side 
   {{- end -}}
 {{- end -}}
 {{- end -}}
+
+{{/* The apiVersion and kind of a pool's workload, as JSON. */}}
+{{- define "millrace.workload" -}}
+{{- if gt (int .hosts) 1 -}}
+  {{- dict "apiVersion" "leaderworkerset.x-k8s.io/v1" "kind" "LeaderWorkerSet" | toJson -}}
+{{- else -}}
+  {{- dict "apiVersion" "apps/v1" "kind" (empty .disk.claim | ternary "Deployment" "StatefulSet") | toJson -}}
+{{- end -}}
+{{- end -}}

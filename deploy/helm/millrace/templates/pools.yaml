@@ -3,12 +3,13 @@
 {{- range include "millrace.pools" . | fromJsonArray }}
 {{- $this := set (set . "root" $) "kvShared" $.Values.kvShared }}
 {{- $values := .values }}
-{{- $kind := gt (int .hosts) 1 | ternary "LeaderWorkerSet" (empty .disk.claim | ternary "Deployment" "StatefulSet") }}
-{{- $apiVersion := eq $kind "LeaderWorkerSet" | ternary "leaderworkerset.x-k8s.io/v1" "apps/v1" }}
-{{- $_ := set $this "isReplaceable" (eq $kind "Deployment") }}
+{{- $workload := include "millrace.workload" . | fromJson }}
+{{- $kind := $workload.kind }}
+{{- $apiVersion := $workload.apiVersion }}
+{{- $_ := set $this "leavesEarly" (and (eq $kind "Deployment") (not $values.gpu)) }}
 {{- $replicas := $values.replicas | toString }}
 {{- if $values.autoscaling.enabled }}
-{{- $replicas = include "millrace.autoscaledReplicas" (merge (dict "apiVersion" $apiVersion "kind" $kind) $this) }}
+{{- $replicas = include "millrace.autoscaledReplicas" (merge $workload $this) }}
 {{- end }}
 ---
 apiVersion: {{ $apiVersion }}

@@ -1,7 +1,7 @@
 {{- $cluster := include "millrace.name" . -}}
 {{- $values := .Values.proxy -}}
 {{- $this := dict "root" . "name" (printf "%s-proxy" $cluster) "component" "proxy" "image" "control" "values" $values -}}
-{{- $_ := set $this "isReplaceable" true -}}
+{{- $_ := set $this "leavesEarly" true -}}
 {{- $mounts := $values.extraVolumeMounts | default list -}}
 {{- $volumes := $values.extraVolumes | default list -}}
 {{- $annotations := .Values.service.annotations | default dict | deepCopy -}}
