@@ -82,8 +82,12 @@ class Handler(BaseHTTPRequestHandler):
             self.reply(403, b"Access to the model is restricted", **{"X-Error-Code": "GatedRepo"})
             return
         self.server.downloads.append(name)
-        offset = int(self.headers.get("Range", "bytes=0-")[6:-1]) if self.server.ranges else 0
-        self.reply(206 if offset else 200, self.server.repositories[repository][name][offset:])
+        content = self.server.repositories[repository][name]
+        asked = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
+        if asked and self.server.ranges:
+            self.reply(206, content[int(asked[1]) : int(asked[2] or len(content)) + 1])
+        else:
+            self.reply(200, content)
 
     def reply(self, status: int, body: bytes, **headers: str) -> None:
         self.send_response(status)

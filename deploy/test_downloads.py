@@ -222,6 +222,47 @@ class Downloads(unittest.TestCase):
         self.assertIn("downloading model.safetensors\n", piped)
         self.assertNotIn("\x1b", piped)
 
+    def test_show_sizes_a_quantised_model_from_its_headers_on_the_hub(self) -> None:
+        def shown(model: object) -> tuple[str, int, str]:
+            out, err = self.start("show", str(model), "--device=L4", "-ojson").communicate(timeout=WAIT_MAX_S)
+            device = json.loads(out)["device"]
+            return device["weights_from"], device["layouts"][0]["weight_bytes"], err
+
+        awq = dist.CHECKOUT / "tests/data/quantized/awq"
+        config = json.loads((awq / "config.json").read_text())
+        # Only the tensors show that the MLPs are quantised.
+        config["quantization_config"]["modules_to_not_convert"] = ["mlp"]
+        weights = (awq / WEIGHTS).read_bytes()
+        length = int.from_bytes(weights[:8], "little")
+        header = weights[8 : 8 + length].ljust(300_000)
+        header = len(header).to_bytes(8, "little") + header
+        index = {"weight_map": {"model.norm.weight": "1.safetensors"}}
+        self.hub.repositories["org/awq"] = files = {
+            "config.json": json.dumps(config).encode(),
+            "model.safetensors.index.json": json.dumps(index).encode(),
+            "1.safetensors": header + weights[8 + length :],
+        }
+
+        sent = []
+
+        def count(body: bytes) -> bytes:
+            sent.append(len(body))
+            return body
+
+        self.hub.send = count
+        exact = shown(awq)[1]
+        self.assertEqual(shown("org/awq")[:2], ("headers", exact))
+        self.assertEqual(max(sent), len(header))
+        self.hub.ranges = False
+        self.assertEqual(shown("org/awq")[:2], ("headers", exact))
+        self.assertEqual(list(self.dir.rglob("*.safetensors")), [])
+
+        for damaged in (b"", b"\xff" * 100, header[:100]):
+            files["1.safetensors"] = damaged
+            source, estimate, said = shown("org/awq")
+            self.assertEqual((source, estimate > exact), ("config", True))
+            self.assertRegex(said, "estimated from config.json: .*1.safetensors")
+
     def test_show_reads_what_python_writes_and_needs_no_weights(self) -> None:
         self.model("pull", "org/tiny", "--no-weights", "--dir", "own")
         config = json.loads(self.files["config.json"])

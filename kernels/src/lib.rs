@@ -10,6 +10,8 @@ mod all_reduce;
 mod compat;
 pub mod cuda;
 pub mod heap;
+#[doc(hidden)]
+pub mod host_rows;
 mod shared_file;
 pub mod slab;
 

@@ -19,6 +19,7 @@ from unittest import mock
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 
 import client
+import pooled_models
 import published
 import sparse_quantized
 from cluster import ClusterError
@@ -30,7 +31,7 @@ from test_quantized import GPT_OSS_20B
 
 ONE_NODE = "--prefill=0 --decode=1 --device=cuda:0"
 # What CUDA reports of each card's memory. All pose as an L4 otherwise.
-CARDS_MIB = {"L4": MEMORY_BYTES["L4"] >> 20, "16GiB": 16_384}
+CARDS_MIB = {"L4": MEMORY_BYTES["L4"] >> 20, "16GiB": 16_384, "RTX-PRO-6000": 97_417}
 # The default of --gpu-memory-utilization, and a point for the allocator's rounding.
 UTILIZATION_MAX = 0.91
 SMALL_QWEN3 = QWEN3_8B | {"num_hidden_layers": 4, "vocab_size": 1024, "eos_token_id": 1}
@@ -125,6 +126,10 @@ class WholeModels(Models):
         model = self.model(sparse_quantized.gpt_oss, GPT_OSS_20B | {"num_hidden_layers": 24})
         with self.serving(model, "L4") as (_, context):
             self.assertEqual(context, 131_072)
+
+    def test_qwen3_8_flash_next_in_nvfp4_on_one_card_of_96_gb(self):
+        with self.serving(self.model(pooled_models.write_flash_next), "RTX-PRO-6000") as (_, context):
+            self.assertGreater(context, 101_000)
 
     def test_qwen3_4b_on_a_smaller_card(self):
         qwen3_4b = QWEN3_8B | {"hidden_size": 2560, "intermediate_size": 9728, "max_position_embeddings": 262_144}

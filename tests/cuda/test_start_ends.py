@@ -84,6 +84,10 @@ class Hangs(unittest.TestCase):
     def test_a_collective_of_the_warm_up(self):
         self.assert_ends(TWO, hang("ncclAllReduce", 1), "rank 0: .* while warming up", ADVICE)
 
+    def test_a_wait_that_spins_in_the_startup_check_ends_after_one_timeout(self):
+        fault = hang("upload", 0) | SPINS | {"MILLRACE_SKIP_FAST_PATH_CHECK": "false"}
+        self.assert_ends("", fault, f"no progress for {TIMEOUT_S} s while checking the fast paths")
+
     def test_the_driver(self):
         self.assert_ends("", hang("cuInit", 0), "while opening the device", ["nvidia-smi"])
 

@@ -57,7 +57,27 @@ fn open_weights(directory: &Path, config: &ModelConfig, quantization: Option<&Me
 /// The files, and their tensors under the names that they have there.
 pub(crate) fn stored_tensors(directory: &Path, quantization: Option<&Method>) -> Result<(Weights, Vec<(String, Slot)>)> {
     let mut weights = Weights::default();
-    let mut slots = add_files(&mut weights, directory)?;
+    let slots = add_files(&mut weights, directory)?;
+    assembled(weights, slots, quantization)
+}
+
+/// The tensors of files that end after their headers. Only names, types and shapes may be asked of the result.
+pub(crate) fn of_headers(headers: Vec<MappedFile>, config: &ModelConfig, quantization: Option<&Method>) -> Result<Weights> {
+    let mut weights = Weights::default();
+    let mut slots = Vec::new();
+    for header in headers {
+        slots.extend(safetensors::read_bare_header(&header, weights.files.len())?);
+        weights.files.push(header);
+    }
+    let (weights, slots) = assembled(weights, slots, quantization)?;
+    with_canonical_names(weights, config, slots)
+}
+
+fn assembled(
+    weights: Weights,
+    mut slots: Vec<(String, Slot)>,
+    quantization: Option<&Method>,
+) -> Result<(Weights, Vec<(String, Slot)>)> {
     for (name, _) in &mut slots {
         *name = crate::fine_tunes::unwrapped(name);
     }

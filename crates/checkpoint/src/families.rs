@@ -126,7 +126,7 @@ families! {
     Mistral4 => mistral4: "Mistral Small 4",
     GraniteMoe => granitemoe: "Granite 3 MoE",
     Qwen4 => qwen4: "Qwen4",
-    Qwen4Moe => qwen4_moe: "Qwen4 MoE",
+    Qwen4Moe => qwen4_moe: "Qwen4 MoE, Qwen3.8-Flash-Next",
     Glm5Next => glm5_next: "GLM-5.3-Flash",
     #[cfg(test)]
     Example => example: "",

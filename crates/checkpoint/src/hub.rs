@@ -9,6 +9,7 @@ mod client;
 mod commit;
 mod download;
 mod gguf;
+mod headers;
 mod partial;
 pub mod peers;
 mod requirements;

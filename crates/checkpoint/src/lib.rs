@@ -137,6 +137,7 @@ pub struct Checkpoint {
     weights: Weights,
     tokenizer_digest: [u8; 32],
     weights_digest: OnceLock<[u8; 32]>,
+    formats: OnceLock<quantized::Formats>,
     /// See [`Self::cache_as`].
     fp8_kv: bool,
     vision: Result<Option<vision::Vision>, String>,
@@ -226,6 +227,7 @@ impl Checkpoint {
             weights: parts.weights,
             tokenizer_digest: parts.tokenizer_digest,
             weights_digest: OnceLock::new(),
+            formats: OnceLock::new(),
             fp8_kv: false,
             vision: Ok(None),
         };

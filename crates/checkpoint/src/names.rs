@@ -78,7 +78,11 @@ pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> Ve
         None => name,
     };
     if config.experts.is_some() {
-        name = MODULES.iter().fold(name, |name, (own, canonical)| name.replace(own, canonical));
+        for (own, canonical) in MODULES {
+            if name.contains(own) {
+                name = name.replace(own, canonical);
+            }
+        }
     }
     let (name, slot) = one_in_directory(config, name, slot);
     unstacked(config, &name, &slot).unwrap_or_else(|| vec![(name, slot)])

@@ -4,6 +4,7 @@
 //! [`QuantizedMatrix`]. Only weights are quantised here: activation scales in the files are not used.
 
 mod auto_round;
+mod estimate;
 mod layout;
 mod method;
 mod read;
@@ -13,6 +14,7 @@ use std::ops::Range;
 
 pub(crate) use self::layout::{Layout, assemble};
 pub(crate) use self::method::Method;
+pub(crate) use self::sizes::Formats;
 
 /// The values of FP4 (E2M1) codes. OCP Microscaling Formats 1.0, section 5.3.3.
 const FP4_VALUES: [f32; 16] = [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0];
@@ -32,6 +34,16 @@ pub enum Code {
 }
 
 impl Code {
+    /// The number that each byte stands for. Of a 4-bit code, that is the byte's low nibble.
+    #[doc(hidden)]
+    pub fn values(self) -> [f32; 256] {
+        std::array::from_fn(|code| match self {
+            Self::Fp8 => fp8_value(code as u8),
+            Self::Int4 => (code & 15) as f32,
+            Self::Fp4 | Self::Nvfp4 => FP4_VALUES[code & 15],
+        })
+    }
+
     /// Bytes of a row of so many weights.
     fn row_bytes(self, columns: usize) -> usize {
         if self == Self::Fp8 { columns } else { columns.div_ceil(2) }
@@ -144,11 +156,7 @@ impl QuantizedMatrix {
     /// The dequantised weights as little-endian f32.
     #[must_use]
     pub fn to_f32_bytes(&self) -> Vec<u8> {
-        let values: [f32; 256] = std::array::from_fn(|code| match self.code {
-            Code::Fp8 => fp8_value(code as u8),
-            Code::Int4 => (code & 15) as f32,
-            Code::Fp4 | Code::Nvfp4 => FP4_VALUES[code & 15],
-        });
+        let values = self.code.values();
         let (columns, count) = (self.groups.len(), self.scales.len() / self.rows);
         let mut out = vec![[0; 4]; self.rows * columns];
         for (row, (out, codes)) in out.chunks_mut(columns).zip(self.codes.chunks(self.code.row_bytes(columns))).enumerate() {

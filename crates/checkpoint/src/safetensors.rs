@@ -13,11 +13,22 @@ use std::path::Path;
 
 /// Longest JSON header, the limit of the format's own reader.
 pub const SAFETENSORS_HEADER_BYTES_MAX: u64 = 100_000_000;
+/// Most data that a bare header may describe. It keeps sums of sizes from overflowing.
+const LISTED_BYTES_MAX: usize = 1 << 44;
 /// Most sides of a tensor.
 const SIDES_MAX: usize = 8;
 
 /// The tensors of `file`, which is number `index` among the model's files.
 pub(crate) fn read_header(file: &MappedFile, index: usize) -> Result<Vec<(String, Slot)>, CheckpointError> {
+    read(file, index, true)
+}
+
+/// As [`read_header`], of a file that ends after its header.
+pub(crate) fn read_bare_header(file: &MappedFile, index: usize) -> Result<Vec<(String, Slot)>, CheckpointError> {
+    read(file, index, false)
+}
+
+fn read(file: &MappedFile, index: usize, has_data: bool) -> Result<Vec<(String, Slot)>, CheckpointError> {
     let (path, bytes) = (file.path(), file.bytes());
     let length = bytes.first_chunk::<8>().map(|b| u64::from_le_bytes(*b));
     let Some(length) = length else {
@@ -32,7 +43,8 @@ pub(crate) fn read_header(file: &MappedFile, index: usize) -> Result<Vec<(String
         return Err(CheckpointError::malformed(path, "header length", reason));
     };
     let Header(tensors) = serde_json::from_slice(header).map_err(|e| CheckpointError::malformed(path, "header", e.to_string()))?;
-    check_places(path, &tensors, bytes.len() - data_start)?;
+    let listed_bytes = || tensors.iter().map(|(_, info)| info.data_offsets.1).max().unwrap_or(0).min(LISTED_BYTES_MAX);
+    check_places(path, &tensors, if has_data { bytes.len() - data_start } else { listed_bytes() })?;
     tensors.into_iter().map(|(name, info)| Ok((name.clone(), info.slot(path, &name, index, data_start)?))).collect()
 }
 

@@ -382,6 +382,8 @@ pub struct Moe {
     pub expert_scales: Option<Weight>,
     /// Set where the routed experts and the shared one are branches with norms of their own.
     pub branch_norms: Option<BranchNorms>,
+    /// In a spec that only estimates memory: further experts of the first one's size, which `experts` leaves out.
+    pub(crate) omitted_experts: usize,
 }
 
 /// The mixture gives `shared_output(shared(mlp_norm(hidden))) + routed_output(routed(routed_input(hidden)))`.

@@ -128,6 +128,11 @@ impl Weights {
         Some(slot.quantized.as_ref()?.read(&self.files, &slot.range).map(ordered))
     }
 
+    /// How a quantised weight, or its first piece, is stored.
+    pub(crate) fn layout(&self, name: &str) -> Option<&Layout> {
+        self.first_slot(name)?.quantized.as_deref()
+    }
+
     pub(crate) fn quantized_bytes(&self, name: &str) -> Option<usize> {
         let slot = self.slots.get(name)?;
         Some(slot.quantized.as_ref()?.bytes(&slot.range))

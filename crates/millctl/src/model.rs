@@ -13,12 +13,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use millrace_checkpoint::hub::Files;
+use millrace_checkpoint::hub::{Files, Hub, ModelId};
 use millrace_checkpoint::{AttentionKind, Checkpoint, Experts, HfOverrides, ModelConfig, Positions, WeightFiles};
 use millrace_core::layout::KvCacheDtype;
 use millrace_options::FromNode;
 use serde_json::{Value, json};
 
+use super::download;
 use super::output::Shape;
 use super::table::{Column, Page, cell, column, list, text, wide};
 
@@ -94,14 +95,37 @@ fn show(args: ShowArgs) -> Result<()> {
     if !args.block_tokens.is_power_of_two() {
         bail!("--block-tokens {} is not a power of two", args.block_tokens);
     }
-    let found = crate::download::resolve(&args.model, Files::NoWeights).with_context(|| args.model.display().to_string())?;
-    let weights = if found == args.model || found.is_file() { WeightFiles::Optional } else { WeightFiles::Skipped };
-    let mut checkpoint = Checkpoint::open_with(&found, weights, &args.hf_overrides.clone().unwrap_or_default())?;
+    let (mut checkpoint, weights_from) = open(&args)?;
     let kv_dtype = checkpoint.cache_as(args.kv_dtype);
     let mut answer = describe(&checkpoint, &args);
     answer["device"] = args.layouts.describe(&checkpoint, checkpoint.kv_layout(kv_dtype, args.block_tokens), args.context)?;
+    if args.layouts.has_device() {
+        answer["device"]["weights_from"] = weights_from.into();
+    }
     let context_tokens = args.context.map_or(checkpoint.config.max_positions as u64, u64::from);
     args.shape.print(&answer, &layouts::add_to(page(&answer), &answer["device"], context_tokens))
+}
+
+/// Also returns what tells the sizes of the weights: `files`, their `headers` on the Hub, or only the `config`.
+fn open(args: &ShowArgs) -> Result<(Checkpoint, &'static str)> {
+    let found = download::resolve(&args.model, Files::NoWeights).with_context(|| args.model.display().to_string())?;
+    let id = ModelId::of_missing_path(&args.model).filter(|_| found.is_dir());
+    // A snapshot in the cache may have only some of its shards.
+    let weights = if id.is_none() || Hub::has_weights(&found) { WeightFiles::Optional } else { WeightFiles::Skipped };
+    let mut checkpoint = Checkpoint::open_with(&found, weights, &args.hf_overrides.clone().unwrap_or_default())?;
+    if checkpoint.has_weights() {
+        return Ok((checkpoint, "files"));
+    }
+
+    if args.layouts.has_device() && checkpoint.needs_headers() {
+        let cause = match id.map(|id| download::hub().read_headers(&id, &mut checkpoint, &download::tell)) {
+            Some(Ok(())) => return Ok((checkpoint, "headers")),
+            Some(Err(error)) => error.to_string(),
+            None => "there are no safetensors files".into(),
+        };
+        download::tell(&format!("the size of the quantised weights is estimated from config.json: {cause}"));
+    }
+    Ok((checkpoint, "config"))
 }
 
 const COLUMNS: &[Column] = &[
@@ -145,7 +169,7 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
     json!({
         "name": config.name,
         "architecture": config.architecture.to_string(),
-        "parameters": checkpoint.tensors().iter().map(|(_, shape)| shape.iter().product::<usize>()).sum::<usize>(),
+        "parameters": spec.parameters(),
         "layers": config.layers,
         "hidden_size": config.hidden_size,
         "vocab_size": config.vocab_size,

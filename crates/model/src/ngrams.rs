@@ -2,6 +2,8 @@
 //!
 //! What they need of earlier tokens is a recurrent state, so it is transferred, stored and found again as any other.
 
+mod rows;
+mod shared;
 mod table;
 
 use std::ops::Range;
@@ -9,6 +11,7 @@ use std::ops::Range;
 use millrace_checkpoint::spec;
 use tch::{Kind, Tensor};
 
+pub(crate) use self::shared::rank_environment;
 pub(crate) use self::table::NgramTable;
 use crate::ModelError;
 use crate::backend::weights::Bytes;
@@ -21,8 +24,6 @@ const SCORE_MIN: f64 = 1e-6;
 /// See [`spec::NgramInput`].
 pub(crate) struct NgramInput<B: Backend> {
     table: NgramTable,
-    /// The rank's columns of the table.
-    columns: Share,
     eos: i64,
     projection: B::Linear,
     key_norm: StreamNorm,
@@ -51,11 +52,9 @@ impl<B: Backend> NgramInput<B> {
         cache: CacheId,
     ) -> Result<Self, ModelError> {
         let (past, ngram_size, taps) = (spec.past(), spec.hash.multipliers.len(), spec.conv.shape[2]);
-        let columns = spec.table.shape[1];
         let conv_delays = (1..taps).map(|tap| tap * ngram_size).collect();
         Ok(Self {
             table: loader.ngram_table(spec)?,
-            columns: Share::of(&spec.table, spec.projection.columns() / spec.hash.sizes.len()),
             eos: spec.eos.into(),
             projection: loader.linear(&spec.projection)?,
             key_norm: StreamNorm::load(loader, &spec.key_norm, streams)?,
@@ -63,8 +62,8 @@ impl<B: Backend> NgramInput<B> {
             conv_norm: StreamNorm::load(loader, &spec.conv_norm, streams)?,
             conv: loader.f32_tensor(&spec.conv)?.f_squeeze_dim(1)?,
             channels: Share::of(&spec.conv, spec.conv_norm.weight.elements()),
-            ids: History { cache, first: 0, width: columns, past, delays: (1..ngram_size).collect() },
-            conv_inputs: History { cache, first: past * columns, width: spec.conv.shape[0], past, delays: conv_delays },
+            ids: History { cache, first: 0, width: spec.id_copies, past, delays: (1..ngram_size).collect() },
+            conv_inputs: History { cache, first: past * spec.id_copies, width: spec.conv.shape[0], past, delays: conv_delays },
         })
     }
 
@@ -80,8 +79,7 @@ impl<B: Backend> NgramInput<B> {
 impl<B: TensorOps> NgramInput<B> {
     /// Adds to the streams in `hidden`, and advances its state.
     pub(crate) fn add(&self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
-        let own_columns = self.table.look_up(&self.ngrams(backend, pass)?)?;
-        let embeddings = self.columns.joined(backend, &own_columns)?.f_flatten(1, 2)?;
+        let embeddings = self.table.look_up(&self.ngrams(backend, pass)?)?;
         let streams = backend.states(pass)?;
         let gated = self.gated(&backend.matmul(&self.projection, &embeddings)?, &streams)?;
         let convolved = self.convolved(backend, pass, &gated)?;

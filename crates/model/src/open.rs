@@ -350,6 +350,7 @@ impl Request<'_> {
         engine.warnings.extend(plan.and_then(advice::lowered_limits));
         engine.warnings.extend(advice::small_host_pool(self, checkpoint, pools, head.as_ref()));
         engine.warnings.extend(Probed::warning(&probed));
+        engine.warnings.extend(Probed::unequal_paths(&probed, self.parallel().tensor));
         engine.warnings.extend(crate::cuda::missing_kernels(self.placement.paths, device, checkpoint.spec().is_sparse()));
         engine.warnings.iter().for_each(|(what, cure)| tracing::warn!("{what}; {cure}"));
         engine.await_group().map_err(|error| PoolError::Ranks(error.0))?;

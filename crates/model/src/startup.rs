@@ -159,10 +159,11 @@ impl Start {
 
     /// Returns the cause of the end, if the deadline has passed.
     fn tick(&mut self, deadline: &mut Deadline, activity: threads::Activity) -> Option<String> {
+        let is_call_long = self.phase.has_long_calls(self.has_kernels) || millrace_kernels::cuda::is_in_long_call();
         let signs = Signs {
             has_advanced: std::mem::take(&mut self.has_advanced) || activity.has_touched_memory,
             has_heard: std::mem::take(&mut self.has_heard),
-            may_be_working: activity.is_running && self.phase.has_long_calls(self.has_kernels),
+            may_be_working: activity.is_running && is_call_long,
         };
         match deadline.tick(self.phase.limit(), signs) {
             Verdict::Moving => self.untold.fill(true),

@@ -169,7 +169,8 @@ impl Shape {
     }
 
     fn add_layer(&mut self, layer: &Layer) {
-        let mut parameters = layer.weights().into_iter().map(|weight| weight.elements()).sum::<usize>() as f64;
+        let read = layer.weights().into_iter().filter(|weight| !weight.is_ngram_table());
+        let mut parameters = read.map(|weight| weight.elements()).sum::<usize>() as f64;
         if let Mlp::Moe(moe) = &layer.mlp {
             self.experts.add_layer(moe);
             parameters -= self.experts.parameters;

@@ -8,11 +8,14 @@
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr::{null, null_mut};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use cudarc::driver::{CudaContext, CudaModule};
+use cudarc::nvrtc::Ptx;
 use libloading::os::unix::{Library, RTLD_NOW, Symbol};
 
-use super::GpuError;
+use super::gpu::{GpuError, doing};
+use super::long_call::LongCall;
 
 /// Names of NVRTC, best first.
 const NAMES: [&str; 3] = ["libnvrtc.so.13", "libnvrtc.so.12", "libnvrtc.so"];
@@ -93,6 +96,13 @@ impl Program {
             }
         }
     }
+}
+
+/// Compiles `text` for the device of `context`, and loads it there.
+pub(super) fn load_module(context: &Arc<CudaContext>, text: &str) -> Result<Arc<CudaModule>, GpuError> {
+    let _long_call = LongCall::begin();
+    let code = machine_code(text, doing("asking for the compute capability", context.compute_capability())?)?;
+    doing("loading the kernels", context.load_module(Ptx::from_binary(code)))
 }
 
 /// The machine code (an ELF image) of CUDA C++ for devices of one compute capability. A node loads its kernels several times

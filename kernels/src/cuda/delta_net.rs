@@ -3,9 +3,8 @@
 #![allow(unsafe_code)]
 
 use cudarc::driver::{CudaFunction, LaunchConfig, PushKernelArg};
-use cudarc::nvrtc::Ptx;
 
-use super::compile::machine_code;
+use super::compile::load_module;
 use super::gpu::{GpuError, OnDevice, doing, open_context};
 use super::stream::Compute;
 use super::text::{THREADS, common};
@@ -146,8 +145,7 @@ impl DeltaKernels {
     pub fn open(ordinal: usize, shape: DeltaShape) -> Result<Option<Self>, GpuError> {
         let Some(text) = shape.text() else { return Ok(None) };
         let context = open_context(ordinal)?;
-        let code = machine_code(&text, doing("asking for the compute capability", context.compute_capability())?)?;
-        let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
+        let module = load_module(&context, &text)?;
         let function = |name| doing("finding a kernel", module.load_function(name));
         let rule = match shape.mamba {
             true => Rule::Mamba { scan: function("mamba_scan")?, norm: function("mamba_norm")? },

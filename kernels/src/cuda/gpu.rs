@@ -10,6 +10,7 @@
 mod layers;
 mod mapped;
 mod numbers;
+mod rows;
 mod shard;
 mod step;
 mod upload;
@@ -21,18 +22,18 @@ use std::sync::Arc;
 use cudarc::driver::{
     CudaContext, CudaEvent, CudaFunction, CudaModule, CudaStream, DriverError, LaunchConfig, PushKernelArg, result,
 };
-use cudarc::nvrtc::Ptx;
 
 pub use self::layers::LayerBlock;
 use self::layers::LayerUploads;
 use self::mapped::Mapped;
 use self::numbers::Numbers;
+pub use self::rows::MappedRows;
 use self::shard::RunTable;
 pub use self::shard::{CellRun, Shard, ShardLayer, WindowPool};
 pub use self::step::Staging;
 use self::upload::{Homes, Prefetches};
 use super::cells::CellShape;
-use super::compile::machine_code;
+use super::compile::load_module;
 use super::stream::Compute;
 use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel};
 use crate::attention::DecodeShape;
@@ -477,9 +478,7 @@ impl Gpu {
 
 impl Functions {
     fn load(context: &Arc<CudaContext>, shape: &CellShape) -> Result<Self, GpuError> {
-        let capability = doing("asking for the device's kind", context.compute_capability())?;
-        let code = machine_code(&shape.text().ok_or(GpuError::Element)?, capability)?;
-        let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
+        let module = load_module(context, &shape.text().ok_or(GpuError::Element)?)?;
         let function = |module: &Arc<CudaModule>, name| doing("finding a kernel", module.load_function(name));
         let attention = attention_kernel(shape).map(|name| Ok((function(&module, name)?, function(&module, "merge")?)));
         Ok(Self {

@@ -10,6 +10,7 @@ mod delta_net;
 mod flash;
 mod gpu;
 mod library;
+mod long_call;
 mod ops;
 mod quantized;
 #[doc(hidden)]
@@ -21,6 +22,8 @@ pub use cells::CellShape;
 pub use compile::machine_code;
 pub use delta_net::{DeltaCall, DeltaKernels, DeltaShape, SEGMENT_NUMBERS};
 pub use flash::{Flash, FlashCall, FlashError, TorchTensor};
+#[doc(hidden)]
+pub use gpu::MappedRows;
 pub use gpu::{
     CellRun, Gpu, GpuError, Landing, LayerBlock, OnDevice, Pool, Scores, Shard, ShardLayer, Singles, Split, Staging, WindowPool,
     device_capability, device_memory, device_name,
@@ -28,6 +31,8 @@ pub use gpu::{
 pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,
 };
+#[doc(hidden)]
+pub use long_call::is_in_long_call;
 #[doc(hidden)]
 pub use ops::SoftplusRouter;
 pub use ops::{

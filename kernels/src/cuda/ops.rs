@@ -8,14 +8,13 @@ mod logits;
 mod route;
 
 use cudarc::driver::{CudaFunction, LaunchConfig, PushKernelArg, sys};
-use cudarc::nvrtc::Ptx;
 
 pub use self::fused::{AddNorm, Addend, GateKind, GatedActivation};
 pub use self::latent::{LatentNorm, LatentRope};
 pub use self::logits::{EditRow, EditedRows};
 #[doc(hidden)]
 pub use self::route::SoftplusRouter;
-use super::compile::machine_code;
+use super::compile::load_module;
 use super::gpu::{GpuError, OnDevice, doing, open_context};
 use super::stream::Compute;
 use super::text::{SAMPLE_THREADS, THREADS, VECTOR_BYTES, ops_text};
@@ -110,8 +109,7 @@ impl Ops {
     pub fn open(ordinal: usize, element: Element) -> Result<Self, GpuError> {
         let context = open_context(ordinal)?;
         let capability = doing("asking for the compute capability", context.compute_capability())?;
-        let code = machine_code(&ops_text(element).ok_or(GpuError::Element)?, capability)?;
-        let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
+        let module = load_module(&context, &ops_text(element).ok_or(GpuError::Element)?)?;
         let function = |name| doing("finding a kernel", module.load_function(name));
         let (sample, expert_matvec) = (function("sample")?, function("expert_matvec")?);
         let fused = fused::Functions {

@@ -6,9 +6,8 @@
 use std::ops::Range;
 
 use cudarc::driver::{CudaFunction, DeviceRepr, LaunchConfig, PushKernelArg};
-use cudarc::nvrtc::Ptx;
 
-use super::compile::machine_code;
+use super::compile::load_module;
 use super::gpu::{GpuError, OnDevice, doing, open_context};
 use super::stream::Compute;
 use super::text::{THREADS, common};
@@ -169,8 +168,7 @@ impl PackedOps {
     pub fn open(ordinal: usize, element: Element) -> Result<Self, GpuError> {
         let context = open_context(ordinal)?;
         let capability = doing("asking for the compute capability", context.compute_capability())?;
-        let code = machine_code(&Self::text(element).ok_or(GpuError::Element)?, capability)?;
-        let module = doing("loading the kernels", context.load_module(Ptx::from_binary(code)))?;
+        let module = load_module(&context, &Self::text(element).ok_or(GpuError::Element)?)?;
         let function = |name| doing("finding a kernel", module.load_function(name));
         let (matvec, dequantize, quantize_fp8) = (function("packed_matvec")?, function("dequantize")?, function("quantize_fp8")?);
         Ok(Self { element, capability, stream: Compute::of(&context), matvec, dequantize, quantize_fp8 })

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cudarc::driver::{CudaContext, CudaFunction, LaunchConfig, PushKernelArg};
-use cudarc::nvrtc::Ptx;
 use parking_lot::Mutex;
 
 pub use self::arguments::{
@@ -20,7 +19,7 @@ pub use self::arguments::{
 };
 use self::arguments::{RawEntries, RawVectors};
 pub(super) use self::text::Module;
-use super::compile::machine_code;
+use super::compile::load_module;
 use super::gpu::{GpuError, doing, open_context};
 use super::stream::Compute;
 use super::text::{THREADS, VECTOR_BYTES};
@@ -192,9 +191,7 @@ impl SparseOps {
     }
 
     fn load(&self, module: Module) -> Result<Vec<CudaFunction>, GpuError> {
-        let capability = doing("asking for the compute capability", self.context.compute_capability())?;
-        let code = machine_code(&module.text(self.element, self.is_fp8).ok_or(GpuError::Element)?, capability)?;
-        let loaded = doing("loading the kernels", self.context.load_module(Ptx::from_binary(code)))?;
+        let loaded = load_module(&self.context, &module.text(self.element, self.is_fp8).ok_or(GpuError::Element)?)?;
         module.kernels().iter().map(|name| doing("finding a kernel", loaded.load_function(name))).collect()
     }
 }

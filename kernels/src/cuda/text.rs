@@ -71,6 +71,7 @@ pub fn ops_text(element: Element) -> Option<String> {
         include_str!("../../cuda/route.cu"),
         include_str!("../../cuda/latent.cu"),
         include_str!("../../cuda/expert_matvec.cu"),
+        include_str!("../../cuda/host_rows.cu"),
     ]
     .concat();
     Some(format!("#define SAMPLE_THREADS {SAMPLE_THREADS}\n{}{kernels}", common(element)?))

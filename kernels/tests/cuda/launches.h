@@ -44,6 +44,7 @@ extern "C" bool run(const char *name, Launch how, void **args) {
     KERNEL(latent_split)
     KERNEL(latent_rotate)
     KERNEL(expert_matvec)
+    KERNEL(gather_rows)
 #elif defined(INDEX_DIM)
     KERNEL(index_scores)
 #elif defined(ALIGNED)

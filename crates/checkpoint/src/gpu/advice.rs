@@ -2,8 +2,8 @@
 
 use super::fit::USEFUL_TOKENS;
 use super::{Footprint, LimitRange, Target};
-use crate::ModelSpec;
-use crate::spec::Parallel;
+use crate::spec::{Layer, Mlp, Parallel};
+use crate::{Checkpoint, ModelSpec};
 
 /// The share of a GPU that is advised. The rest is for what the estimate does not know.
 const UTILIZATION_MAX: f64 = 0.95;
@@ -103,7 +103,34 @@ pub fn data_parallel_layouts(spec: &ModelSpec) -> Vec<Parallel> {
 /// The flags of the best layouts that fit, for a node on `gpus` GPUs that does not. It tries as many GPUs, and then each larger power
 /// of two until the pool is useful. `tokens` gives a layout's longest sequence, or 0.
 pub fn layout_advice(spec: &ModelSpec, gpus: usize, tokens: impl Fn(Parallel) -> u64) -> Vec<String> {
-    let mut all = [layouts(spec), data_parallel_layouts(spec)].concat();
+    best_layouts(spec, layouts(spec), gpus, tokens)
+}
+
+impl Checkpoint {
+    /// As [`layout_advice`], with expert parallelism where this checkpoint [prefers it](Self::prefers_expert_parallel).
+    #[doc(hidden)]
+    pub fn layout_advice(&self, gpus: usize, tokens: impl Fn(Parallel) -> u64) -> Vec<String> {
+        let spec = self.spec();
+        let advised = |parallel: Parallel| Parallel { expert: self.prefers_expert_parallel(&spec, parallel), ..parallel };
+        best_layouts(&spec, layouts(&spec).into_iter().map(advised).collect(), gpus, tokens)
+    }
+
+    /// Whether slices of the experts would cut quantisation groups, and the ranks could hold whole experts instead. Marlin does not
+    /// take a slice that begins within a group.
+    #[doc(hidden)]
+    pub fn prefers_expert_parallel(&self, spec: &ModelSpec, parallel: Parallel) -> bool {
+        let cuts_groups = |layer: &Layer| {
+            let Mlp::Moe(moe) = &layer.mlp else { return false };
+            let down = &moe.experts[0].down;
+            let Some(group) = self.group_columns(&down.weights[0]) else { return false };
+            parallel.ranks().take(parallel.tensor).any(|rank| !rank.first_channel(down.columns()).is_multiple_of(group))
+        };
+        spec.layers.iter().any(cuts_groups) && spec.check_parallel(Parallel { expert: true, ..parallel }).is_ok()
+    }
+}
+
+fn best_layouts(spec: &ModelSpec, mut all: Vec<Parallel>, gpus: usize, tokens: impl Fn(Parallel) -> u64) -> Vec<String> {
+    all.extend(data_parallel_layouts(spec));
     all.retain(|parallel| parallel.world() == gpus || parallel.world() > gpus && parallel.world().is_power_of_two());
     all.sort_by_key(|parallel| parallel.world());
     let useful_tokens = USEFUL_TOKENS.min(spec.max_positions as u64);
@@ -123,8 +150,9 @@ pub fn layout_advice(spec: &ModelSpec, gpus: usize, tokens: impl Fn(Parallel) ->
 }
 
 fn layout_flags(parallel: Parallel) -> String {
-    let Parallel { tensor, pipeline, data, .. } = parallel;
+    let Parallel { tensor, pipeline, data, expert } = parallel;
     match data {
+        1 if expert => format!("--tensor-parallel-size {tensor} --pipeline-parallel-size {pipeline} --enable-expert-parallel"),
         1 => format!("--tensor-parallel-size {tensor} --pipeline-parallel-size {pipeline}"),
         _ => format!("--data-parallel-size {data} --tensor-parallel-size {tensor} --enable-expert-parallel"),
     }

@@ -102,7 +102,7 @@ impl Footprint {
             let layer_bytes: u64 = layer.weights().into_iter().map(|weight| weights.weight_bytes(weight)).sum();
             let kv_bytes = |cache: &Cache| cache.block_bytes(self.whole.block_tokens.into(), self.whole.cache_dtype());
             rank.head = Some(HeadNeeds {
-                weight_bytes: layer_bytes + weights.plain_bytes(2 * spec.hidden_size.pow(2)),
+                weight_bytes: layer_bytes + weights.omitted_bytes(layer) + weights.plain_bytes(2 * spec.hidden_size.pow(2)),
                 token_bytes: head_token_bytes(1, spec.streams() * spec.hidden_size),
                 block_bytes: layer.caches.iter().map(kv_bytes).sum(),
             });

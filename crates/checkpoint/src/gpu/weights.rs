@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use millrace_types::layout::Dtype;
 
-use crate::spec::{Linear, Mixer, Mlp, SparseKeys, Weight};
+use crate::spec::{GatedMlp, Layer, Linear, Mixer, Mlp, SparseKeys, Weight};
 use crate::{Checkpoint, ModelSpec};
 
 /// Marlin pads a matrix to a multiple of so many outputs.
@@ -29,7 +29,7 @@ impl<'a> GpuWeights<'a> {
 
     /// Quantised weights stay as the checkpoint has them.
     pub fn stored(checkpoint: &'a Checkpoint, dtype: Dtype) -> Self {
-        Self::new(dtype, checkpoint.packed_or_estimated_bytes())
+        Self::new(dtype, |weight| checkpoint.packed_or_estimated_bytes(weight))
     }
 
     /// Counts Marlin's padding of quantised experts. Other matrices of published models have whole tiles.
@@ -38,7 +38,7 @@ impl<'a> GpuWeights<'a> {
         Self { has_marlin: has_marlin && self.dtype == Dtype::Bf16, ..self }
     }
 
-    /// The bytes of a model, or of a rank's part of it.
+    /// The bytes of a model, or of a rank's part of it. N-gram tables stay on the host.
     pub fn bytes(&self, spec: &ModelSpec) -> u64 {
         // MLA's up projection is absorbed into two plain tensors.
         let absorbed = spec.layers.iter().filter_map(|layer| match &layer.mixer {
@@ -51,7 +51,31 @@ impl<'a> GpuWeights<'a> {
             true => self.plain_bytes(weight.elements()),
             false => self.weight_bytes(weight),
         };
-        spec.weights().into_iter().map(bytes).sum::<u64>() + self.marlin_padding_bytes(spec)
+        let listed: u64 = spec.weights().into_iter().filter(|weight| !weight.is_ngram_table()).map(bytes).sum();
+        let omitted: u64 = spec.layers.iter().map(|layer| self.omitted_bytes(layer)).sum();
+        listed + omitted + self.marlin_padding_bytes(spec)
+    }
+
+    /// A spec of the same size that lists only one of a layer's equal experts, and is therefore quick to divide. It cannot be loaded.
+    pub fn abridge(&self, mut spec: ModelSpec) -> ModelSpec {
+        for layer in &mut spec.layers {
+            let Mlp::Moe(moe) = &mut layer.mlp else { continue };
+            let first_bytes = self.expert_bytes(&moe.experts[0]);
+            if moe.experts.iter().all(|expert| self.expert_bytes(expert) == first_bytes) {
+                moe.omitted_experts += moe.experts.drain(1..).len();
+            }
+        }
+        spec
+    }
+
+    /// The bytes of the experts that [`Self::abridge`] has left out of a layer.
+    pub(super) fn omitted_bytes(&self, layer: &Layer) -> u64 {
+        let Mlp::Moe(moe) = &layer.mlp else { return 0 };
+        moe.omitted_experts as u64 * self.expert_bytes(&moe.experts[0])
+    }
+
+    fn expert_bytes(&self, expert: &GatedMlp) -> u64 {
+        expert.tensors().filter(|weight| weight.is_stored()).map(|weight| self.weight_bytes(weight)).sum()
     }
 
     /// The bytes of one weight.
@@ -77,7 +101,8 @@ impl<'a> GpuWeights<'a> {
         let mut bytes = 0;
         for layer in spec.layers.iter().filter(|_| self.has_marlin) {
             if let Mlp::Moe(moe) = &layer.mlp {
-                bytes += moe.experts.iter().map(|expert| padding(&expert.gate_up) + padding(&expert.down)).sum::<u64>();
+                let listed: u64 = moe.experts.iter().map(|expert| padding(&expert.gate_up) + padding(&expert.down)).sum();
+                bytes += listed * (1 + moe.omitted_experts as u64);
             }
         }
         bytes

@@ -57,6 +57,12 @@ impl<'a> Client<'a> {
         self.send(&Method::GET, path, &range.map(|range| (RANGE, range)).into_iter().collect())
     }
 
+    /// Requests the first `count` bytes of `path`.
+    pub(super) fn get_first(&self, path: &str, count: u64) -> Result<Response> {
+        let range = HeaderValue::try_from(format!("bytes=0-{}", count - 1)).expect("a range is a valid header");
+        self.send(&Method::GET, path, &HeaderMap::from_iter([(RANGE, range)]))
+    }
+
     /// The ETag of a file, where the server tells it.
     pub(super) fn etag(&self, path: &str) -> Option<String> {
         let response = self.send(&Method::HEAD, path, &HeaderMap::new()).ok()?;

@@ -214,7 +214,7 @@ impl Commit {
     }
 
     /// The file with all weights, unless there are shards.
-    fn single_weights(&self) -> Option<&'static str> {
+    pub(super) fn single_weights(&self) -> Option<&'static str> {
         let pickled = (self.id.is_draft_head() && self.file(INDEX).is_none()).then_some(crate::draft_head::PICKLED_WEIGHTS);
         [WEIGHTS].into_iter().chain(pickled).find(|name| self.file(name).is_some())
     }
@@ -253,7 +253,7 @@ pub(super) fn small_files() -> impl Iterator<Item = &'static str> {
 }
 
 /// After a failure no further download begins, and those that run are finished.
-fn in_parallel(names: Vec<&str>, download: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
+pub(super) fn in_parallel(names: Vec<&str>, download: impl Fn(&str) -> Result<()> + Sync) -> Result<()> {
     let (threads, queue, failure) = (names.len().min(PARALLEL_FILES_MAX), Mutex::new(names.into_iter()), OnceLock::new());
     let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next().filter(|_| failure.get().is_none());
     let work = || std::iter::from_fn(next).try_for_each(&download).map_err(|error| failure.set(error));
@@ -268,15 +268,18 @@ pub(super) fn has_weights(dir: &Path) -> bool {
 
 /// The shard of each tensor.
 #[derive(Default, Deserialize)]
-struct Index {
+pub(super) struct Index {
     weight_map: BTreeMap<String, String>,
 }
 
 impl Index {
     fn read(dir: &Path) -> Result<Self> {
         let path = dir.join(INDEX);
-        let index = crate::python_json::parse(&fs::read(&path).map_err(HubError::io(&path))?);
-        let index: Self = index.map_err(|error| HubError::failed(error).within(INDEX))?;
+        Self::parse(&fs::read(&path).map_err(HubError::io(&path))?)
+    }
+
+    pub(super) fn parse(json: &[u8]) -> Result<Self> {
+        let index: Self = crate::python_json::parse(json).map_err(|error| HubError::failed(error).within(INDEX))?;
         match index.weight_map.values().find(|name| !is_plain(name)) {
             Some(name) => Err(HubError::failed(format_args!("{INDEX}: {name:?} is not a plain file name"))),
             None => Ok(index),
@@ -284,7 +287,7 @@ impl Index {
     }
 
     /// The files that it names. Some repositories hold a second copy of the weights under other names.
-    fn shards(&self) -> BTreeSet<&str> {
+    pub(super) fn shards(&self) -> BTreeSet<&str> {
         self.weight_map.values().map(String::as_str).collect()
     }
 }

@@ -13,12 +13,12 @@
 //!
 //! FP8 and NVFP4 tensors that stack a layer's experts may have their last two sides swapped, and so have their scales.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::Code;
-use super::method::{Kind, MX_BLOCK, Method, NV_BLOCK};
+use super::method::{Kind, MX_BLOCK, Method, NV_BLOCK, is_optional};
 use crate::mapping::MappedFile;
 use crate::weights::{Order, Slot};
 use crate::{CheckpointError, TensorType};
@@ -99,7 +99,7 @@ pub(crate) fn assemble(method: &Method, files: &[MappedFile], slots: Vec<(String
             Kind::Mxfp4 if name.ends_with("_blocks") => tensors.blocks(name)?,
             Kind::CompressedTensors if name.ends_with(".weight_packed") => tensors.packed(name)?,
             Kind::Fp8 if type_name(slot) == "I8" && name.ends_with(".weight") => tensors.fp4(name)?,
-            Kind::Fp8 if type_name(slot) == "U8" && tensors.has(&format!("{name}_scale_2")) => {
+            _ if type_name(slot) == "U8" && tensors.has(&tensors.scale_name(name, "scale_2")) => {
                 tensors.nvfp4(name, name, "scale_2")?
             }
             Kind::ModelOpt if type_name(slot) == "U8" && !is_scale(name) => tensors.nvfp4(name, name, "scale_2")?,
@@ -110,11 +110,15 @@ pub(crate) fn assemble(method: &Method, files: &[MappedFile], slots: Vec<(String
             Kind::Fp8 | Kind::CompressedTensors | Kind::ModelOpt if type_name(slot) == "F8_E4M3" && !is_scale(name) => {
                 tensors.fp8(name)?
             }
+            // The config does not describe this FP8 tensor. If its scales do not fit, it is refused only where it is needed.
+            _ if type_name(slot) == "F8_E4M3" && !is_scale(name) && !is_optional(name) => {
+                tensors.fp8(name).unwrap_or_else(|_| (name.clone(), slot.clone()))
+            }
             _ => (name.clone(), slot.clone()),
         };
         Ok(found)
     };
-    slots.iter().map(one).collect()
+    slots.iter().map(|stored| one(stored).or_else(|error| is_optional(&stored.0).then(|| stored.clone()).ok_or(error))).collect()
 }
 
 fn is_scale(name: &str) -> bool {
@@ -142,7 +146,7 @@ pub(super) fn type_name(slot: &Slot) -> &str {
 struct Tensors<'a> {
     method: &'a Method,
     files: &'a [MappedFile],
-    slots: BTreeMap<&'a str, &'a Slot>,
+    slots: HashMap<&'a str, &'a Slot>,
 }
 
 impl Tensors<'_> {
@@ -187,6 +191,13 @@ impl Tensors<'_> {
         if self.has(&format!("{weight}_weight_scale")) { format!("{weight}_weight") } else { weight.into() }
     }
 
+    /// The name of a tensor's own scale. The shards of a table may have one for all.
+    fn scale_name(&self, stem: &str, ending: &str) -> String {
+        let own = format!("{stem}_{ending}");
+        let of_whole = crate::names::piece_of(stem).map(|(whole, _)| format!("{whole}_{ending}"));
+        of_whole.filter(|whole| self.has(whole) && !self.has(&own)).unwrap_or(own)
+    }
+
     fn fp4(&self, name: &str) -> Result<(String, Slot)> {
         let codes = self.get(name, &["I8"])?;
         let scales = self.scales_of(&codes, &["U8", "F8_E8M0"])?;
@@ -199,9 +210,7 @@ impl Tensors<'_> {
     fn scales_of(&self, codes: &Stored, types: &[&str]) -> Result<Stored> {
         let name = &codes.name;
         let others = [format!("{}_scale", self.scales_stem(name)), format!("{}scale", name.strip_suffix("weight").unwrap_or(name))];
-        // The shards of a table may have one scale for all.
-        let of_whole = crate::names::piece_of(name).map(|(whole, _)| format!("{whole}_scale"));
-        let found = others.into_iter().chain(of_whole).find(|other| self.has(other));
+        let found = others.into_iter().chain([self.scale_name(name, "scale")]).find(|other| self.has(other));
         self.beside(codes, &found.unwrap_or_else(|| format!("{name}_scale_inv")), types)
     }
 
@@ -222,7 +231,7 @@ impl Tensors<'_> {
         let codes = self.get(name, &["U8"])?;
         let (stem, transposed) = (self.scales_stem(weight), self.is_transposed(name, 2));
         let scales = self.beside(&codes, &format!("{stem}_scale"), &["F8_E4M3"])?;
-        let tensor_scales = self.beside(&codes, &format!("{stem}_{second}"), FLOATS)?;
+        let tensor_scales = self.beside(&codes, &self.scale_name(&stem, second), FLOATS)?;
         let packed = swapped(&codes.slot.shape, transposed);
         let Some((&bytes, outer @ ([_] | [_, _]))) = packed.split_last() else { return self.misfit(&codes, "a matrix") };
         self.shaped(&scales, &swapped(&[outer, &[(2 * bytes).div_ceil(NV_BLOCK)]].concat(), transposed))?;
@@ -232,7 +241,13 @@ impl Tensors<'_> {
             return self.misfit(&tensor_scales, "one scale for each matrix");
         }
         let (shape, tensor_scales) = ([outer, &[2 * bytes]].concat(), Some(tensor_scales));
-        self.finish(weight, shape, Layout { tensor_scales, transposed, ..self.layout(Code::Nvfp4, [1, NV_BLOCK], codes, scales) })
+        // The name of the tensor's scale tells whether it multiplies or divides.
+        let kind = if second == "scale_2" { Kind::ModelOpt } else { Kind::CompressedTensors };
+        self.finish(
+            weight,
+            shape,
+            Layout { tensor_scales, kind, transposed, ..self.layout(Code::Nvfp4, [1, NV_BLOCK], codes, scales) },
+        )
     }
 
     /// AWQ and GPTQ.
@@ -308,7 +323,10 @@ impl Tensors<'_> {
 
     /// Its sizes are set by [`Self::finish`].
     fn layout(&self, code: Code, block: [usize; 2], codes: Stored, scales: Stored) -> Layout {
-        let Method { kind, act_order, .. } = *self.method;
+        let (kind, act_order) = match self.method.kind {
+            Kind::Awq | Kind::Gptq { .. } if code != Code::Int4 => (Kind::Fp8, false),
+            kind => (kind, self.method.act_order),
+        };
         Layout {
             kind,
             code,

@@ -18,7 +18,8 @@ pub(super) const NV_BLOCK: usize = 16;
 const MODELOPT_BLOCK: usize = 128;
 /// Largest `hf_quant_config.json`, which may list every module.
 const MODELOPT_BYTES_MAX: u64 = 16 << 20;
-const MODELOPT_ALGORITHMS: &[&str] = &["FP8", "FP8_PER_CHANNEL_PER_TOKEN", "FP8_PB_WO", "NVFP4", "W4A16_NVFP4", "MIXED_PRECISION"];
+const MODELOPT_ALGORITHMS: &[&str] =
+    &["FP8", "FP8_PER_CHANNEL_PER_TOKEN", "FP8_PB_WO", "FP8_BLOCK_SCALES", "NVFP4", "W4A16_NVFP4", "MIXED_PRECISION"];
 /// Spellings of `fmt`.
 const E4M3: &[&str] = &["e4m3", "e4m3fn", "fp8_e4m3", "fp8_e4m3fn", "float8_e4m3fn", "torch.float8_e4m3fn"];
 /// The fields that list modules which are not quantised.
@@ -42,6 +43,8 @@ pub(crate) struct Method {
     pub(super) experts: Option<Format>,
     /// Names or patterns of modules that are not quantised.
     pub(super) ignored: Vec<String>,
+    /// Ends of the names of modules that are quantised although they are no projections.
+    pub(super) converted: Vec<String>,
     /// Names, patterns or classes of modules, with their formats, where the config has several.
     pub(super) targets: Vec<(String, Format)>,
     /// Whether only those modules are quantised.
@@ -52,7 +55,7 @@ pub(crate) struct Method {
 
 /// What decides the size of a quantised weight.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Format {
+pub(crate) struct Format {
     pub(super) code: Code,
     /// Columns that share a scale.
     pub(super) group: usize,
@@ -102,7 +105,7 @@ impl Method {
             "compressed-tensors" => compressed_tensors(&json),
             other => refuse(&json, "quant_method", other),
         };
-        let method = method?;
+        let method = Self { converted: listed(&json, &["modules_to_convert"]), ..method? };
         if method.experts.is_some() {
             // Its list of modules is of those that ModelOpt left in FP8.
             return Ok(Some(Self { ignored: ignored(&json.without("ignore")), ..method }));
@@ -129,6 +132,7 @@ impl Method {
             code,
             experts: None,
             ignored: Vec::new(),
+            converted: Vec::new(),
             targets: Vec::new(),
             targets_only: false,
             selection: None,
@@ -158,7 +162,7 @@ fn modelopt_scheme(json: &JsonFile) -> Result<(Code, Option<[usize; 2]>)> {
     absent(json, "pre_quant_scale")?;
     Ok(match json.text("quant_algo")?.unwrap_or_default().to_ascii_uppercase().as_str() {
         "NVFP4" | "W4A16_NVFP4" => (Code::Nvfp4, Some(nvfp4_block(json)?)),
-        "FP8_PB_WO" | "MIXED_PRECISION" => (Code::Fp8, Some([MODELOPT_BLOCK; 2])),
+        "FP8_PB_WO" | "FP8_BLOCK_SCALES" | "MIXED_PRECISION" => (Code::Fp8, Some([MODELOPT_BLOCK; 2])),
         _ => (Code::Fp8, None),
     })
 }
@@ -170,12 +174,20 @@ fn nvfp4_block(json: &JsonFile) -> Result<[usize; 2]> {
     }
 }
 
+/// Whether a module or tensor belongs to an MTP head. The model serves without one, so its format is no reason to refuse the model.
+pub(super) fn is_optional(name: &str) -> bool {
+    name.starts_with("mtp.") || name.contains(".mtp.")
+}
+
 /// ModelOpt's list of modules with their formats.
 fn quantized_layers(json: &JsonFile) -> Result<Vec<(String, Format)>> {
     let (Some(layers), mut all) = (json.object("quantized_layers")?, Vec::new()) else { return Ok(Vec::new()) };
     for name in layers.fields() {
         let Some(scheme) = layers.object(name)? else { continue };
-        let (code, block) = modelopt_scheme(&scheme)?;
+        let (code, block) = match modelopt_scheme(&scheme) {
+            Err(_) if is_optional(name) => continue,
+            known => known?,
+        };
         all.push((name.into(), Format::new(code, block)));
     }
     Ok(all)
@@ -188,7 +200,11 @@ fn check_kv_scheme(json: &JsonFile) -> Result<()> {
 }
 
 fn ignored(json: &JsonFile) -> Vec<String> {
-    let lists = IGNORE_LISTS.into_iter().filter_map(|field| json.get(field)?.as_array());
+    listed(json, &IGNORE_LISTS)
+}
+
+fn listed(json: &JsonFile, fields: &[&str]) -> Vec<String> {
+    let lists = fields.iter().filter_map(|field| json.get(field)?.as_array());
     lists.flatten().filter_map(Value::as_str).map(String::from).collect()
 }
 

@@ -1,22 +1,23 @@
 //! What a model's weights take on a GPU that keeps quantised matrices as they are stored.
 //!
-//! The files say how each is stored. Without them, as in `millctl model show` of a Hugging Face id, it is estimated from the config.
+//! The files say how each is stored, and their headers are enough for that. Without them it is estimated from the config.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use millrace_types::layout::Dtype;
-use tokenizers::utils::SysRegex;
 
-use super::method::{Format, Kind, Method};
+use super::estimate;
+use super::method::{Format, Method};
 use crate::gpu::GpuWeights;
-use crate::spec::{Shard, Weight};
-use crate::{Checkpoint, ModelConfig, ModelSpec, directory_config, names};
+use crate::mapping::MappedFile;
+use crate::spec::Weight;
+use crate::{Checkpoint, CheckpointError, ModelSpec, TensorType, directory, directory_config};
 
 /// A GPU's kernels read so many neighbouring weights at a time.
 const UNIT: usize = 8;
 
-/// The weights that a config says are quantised.
-type Estimated = BTreeMap<String, Format>;
+/// The quantised weights of a checkpoint that is open without its weight files.
+pub(crate) type Formats = HashMap<String, Format>;
 
 impl Checkpoint {
     /// The bytes of a matrix of a linear layer on a GPU, if it stays quantised there. Reads nothing.
@@ -37,76 +38,63 @@ impl Checkpoint {
         move |spec| weights.bytes(spec)
     }
 
+    /// The host memory of the n-gram tables that these ranks share.
+    #[doc(hidden)]
+    pub fn ngram_table_bytes(&self, ranks: &[ModelSpec]) -> u64 {
+        let bytes = |table: &Weight| {
+            let plain = || self.tensor_type(&table.name).unwrap_or(TensorType::BF16).bytes_for(&table.shape);
+            self.packed_or_estimated_bytes(table).or_else(plain).unwrap_or(0) as u64
+        };
+        let tables: BTreeMap<_, _> =
+            ranks.iter().flat_map(ModelSpec::ngram_tables).map(|table| (&table.name, bytes(table))).collect();
+        tables.values().sum()
+    }
+
+    /// Whether it is quantised and has no weight files, so that only their headers could tell its exact size.
+    #[doc(hidden)]
+    pub fn needs_headers(&self) -> bool {
+        !self.has_weights() && self.quantization().is_some()
+    }
+
+    /// Takes the format of each weight from `headers`, which are the beginnings of all safetensors files.
+    pub(crate) fn adopt_headers(&mut self, headers: Vec<MappedFile>) -> Result<(), CheckpointError> {
+        let stored = directory::of_headers(headers, &self.config, self.quantization().as_ref())?;
+        let format = |weight: &Weight| stored.layout(&weight.name).map(Format::of);
+        let spec = self.spec();
+        let formats: Formats =
+            spec.weights().into_iter().filter_map(|weight| Some((weight.name.clone(), format(weight)?))).collect();
+        self.formats = formats.into();
+        Ok(())
+    }
+
     /// As [`Self::packed_bytes`], but also without the weight files.
-    pub(crate) fn packed_or_estimated_bytes(&self) -> impl Fn(&Weight) -> Option<usize> {
-        let estimated = if self.has_weights() { Estimated::new() } else { self.estimate_quantized() };
-        move |weight| self.packed_bytes(weight).or_else(|| estimated_bytes(weight, *estimated.get(&weight.name)?))
+    pub(crate) fn packed_or_estimated_bytes(&self, weight: &Weight) -> Option<usize> {
+        if self.has_weights() { self.packed_bytes(weight) } else { estimated_bytes(weight, self.format(weight)?) }
     }
 
-    fn estimate_quantized(&self) -> Estimated {
-        let Ok((.., Some(method))) = directory_config::read(self.path(), String::new(), &self.overrides) else {
-            return Estimated::new();
-        };
-        let (spec, modules) = (self.spec(), Modules::new(&self.config, &method));
-        let mut weights = spec.weights();
-        weights.retain(|weight| !modules.ignores(weight));
-        if let Some(selection) = &method.selection {
-            return selection.formats(&self.config, &weights);
-        }
-        weights.into_iter().filter_map(|weight| Some((weight.name.clone(), modules.format(weight)?))).collect()
-    }
-}
-
-/// What a config says about single modules, under their canonical names.
-struct Modules<'a> {
-    method: &'a Method,
-    ignored: Vec<SysRegex>,
-    /// The routed experts of a layer have one entry.
-    named: BTreeMap<String, Format>,
-    patterns: Vec<(SysRegex, Format)>,
-}
-
-impl<'a> Modules<'a> {
-    /// An entry is a regular expression after `re:`. Otherwise it names a module; to be ignored, a part of the name in which `*` stands
-    /// for anything is enough.
-    fn new(config: &ModelConfig, method: &'a Method) -> Self {
-        let regex = |entry: &str| SysRegex::new(&format!("^(?:{})", entry.strip_prefix("re:")?)).ok();
-        let glob = |entry: &str| {
-            let part = names::module(config, entry).replace("language_model.", "").replace('.', r"\.").replace('*', ".*");
-            SysRegex::new(&format!(r"(^|\.){part}(\.|$)")).ok()
-        };
-        let targets = || method.targets.iter();
-        Self {
-            method,
-            ignored: method.ignored.iter().filter_map(|entry| regex(entry).or_else(|| glob(entry))).collect(),
-            named: targets().map(|(name, format)| (without_expert(&names::module(config, name)).into(), *format)).collect(),
-            patterns: targets().filter_map(|(entry, format)| Some((regex(entry)?, *format))).collect(),
-        }
+    /// The columns of a whole matrix that share a scale. `None` unless a row has several such groups.
+    pub(crate) fn group_columns(&self, weight: &Weight) -> Option<usize> {
+        let of_gguf = || self.tensor_type(&weight.name).map(|stored| stored.block().0);
+        self.format(weight).map(|format| format.group).or_else(of_gguf).filter(|group| (2..weight.shape[1]).contains(group))
     }
 
-    fn ignores(&self, weight: &Weight) -> bool {
-        self.ignored.iter().any(|pattern| pattern.find_iter(weight.name.trim_end_matches(".weight")).next().is_some())
-    }
-
-    /// Unless the config lists their targets, quantisers take the projections of the layers.
     fn format(&self, weight: &Weight) -> Option<Format> {
-        let (Self { method, named, patterns, .. }, module) = (self, weight.name.trim_end_matches(".weight"));
-        let matches = |pattern: &SysRegex| pattern.find_iter(module).next().is_some();
-        let own = named.get(without_expert(module)).copied();
-        let taken = if method.kind == Kind::Mxfp4 { module.contains(".experts.") } else { module.contains("_proj") };
-        if own.is_none() && (method.targets_only || !taken) {
-            return None;
+        if self.has_weights() {
+            return self.weights.layout(&weight.name).map(Format::of);
         }
-        let matched = || patterns.iter().find(|(pattern, _)| matches(pattern)).map(|(_, format)| *format);
-        let of_experts = method.experts.filter(|_| matches!(weight.shard, Shard::Expert(_)));
-        let widest = Format::new(method.code, method.blocks.iter().copied().max_by_key(|[_, columns]| *columns));
-        Some(own.or_else(matched).or(of_experts).or(named.get("Linear").copied()).unwrap_or(widest))
+        let estimated = || self.quantization().map(|method| estimate::formats(&self.config, &self.spec(), &method));
+        self.formats.get_or_init(|| estimated().unwrap_or_default()).get(&weight.name).copied()
+    }
+
+    fn quantization(&self) -> Option<Method> {
+        directory_config::read(self.path(), String::new(), &self.overrides).ok()?.2
     }
 }
 
-/// For a projection of a routed expert, the module of all experts.
-fn without_expert(module: &str) -> &str {
-    module.find(".experts.").map_or(module, |at| &module[..at + ".experts".len()])
+impl Format {
+    fn of(layout: &super::Layout) -> Self {
+        Self::new(layout.code, Some(layout.block))
+    }
 }
 
 fn estimated_bytes(weight: &Weight, Format { code, group }: Format) -> Option<usize> {

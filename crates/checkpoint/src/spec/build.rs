@@ -298,6 +298,7 @@ impl Module<'_> {
             sqrt_softplus: self.extras.sqrt_softplus_scores,
             token_experts: None,
             first_expert: 0,
+            omitted_experts: 0,
             latent: self.extras.expert_latent.map(latent),
             shared: (experts.shared_width > 0).then(|| self.child("shared_experts").gated(experts.shared_width)),
             shared_gate: self.extras.shared_expert_gate.then(|| self.replicated("shared_expert_gate.weight", &[1, hidden])),

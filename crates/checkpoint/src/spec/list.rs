@@ -99,7 +99,7 @@ impl Mlp {
 }
 
 impl GatedMlp {
-    fn tensors(&self) -> impl Iterator<Item = &Weight> {
+    pub(crate) fn tensors(&self) -> impl Iterator<Item = &Weight> {
         self.gate_up.tensors().chain(self.down.tensors())
     }
 }

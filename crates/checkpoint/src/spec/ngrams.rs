@@ -11,7 +11,7 @@ const EXCERPT_VALUE: f32 = 0.02;
 /// Each head looks up a row by the hash of an n-gram. All rows together give a value, and for each residual stream a key. A stream
 /// gains `gated + silu(conv(conv_norm(gated)))`, where `gated` is the value times a gate from its key and the stream itself.
 ///
-/// Ranks divide the table's columns and the convolution's channels.
+/// The ranks of a host share the table, and those of a stage divide the convolution's channels.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct NgramInput {
@@ -21,6 +21,8 @@ pub struct NgramInput {
     pub eos: u32,
     /// `[rows, head_dim]`. Files may have it in [pieces](crate::Checkpoint::pieces).
     pub table: Weight,
+    /// Copies of each earlier token's id in the state. Ranks divide them, so that each has some.
+    pub id_copies: usize,
     /// From the rows of all heads to the key of each stream, then to the value.
     pub projection: Linear,
     /// Of the keys. As the next two, it spans each stream by itself and has weights for all.
@@ -52,10 +54,9 @@ impl NgramInput {
         ((self.conv.shape[2] - 1) * ngram_size).max(ngram_size - 1)
     }
 
-    /// The ids of those tokens, then their inputs of the convolution. An id is there once for each column of the table, so that every
-    /// rank has copies of its own.
+    /// The ids of those tokens, then their inputs of the convolution.
     pub(super) fn cache(&self) -> Cache {
-        let parts = [self.table.shape[1], self.conv.shape[0]].map(|count| vec![single_channels(count); self.past()]);
+        let parts = [self.id_copies, self.conv.shape[0]].map(|count| vec![single_channels(count); self.past()]);
         Cache::state(parts.concat())
     }
 
@@ -73,7 +74,21 @@ impl NgramInput {
     }
 }
 
+impl Weight {
+    /// Whether it is an [`NgramInput::table`], which stays in host memory.
+    #[doc(hidden)]
+    pub fn is_ngram_table(&self) -> bool {
+        self.name.ends_with(".ngram_embedding.weight")
+    }
+}
+
 impl ModelSpec {
+    /// The n-gram tables of its layers.
+    #[doc(hidden)]
+    pub fn ngram_tables(&self) -> impl Iterator<Item = &Weight> {
+        self.layers.iter().flat_map(|layer| &layer.ngrams).map(|ngrams| &ngrams.table)
+    }
+
     /// Whether one of its layers has n-gram embeddings.
     pub fn has_ngrams(&self) -> bool {
         self.layers.iter().any(|layer| layer.ngrams.is_some())

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 
+use super::build::recurrent::single_channels;
 use super::build::{channels, gate_up_rows};
 use super::{
     Attention, Axis, Cache, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Placement, Rank, Shard,
@@ -54,11 +55,16 @@ impl ModelSpec {
 }
 
 impl Rank {
+    /// The first channel of its slice of an MLP.
+    pub(crate) fn first_channel(self, width: usize) -> usize {
+        self.units(&channels(width, 1)).start
+    }
+
     fn split_layer(self, layer: &mut Layer) {
         layer.caches.iter_mut().for_each(|cache| self.split_cache(cache));
         self.split_mixer(&mut layer.mixer);
         if let Some(ngrams) = &mut layer.ngrams {
-            self.split_weight(&mut ngrams.table);
+            ngrams.id_copies = self.units(&single_channels(ngrams.id_copies)).len();
             self.split_weight(&mut ngrams.conv);
         }
         layer.output.iter_mut().for_each(|output| self.split_linear(output));
@@ -125,9 +131,13 @@ impl Rank {
 
     fn keep_experts(self, mlp: &mut Mlp) {
         if let Mlp::Moe(moe) = mlp {
-            let own = self.experts(moe.experts.len());
+            let own = self.experts(moe.experts.len() + moe.omitted_experts);
             moe.first_expert = own.start;
-            moe.experts = moe.experts.drain(own).collect();
+            if moe.omitted_experts > 0 {
+                moe.omitted_experts = own.len() - 1;
+            } else {
+                moe.experts = moe.experts.drain(own).collect();
+            }
         }
     }
 

@@ -14,6 +14,19 @@ impl Checkpoint {
         self.weights.pieces_of(weight)
     }
 
+    /// A whole matrix as consecutive slices of at most `rows_max` rows, each within one tensor.
+    #[doc(hidden)]
+    pub fn row_chunks(&self, weight: &Weight, rows_max: usize) -> impl Iterator<Item = Weight> + use<> {
+        assert!(weight.cut.is_none(), "the weight is whole");
+        self.pieces(weight).into_iter().flat_map(move |piece| {
+            (0..piece.shape[0]).step_by(rows_max).map(move |first| {
+                let rows = first..piece.shape[0].min(first + rows_max);
+                let shape = vec![rows.len(), piece.shape[1]];
+                Weight { shape, cut: Some(Cut { axis: Axis::Rows, ranges: vec![rows] }), ..piece.clone() }
+            })
+        })
+    }
+
     /// A weight that is stored in pieces, or its `cut`, in f32. `None` for any other.
     pub(crate) fn joined(&self, name: &str, cut: Option<&Cut>) -> Result<Option<TensorView<'static>>, CheckpointError> {
         let Some(names) = self.weights.piece_names(name) else { return Ok(None) };

@@ -395,3 +395,40 @@ fn no_shape_of_a_part_makes_the_reader_panic() {
     }
     assert!(refused > 400, "{refused}");
 }
+
+#[test]
+fn a_tables_tensors_decide_its_format_whatever_the_config_says() {
+    const TABLE: &str = "model.language_model.layers.1.ple.ple_embedding.ngram_embedding";
+    let filled = |dtype: &str, columns: usize, byte: u8| Tensor {
+        dtype: json!(dtype),
+        shape: json!([80, columns]),
+        bytes: vec![byte; 80 * columns],
+    };
+    let half = Tensor { dtype: json!("F32"), shape: json!([]), bytes: 0.5f32.to_le_bytes().into() };
+    // In E4M3, 0x4c is 6 and 0x40 is 2. In E2M1, 5 is 3.
+    let fp8 = (vec![("weight", filled("F8_E4M3", 6, 0x4c))], "weight_scale");
+    let nvfp4 = (vec![("weight", filled("U8", 3, 0x55)), ("weight_scale", filled("F8_E4M3", 1, 0x40))], "weight_scale_2");
+    let heads = json!({"mtp.layers.0.mlp.experts": {"quant_algo": "FP8_BLOCK_SCALES"}, "mtp.fc": {"quant_algo": "INT8"}});
+    let configs = [
+        json!({"quant_method": "auto-round", "bits": 4}),
+        json!({"quant_method": "awq"}),
+        json!({"quant_method": "gptq", "desc_act": true}),
+        json!({"quant_method": "compressed-tensors"}),
+        json!({"quant_algo": "MIXED_PRECISION", "quantized_layers": heads}),
+    ];
+
+    for (parts, shared_scale) in [fp8, nvfp4] {
+        let mut model = Model::read("../tiny-qwen4-moe-multimodal");
+        for shard in 0..3 {
+            model.tensors.extend(parts.iter().map(|(name, part)| (format!("{TABLE}.shard_{shard}.{name}"), part.clone())));
+        }
+        model.tensors.insert(format!("{TABLE}.{shared_scale}"), half.clone());
+        model.tensors.insert("mtp.unscaled.weight".into(), filled("F8_E4M3", 1, 0));
+        for config in &configs {
+            model.config["quantization_config"] = config.clone();
+            let checkpoint = Checkpoint::open(model.write().path()).unwrap();
+            let table = checkpoint.weight(checkpoint.spec().ngram_tables().next().unwrap()).unwrap().to_f32();
+            assert_eq!(table, [3.0; 240 * 6], "{config}");
+        }
+    }
+}

@@ -94,13 +94,24 @@ fn ranks_hold_each_weight_once_unless_it_is_replicated() {
                     assert_eq!(parts.len(), 1, "only the leader has {name}");
                 } else if weight.shard != Shard::Replicated && !(has_kv_heads && few_kv_heads) {
                     assert_eq!(parts.iter().sum::<usize>(), weight.elements(), "{name} at {parallel:?}");
-                    assert!(
-                        parts.iter().all(|part| *part == parts[0]) || name.contains(".ngram_embedding."),
-                        "{name} at {parallel:?}: {parts:?}"
-                    );
+                    assert!(parts.iter().all(|part| *part == parts[0]), "{name} at {parallel:?}: {parts:?}");
                     assert!(!(parallel.expert && matches!(weight.shard, Shard::Expert(_))) || parts.len() == 1, "{name} is whole");
                 }
             }
+        }
+    }
+}
+
+#[test]
+fn an_abridged_spec_has_the_same_size_on_every_rank() {
+    for model in models().into_iter().filter(|model| model.spec().has_experts()) {
+        let half = |weight: &millrace_checkpoint::spec::Weight| Some(weight.elements() / 2);
+        let weights = millrace_checkpoint::gpu::GpuWeights::new(millrace_types::layout::Dtype::Bf16, half).with_marlin(true);
+        let (spec, abridged) = (model.spec(), weights.abridge(model.spec()));
+        assert!(abridged.weights().len() < spec.weights().len());
+        for parallel in layouts(&spec) {
+            let bytes = |spec| rank_specs(spec, parallel).iter().map(|rank| weights.bytes(rank)).collect::<Vec<_>>();
+            assert_eq!(bytes(&abridged), bytes(&spec), "{} at {parallel:?}", model.config.name);
         }
     }
 }

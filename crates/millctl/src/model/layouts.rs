@@ -27,6 +27,7 @@ const GPUS: &[(&str, u64, i32)] = &[
     ("RTX-3090", 24_576, 8),
     ("RTX-4090", 24_564, 8),
     ("RTX-5090", 32_607, 12),
+    ("RTX-PRO-6000", 97_887, 12),
     ("L40S", 46_068, 8),
     ("A100-40GB", 40_960, 8),
     ("A100", 81_920, 8),
@@ -97,6 +98,7 @@ impl FromStr for Gpu {
 
 /// A model on GPUs of one kind.
 struct Estimate<'a> {
+    checkpoint: &'a Checkpoint,
     spec: &'a ModelSpec,
     weights: GpuWeights<'a>,
     layout: KvLayout,
@@ -107,6 +109,10 @@ struct Estimate<'a> {
 }
 
 impl LayoutArgs {
+    pub(super) const fn has_device(&self) -> bool {
+        self.device.is_some()
+    }
+
     /// `null` without `--device`. `context_tokens` stands for a node's `--max-model-len`.
     pub(super) fn describe(&self, checkpoint: &Checkpoint, layout: KvLayout, context_tokens: Option<u32>) -> Result<Value> {
         let Some(Gpu { name, bytes, usable_bytes, capability }) = &self.device else { return Ok(Value::Null) };
@@ -125,9 +131,11 @@ impl LayoutArgs {
             }
             target.range.state_image_pixels(pixels);
         }
+        let weights = GpuWeights::stored(checkpoint, dtype).with_marlin(*capability >= 8);
         let estimate = Estimate {
-            spec: &checkpoint.spec(),
-            weights: GpuWeights::stored(checkpoint, dtype).with_marlin(*capability >= 8),
+            checkpoint,
+            spec: &weights.abridge(checkpoint.spec()),
+            weights,
             layout,
             kernels: Kernels::of(checkpoint, *capability),
             tower,
@@ -139,6 +147,7 @@ impl LayoutArgs {
             "step_tokens": step.tokens, "max_num_seqs": step.sequences, "layouts": estimate.layouts(),
             "data_parallel_layouts": estimate.data_parallel_layouts(),
             "sequence_state_tokens": estimate.sequence_state_tokens(),
+            "host_weight_bytes": checkpoint.ngram_table_bytes(std::slice::from_ref(estimate.spec)),
         }))
     }
 }
@@ -184,11 +193,13 @@ impl Estimate<'_> {
     fn row(&self, parallel: Parallel) -> Option<Value> {
         let (footprint, fit) = self.fit(parallel)?;
         let experts = Parallel::new(parallel.tensor, parallel.pipeline, true);
-        let with_experts = (parallel.tensor > 1).then(|| self.fit(experts)).flatten();
+        let with_experts = (parallel.tensor > 1).then(|| self.fit(experts)).flatten().map(|(_, fit)| fit);
         let mut row = self.pool(parallel, &footprint, &fit);
         row["pipeline_parallel_size"] = parallel.pipeline.into();
         row["fits"] = (fit.blocks > 0).into();
-        row["expert_parallel_kv_tokens"] = with_experts.map(|(_, fit)| self.kv_tokens(&fit)).into();
+        row["expert_parallel_kv_tokens"] = with_experts.map(|fit| self.kv_tokens(&fit)).into();
+        row["expert_parallel_longest_context_tokens"] = with_experts.map(|fit| fit.tokens).into();
+        row["prefers_expert_parallel"] = self.checkpoint.prefers_expert_parallel(self.spec, parallel).into();
         row["kv_offload"] = self.kv_offload(parallel, footprint).into();
         Some(row)
     }
@@ -258,6 +269,8 @@ const DATA_COLUMNS: &[Column] = &[
 const DATA_NOTE: &str = "With --data-parallel-size and --enable-expert-parallel; a sequence has the KV of one data-parallel rank";
 const WINDOWS_COLUMN: Column = column("ONE SEQUENCE", "longest_context_tokens");
 const EXPERTS_COLUMN: Column = column("WITH EXPERT PARALLEL", "expert_parallel_kv_tokens");
+const GROUPS_COLUMN: Column = column("CUTS GROUPS", "prefers_expert_parallel").by(yes_no);
+const GROUPS_NOTE: &str = "Where a layout CUTS GROUPS of the quantised experts, they are slow without --enable-expert-parallel";
 const WINDOWS_NOTE: &str =
     "KV TOKENS counts every layer. A sequence frees what leaves its windows, so ONE SEQUENCE alone can have more tokens";
 
@@ -271,7 +284,8 @@ pub(super) fn add_to(page: Page, device: &Value, context_tokens: u64) -> Page {
     let has_experts = layouts.iter().any(|layout| !layout["expert_parallel_kv_tokens"].is_null());
     let has_windows = layouts.iter().any(|layout| layout["longest_context_tokens"] != layout["kv_tokens"]);
     let others = [has_experts.then_some(EXPERTS_COLUMN), has_windows.then_some(WINDOWS_COLUMN)];
-    let columns: Vec<Column> = COLUMNS.iter().copied().chain(others.into_iter().flatten()).chain(lowered_column(layouts)).collect();
+    let mut columns: Vec<Column> =
+        COLUMNS.iter().copied().chain(others.into_iter().flatten()).chain(lowered_column(layouts)).collect();
     let page = page
         .line("")
         .line(format_args!(
@@ -287,11 +301,21 @@ pub(super) fn add_to(page: Page, device: &Value, context_tokens: u64) -> Page {
     )),
     None => page,
 };
+    let page = match &device["host_weight_bytes"] {
+        bytes if *bytes == 0 => page,
+        bytes => page.line(format_args!("The n-gram table takes {} GiB of each host's memory, beside the KV pool", gib(bytes))),
+    };
     let page = match device["sequence_state_tokens"].as_u64() {
         Some(tokens) => {
             page.line(format_args!("The recurrent states of each further sequence take up to {tokens} of the KV TOKENS"))
         }
         None => page,
+    };
+    let page = if layouts.iter().any(|layout| layout["prefers_expert_parallel"] == true) {
+        columns.push(GROUPS_COLUMN);
+        page.line(GROUPS_NOTE)
+    } else {
+        page
     };
     let page = if has_windows { page.line(WINDOWS_NOTE) } else { page }.table(&columns, layouts);
     match list(&device["data_parallel_layouts"]) {
@@ -310,10 +334,16 @@ fn lowered_column(layouts: &[Value]) -> Option<Column> {
 
 /// Names the fewest GPUs that hold one whole context. Fewer may start, with too little KV for it.
 fn advice(layouts: &[Value], context_tokens: u64) -> String {
-    match layouts.iter().find(|layout| layout["longest_context_tokens"].as_u64() >= Some(context_tokens)) {
+    let has_whole_experts = |layout: &Value| layout["prefers_expert_parallel"] == true;
+    let longest = |layout: &Value| {
+        layout[if has_whole_experts(layout) { "expert_parallel_longest_context_tokens" } else { "longest_context_tokens" }].as_u64()
+    };
+    match layouts.iter().find(|layout| longest(layout) >= Some(context_tokens)) {
         Some(fewest) => format!(
-            "Fewest GPUs for a context of {context_tokens} tokens: --tensor-parallel-size {} --pipeline-parallel-size {}",
-            fewest["tensor_parallel_size"], fewest["pipeline_parallel_size"]
+            "Fewest GPUs for a context of {context_tokens} tokens: --tensor-parallel-size {} --pipeline-parallel-size {}{}",
+            fewest["tensor_parallel_size"],
+            fewest["pipeline_parallel_size"],
+            if has_whole_experts(fewest) { " --enable-expert-parallel" } else { "" }
         ),
         None if layouts.iter().any(|layout| layout["fits"] == true) => {
             format!("None of these holds a context of {context_tokens} tokens; --context asks for a shorter one")
@@ -457,6 +487,25 @@ mod tests {
         let four = &device["data_parallel_layouts"][1];
         assert!(four["data_parallel_size"] == 4 && four["kv_tokens"].as_f64().unwrap() > 3.5 * tokens(4, 1), "{device}");
         assert!(add_to(Page::new(), &device, 1).render(false, false).contains(DATA_NOTE));
+    }
+
+    #[test]
+    fn qwen3_8_flash_next_keeps_its_table_on_the_host_and_its_fp8_experts_whole() {
+        let config = json!({
+            "model_type": "qwen4_moe_text", "vocab_size": 248_320, "eos_token_id": 1, "max_position_embeddings": 262_144,
+            "hidden_size": 2560, "num_hidden_layers": 48, "num_attention_heads": 24, "linear_num_value_heads": 48,
+            "num_experts": 512, "moe_intermediate_size": 640, "shared_expert_intermediate_size": 640, "ple_layer_ids": [2],
+            "indexer_head_dim": 128, "partial_rotary_factor": 0.25,
+            "quantization_config": {
+                "quant_method": "fp8", "weight_block_size": [128, 128], "modules_to_convert": ["ple.ple_embedding.ngram_embedding"],
+            },
+        });
+        let device = shown(&config, "A100-40GB --max-num-seqs 64", KvDtype::Bf16).unwrap();
+        // The table has 320 million rows of 160 bytes and a scale.
+        assert_eq!(gib(&device["host_weight_bytes"]), "48.9");
+        assert_eq!(layout(&device, 1, 1)["weight_bytes"].as_u64().unwrap() / (10 * GIB), 12, "{device}");
+        assert_eq!([1, 2, 4, 8].map(|size| &layout(&device, size, 1)["prefers_expert_parallel"]), [false, true, true, true]);
+        assert!(advice(std::slice::from_ref(layout(&device, 8, 1)), 1).ends_with("size 1 --enable-expert-parallel"));
     }
 
     #[test]

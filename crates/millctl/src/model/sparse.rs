@@ -15,7 +15,7 @@ pub(super) fn attention(spec: &ModelSpec) -> Option<Value> {
 
 /// Of the tables of all layers.
 pub(super) fn ngram_parameters(spec: &ModelSpec) -> usize {
-    spec.layers.iter().flat_map(|layer| &layer.ngrams).map(|ngrams| ngrams.table.elements()).sum()
+    spec.ngram_tables().map(|table| table.elements()).sum()
 }
 
 /// Adds a line for each of these parts that `model` has.

@@ -114,7 +114,7 @@ impl backend::Loader<Cpu> for Loader<'_> {
     }
 
     fn ngram_table(&self, input: &spec::NgramInput) -> Result<NgramTable, ModelError> {
-        NgramTable::load(Some(self.checkpoint), input, self.dtype, Device::Cpu)
+        NgramTable::load(Some(self.checkpoint), input, Device::Cpu)
     }
 
     /// Experts are most of a model's weights, in small matrices, so each thread packs whole ones.
@@ -214,7 +214,7 @@ impl<'a> Loader<'a> {
     }
 }
 
-/// Estimates the memory that the weights of a model or of one rank take on a CPU, without reading them.
+/// Estimates the memory that the weights of a model or of one rank take on a CPU, without reading them. N-gram tables are left out.
 pub(crate) fn resident_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, compute: Compute, dtype: Dtype) -> u64 {
     // `Switch::Measured` makes LibTorch's copy only if there is memory to spare.
     let copied = matches!(compute.switch, Switch::Above(_)) && !compute.batch_invariant;
@@ -233,7 +233,7 @@ pub(crate) fn resident_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, compute:
         let in_blocks = kept_blocks(stored, compute.weights).filter(|_| whole_blocks).and_then(|_| stored.bytes_for(&weight.shape));
         Some((quantized.or(in_blocks).unwrap_or(blocks * kept.block_bytes()) + blocks * copy) as u64)
     };
-    spec.weights().into_iter().filter_map(bytes).sum()
+    spec.weights().into_iter().filter(|weight| !weight.is_ngram_table()).filter_map(bytes).sum()
 }
 
 /// Whether `weights` keeps any matrix in another form than [`Weights::Kept`] does.

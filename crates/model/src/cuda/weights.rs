@@ -156,7 +156,11 @@ impl backend::Loader<Cuda> for Loader<'_> {
     }
 
     fn ngram_table(&self, input: &spec::NgramInput) -> Result<NgramTable, ModelError> {
-        NgramTable::load(self.checkpoint, input, self.dtype, self.device)
+        let mut table = NgramTable::load(self.checkpoint, input, self.device)?;
+        if let Some(ordinal) = self.paths.kernels_on(self.device) {
+            table.map_for(ordinal, self.element())?;
+        }
+        Ok(table)
     }
 
     fn experts(
@@ -181,6 +185,10 @@ impl backend::Loader<Cuda> for Loader<'_> {
 }
 
 impl Loader<'_> {
+    fn element(&self) -> Element {
+        if self.dtype == Dtype::F32 { Element::F32 } else { Element::Bf16 }
+    }
+
     /// `None` where quantised weights are dequantised as they load.
     fn packed_target(&self) -> Result<Option<Target>, ModelError> {
         // A process loads layers several times as it starts, on several threads, and compiling takes seconds.
@@ -191,8 +199,7 @@ impl Loader<'_> {
         };
         let (mut compiled, key) = (COMPILED.lock().unwrap_or_else(PoisonError::into_inner), (ordinal, self.dtype));
         if compiled.iter().all(|(other, _)| *other != key) {
-            let element = if self.dtype == Dtype::F32 { Element::F32 } else { Element::Bf16 };
-            compiled.push((key, Arc::new(PackedOps::open(ordinal, element)?)));
+            compiled.push((key, Arc::new(PackedOps::open(ordinal, self.element())?)));
         }
         let ops = compiled.iter().find(|(other, _)| *other == key).map(|(_, ops)| ops.clone());
         Ok(ops.map(|ops| Target { ops, kind: tensors::kind(self.dtype), device: self.device }))

@@ -190,6 +190,21 @@ impl Probed {
         Some((what, cure.to_owned()))
     }
 
+    /// A warning with its cure, if only some ranks of a stage take a fast path. Those ranks wait for the others in every layer.
+    pub(crate) fn unequal_paths(ranks: &[Self], stage_ranks: usize) -> Option<(String, String)> {
+        let common = Self::common_paths(ranks, FastPaths::ALL);
+        let is_unequal = |name: &String| {
+            ranks.chunks(stage_ranks).any(|stage| stage.iter().any(|rank| rank.used.contains(name) != stage[0].used.contains(name)))
+        };
+        let allowed = FastPaths::each().filter(|path| common.has(*path));
+        let names: Vec<String> = allowed.map(|path| path.to_string()).filter(is_unequal).collect();
+
+        let what = format!("only some tensor-parallel ranks use {}, so they wait for the others", names.join(" and "));
+        let cure = "their slices may cut quantisation groups: use --enable-expert-parallel for a MoE model, or another \
+                    --tensor-parallel-size";
+        (!names.is_empty()).then(|| (what, cure.to_owned()))
+    }
+
     /// What operators see of a node with these ranks, of which rank 0 has loaded `own`. Later stages may take other paths.
     pub(crate) fn details(ranks: &[Self], own: &Used) -> Option<GpuDetails> {
         let mut details = GpuDetails::default();
@@ -226,4 +241,25 @@ pub(crate) fn step_failure(device: Device, paths: FastPaths, error: EngineError)
 fn describe(ordinal: usize) -> Result<(String, Gpu), ModelError> {
     let (free_bytes, total_bytes) = cuda::device_memory(ordinal)?;
     Ok((cuda::device_name(ordinal)?, Gpu { free_bytes, total_bytes, step_bytes: 0, context_token_bytes: 0 }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranks_of_one_stage_that_take_different_paths_are_warned_of() {
+        let rank = |used: &[FastPath]| Probed {
+            name: String::new(),
+            gpu: None,
+            paths: FastPaths::ALL,
+            used: used.iter().map(FastPath::to_string).collect(),
+            failed: Vec::new(),
+            unrepeated: None,
+        };
+        let ranks = [rank(&[FastPath::Kernels, FastPath::MarlinMoe]), rank(&[FastPath::Kernels])];
+        let (what, cure) = Probed::unequal_paths(&ranks, 2).unwrap();
+        assert!(what.contains("use marlin-moe,") && cure.contains("--enable-expert-parallel"), "{what}; {cure}");
+        assert_eq!(Probed::unequal_paths(&ranks, 1), None, "stages may have different layers");
+    }
 }

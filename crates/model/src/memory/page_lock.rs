@@ -21,10 +21,15 @@ const LOG_INTERVAL: Duration = Duration::from_secs(2);
 /// The fractional part of the golden ratio. Its multiples lie far apart for any run of consecutive GPUs.
 const SPREAD: f64 = 0.618_034;
 
+/// Whether page-locked memory is taken only when it is written.
+pub(crate) fn is_lazy() -> bool {
+    std::env::var_os(LAZY_VARIABLE).is_some()
+}
+
 /// Populates `slab`, and calls `register`, which page-locks it for the GPU `ordinal`.
 /// `millctl` shows a log line with `host KV pool: ` for as long as it is the last.
 pub(crate) fn populated<T, E>(slab: &KvSlab, ordinal: usize, register: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
-    if slab.bytes() <= CHUNK_BYTES || std::env::var_os(LAZY_VARIABLE).is_some() {
+    if slab.bytes() <= CHUNK_BYTES || is_lazy() {
         return register();
     }
     let began = Instant::now();

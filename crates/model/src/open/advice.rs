@@ -1,7 +1,7 @@
 //! What a GPU node tells its operator when memory is short. It names only flags that work for the model.
 
 use bytesize::GIB;
-use millrace_checkpoint::gpu::{HOST_POOL_RATIO, Target, layout_advice};
+use millrace_checkpoint::gpu::{HOST_POOL_RATIO, Target};
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 
 use super::sizing::{self, Beside};
@@ -26,7 +26,7 @@ pub(super) fn with_flags(error: PoolError, request: &Request<'_>, checkpoint: &C
         if request.compute.weights == Weights::Bf16 && converts_weights(checkpoint, Weights::Bf16, request.model.dtype) {
             cures.insert(0, "--weights file instead of --weights bf16, which dequantises the weights".into());
         }
-        cures.extend(layout_advice(&checkpoint.spec(), current.world(), tokens));
+        cures.extend(checkpoint.layout_advice(current.world(), tokens));
         cures.push("a smaller or quantised model".into());
         format!("use {}", cures.join(", or "))
     };

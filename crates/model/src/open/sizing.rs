@@ -8,6 +8,7 @@ use millrace_types::layout::KvLayout;
 
 use super::{Chosen, EngineKind, Request};
 use crate::fast_paths::FastPaths;
+use crate::memory::page_lock;
 use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, PoolError, PoolSize, Pools, RUNTIME_BYTES, weight_bytes};
 use crate::ranks::Topology;
 use crate::{DeviceChoice, cpu};
@@ -139,7 +140,11 @@ fn host_budget(request: &Request<'_>, checkpoint: &Checkpoint, specs: &[ModelSpe
     // The budget itself allows for the runtime of one process.
     let process_bytes = (process_bytes * local.len() as u64).saturating_sub(RUNTIME_BYTES);
     let layout = request.layout(checkpoint);
-    Budget::of_process(beside.host_layout(layout), request.model.block_tokens, Some(weight_bytes + process_bytes))
-        .divided(request.topology.as_ref().map_or(1, Topology::nodes_per_host))
+    let nodes = request.topology.as_ref().map_or(1, Topology::nodes_per_host);
+    let has_tables = !matches!(request.engine, EngineKind::Checksum { .. }) && !page_lock::is_lazy();
+    // The ranks and nodes of a host share its n-gram tables.
+    let table_bytes = if has_tables { checkpoint.ngram_table_bytes(local) / nodes as u64 } else { 0 };
+    Budget::of_process(beside.host_layout(layout), request.model.block_tokens, Some(weight_bytes + table_bytes + process_bytes))
+        .divided(nodes)
         .locked_by(if request.placement.device == DeviceChoice::Cpu { 0 } else { local.len() })
 }

@@ -60,7 +60,8 @@ impl Crew {
         let mut crew =
             Self { members: Vec::new(), ledger, address: Ipv4Addr::LOCALHOST.into(), answers: Arc::default(), fate: fate.clone() };
         for rank in local.clone().skip(1) {
-            let (child, stream) = start_child(RANK_VARIABLE, rank).map_err(|error| format!("starting rank {rank}: {error}"))?;
+            let (child, stream) =
+                start_child(place, RANK_VARIABLE, rank).map_err(|error| format!("starting rank {rank}: {error}"))?;
             let child = Arc::new(Mutex::new(child));
             let doomed = child.clone();
             fate.at_end(move |_| drop(doomed.lock().kill()));
@@ -154,12 +155,13 @@ impl Crew {
 }
 
 /// The child asks to be killed when its parent ends. Linux means the parent thread by that, so the thread that starts it never ends.
-pub(super) fn start_child(variable: &str, rank: usize) -> io::Result<(Child, UnixStream)> {
+pub(super) fn start_child(place: &Place<'_>, variable: &str, rank: usize) -> io::Result<(Child, UnixStream)> {
     let (near, far) = UnixStream::pair()?;
     // An upgrade may have replaced the file since this process began.
     let program = env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
     let (mut command, mut args) = (Command::new(program), env::args_os());
     command.arg0(args.next().unwrap_or_default()).args(args).env(variable, rank.to_string());
+    command.envs(crate::ngrams::rank_environment(place.checkpoint)?);
     // Standard output is for the node's `ready` line alone.
     command.stdin(Stdio::from(OwnedFd::from(far))).stdout(io::stderr());
     let (told, started) = sync_channel(1);

@@ -153,7 +153,8 @@ impl Tree<'_> {
     fn lead_host(&mut self, place: &Place<'_>, rank: DataRank) -> Result<GroupSetup, String> {
         for index in rank.index + 1..rank.index + rank.per_host {
             let name = format!("data-parallel rank {index}");
-            let (child, stream) = start_child(DataRank::VARIABLE, index).map_err(|error| format!("starting {name}: {error}"))?;
+            let (child, stream) =
+                start_child(place, DataRank::VARIABLE, index).map_err(|error| format!("starting {name}: {error}"))?;
             let child = Arc::new(Mutex::new(child));
             self.children.push(child.clone());
             let (link, _) = self.open(index, stream, move |lost| describe(&name, &child, &lost))?;

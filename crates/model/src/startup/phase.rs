@@ -61,12 +61,12 @@ impl Phase {
         }
     }
 
-    /// Whether one call may keep a processor busy for minutes, to compile a kernel or to page-lock a pool. Elsewhere a busy thread
-    /// spins, as CUDA and NCCL do when they wait.
+    /// Whether a library's call may keep a processor busy for minutes. Elsewhere a busy thread spins, as CUDA and NCCL do when they
+    /// wait, unless it is in one of our own [long calls](millrace_kernels::cuda::is_in_long_call).
     pub(super) const fn has_long_calls(self, has_kernels: bool) -> bool {
         match self {
-            Self::Connect | Self::Ranks => false,
-            Self::WarmUp | Self::Capture | Self::Compare | Self::Follow => !has_kernels,
+            Self::Connect | Self::Ranks | Self::Check | Self::Measure => false,
+            Self::Load | Self::WarmUp | Self::Capture | Self::Compare | Self::Follow => !has_kernels,
             _ => true,
         }
     }

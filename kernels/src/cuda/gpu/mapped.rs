@@ -10,6 +10,7 @@ use std::sync::Arc;
 use cudarc::driver::{CudaContext, CudaStream, DriverError, sys};
 
 use super::{GpuError, doing};
+use crate::cuda::long_call::LongCall;
 use crate::piece::Piece;
 
 /// The most that one call registers. It is a multiple of every page size.
@@ -30,6 +31,7 @@ pub(super) struct Mapped {
 impl Mapped {
     pub(super) fn new(piece: &Arc<Piece>, context: &Arc<CudaContext>) -> Result<Self, GpuError> {
         doing("choosing the device", context.bind_to_thread())?;
+        let _long_call = LongCall::begin();
         let mut mapped = Self { piece: Arc::clone(piece), address: 0, registrations: Vec::new(), context: Arc::clone(context) };
         let mut call_bytes_max = REGISTERED_BYTES_MAX;
         while mapped.registered_bytes() < piece.bytes() {

@@ -3,7 +3,7 @@
 use super::recurrent::single_channels;
 use super::{Module, linear};
 use crate::GatedStreams;
-use crate::spec::{NgramInput, Norm, Shard, StreamGate, StreamGates, Weight};
+use crate::spec::{NgramInput, Norm, StreamGate, StreamGates};
 
 impl Module<'_> {
     /// Of the module `model`.
@@ -30,7 +30,8 @@ impl Module<'_> {
         Some(Box::new(NgramInput {
             hash: ngrams.hash(index, self.config.vocab_size),
             eos: ngrams.eos,
-            table: Weight { shard: Shard::Columns(vec![single_channels(ngrams.head_dim)]), ..table },
+            table,
+            id_copies: ngrams.head_dim,
             projection: linear(projections, false),
             key_norm: self.streams_norm("norm_key", streams),
             query_norm: self.streams_norm("norm_query", streams),
