@@ -275,7 +275,7 @@ impl Gateway {
         let split_used = split.filter(|_| policy == Policy::Auto);
         let mut goal = self.goal(split_used, objective, Some(request));
         if list.charges_copies {
-            samples::charge_copies(&mut goal);
+            samples::charge_copies(&mut goal, &list.nodes, &ask);
         }
         if slo.is_some() && !spec.is_flex {
             self.registry.leave_out_flex(&mut list.nodes);

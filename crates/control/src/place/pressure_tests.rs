@@ -110,7 +110,9 @@ fn one_model_leaves_places_to_another() {
 #[test]
 fn a_sample_joins_the_node_that_reports_its_prompt_for_another_gateway() {
     let world = World::new();
-    world.heartbeat(world.slow, load(20_000, 1000));
+    let mut busy = load(20_000, 1000);
+    busy.queued_tokens = 20 * world.spec.tokens.len() as u64;
+    world.heartbeat(world.slow, busy);
     let hashes = world.gateway.names_of(&world.spec.tenant, &world.spec.tokens).unwrap();
     let mut turn = SessionTurn::default();
     turn.marks.push((*hashes.last().unwrap(), hashes.len() as u32));

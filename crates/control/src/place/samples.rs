@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use millrace_core::ids::{BlockHash, NodeId};
 use millrace_core::message::{CacheUse, SessionReport};
-use millrace_core::route::Candidate;
 use millrace_core::route::deadline::Goal;
+use millrace_core::route::{Ask, Candidate, NodeView};
 
 use super::filters::{Shortlist, Subject};
 use crate::gateway::Gateway;
@@ -68,8 +68,17 @@ pub(super) fn prompt_hash(spec: &RequestSpec, hashes: &[BlockHash]) -> Option<Bl
     hashes.last().copied().filter(|_| spec.options.logits.prompt_logprobs.is_none())
 }
 
-pub(super) const fn charge_copies(goal: &mut Goal) {
-    goal.recompute_percent = RECOMPUTE_PERCENT;
+/// A copy is also charged for the queue in which the first sample waits. Avoiding that queue would not end the group any sooner.
+pub(super) fn charge_copies(goal: &mut Goal, nodes: &[Candidate], ask: &Ask) {
+    let queued_tokens = |view: &NodeView| {
+        let is_computed = view.prefix_blocks >= ask.tokens / ask.block_tokens;
+        if is_computed { 0 } else { view.load.queued_tokens.saturating_add(view.inflight_tokens) }
+    };
+    let holders = nodes.iter().filter(|node| node.has_prompt && node.view.usable);
+    let queued = holders.map(|node| queued_tokens(&node.view)).min().unwrap_or(0);
+    let queued_prompts = queued as f64 / f64::from(ask.tokens);
+
+    goal.recompute_percent = (f64::from(RECOMPUTE_PERCENT) * (1.0 + queued_prompts)) as u32;
     goal.resend_percent = RESEND_PERCENT;
 }
 
