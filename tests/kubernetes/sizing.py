@@ -35,16 +35,16 @@ def rendering() -> None:
 
 
 def example() -> None:
-    """A test of millload checks that the example's commands write its second file."""
+    """A test of millload checks that the example's commands write its first file."""
     section = (CHECKOUT / "docs/kubernetes.md").read_text().split("## Example: Llama 70B")[1].split("\n## ")[0]
     with tempfile.TemporaryDirectory() as folder:
-        files = [Path(folder, name) for name in ("sizing.yaml", "llama.yaml")]
-        for path, text in zip(files, re.findall(r"```yaml\n(.*?)```", section, re.DOTALL), strict=True):
-            path.write_text(text)
+        files = [CHECKOUT / "docs/examples/llama-70b-values.yaml", Path(folder, "llama.yaml")]
+        [own] = re.findall(r"```yaml\n(.*?)```", section, re.DOTALL)
+        files[1].write_text(own)
         specs = specs_in(run("helm", "template", "x", CHART, *(f"--values={path}" for path in files)))
     pools = [specs[f"Deployment/llama-{role}"] for role in ROLES]
     gpus = sum(pool["replicas"] * main_container(pool)["resources"]["limits"]["nvidia.com/gpu"] for pool in pools)
-    check(f"Recommended: {gpus} GPUs" in section, f"the example has {gpus} GPUs")
+    check(f"for {gpus} GPUs" in section, f"the example has {gpus} GPUs")
     wanted = {"--block-tokens=64", "--kv-dtype=bf16", "--step-tokens=8192", "--max-num-seqs=1024"}
     for pool in pools:
         node, pod = main_container(pool), pool["template"]["spec"]

@@ -232,9 +232,12 @@ impl Columns {
                 input_length += u64::from(row.count(*column)?);
             }
         }
-        // A time that is no number counts as missing, and the pause is then inferred with a warning.
-        let ms = |column: Option<usize>| row.number(column?).ok().filter(|ms| *ms >= 0.0);
-        let delay_ms = ms(self.delay_ms);
+        let ms = |column: Option<usize>| {
+            let stated = column.filter(|column| cell(row, *column).is_some_and(|text| !usage::is_not_available(text)));
+            stated.map(|column| row.number_where(column, "a number of milliseconds from 0 on", |ms| ms >= 0.0)).transpose()
+        };
+        let delay_ms = ms(self.delay_ms)?;
+        let duration_ms = ms(self.duration_ms);
         let lengths = TraceRow {
             timestamp: time.unwrap_or(0.0),
             input_length,
@@ -254,7 +257,8 @@ impl Columns {
             subagent: text(row, self.subagent),
             model: text(row, self.model),
             lacks_pause: delay_ms.is_none(),
-            duration_ms: ms(self.duration_ms),
+            has_unknown_duration: duration_ms.is_err(),
+            duration_ms: duration_ms.ok().flatten(),
         };
         Ok(request)
     }

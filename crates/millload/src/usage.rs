@@ -46,6 +46,8 @@ pub(crate) struct Details {
     /// The row has no `delay_ms`.
     pub lacks_pause: bool,
     pub duration_ms: Option<f64>,
+    /// The row has something else than milliseconds where its duration belongs.
+    pub has_unknown_duration: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -59,6 +61,7 @@ pub(crate) enum Id {
 /// Why a row is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Skip {
+    NoJson,
     NoRequest,
     NoUsage,
     ZeroTokens,
@@ -102,7 +105,8 @@ impl Log {
 
     /// Merges the rows of each request, and warns of all that was left out. Times must be in milliseconds by now.
     pub(crate) fn finish(mut self, path: &Path) -> Vec<Request> {
-        self.warn_of_unknown_cached_tokens(path);
+        self.warn_of_unknown(path, "a count of cached tokens is not a whole number", |row| row.has_unknown_cached_tokens);
+        self.warn_of_unknown(path, "a duration is not a number of milliseconds", |row| row.has_unknown_duration);
         let mut requests: Vec<Request> = Vec::with_capacity(self.requests.len());
         let mut known: HashMap<(Id, Option<u64>), usize> = HashMap::new();
         for request in std::mem::take(&mut self.requests) {
@@ -124,11 +128,10 @@ impl Log {
         requests
     }
 
-    fn warn_of_unknown_cached_tokens(&self, path: &Path) {
-        let unknown = self.requests.iter().filter(|request| request.details.has_unknown_cached_tokens);
+    fn warn_of_unknown(&self, path: &Path, cause: &str, is_unknown: fn(&Details) -> bool) {
+        let unknown = self.requests.iter().filter(|request| is_unknown(&request.details));
         if let Some(line) = unknown.clone().map(|request| request.line).min() {
-            let what = "a count of cached tokens is not a whole number, so it is taken as unknown";
-            self.warn(path, line, what, unknown.count());
+            self.warn(path, line, &format!("{cause}, so it is taken as unknown"), unknown.count());
         }
     }
 
@@ -142,6 +145,7 @@ impl Log {
         }
         for (cause, lines) in lines {
             let what = match cause {
+                Skip::NoJson => "skipped a line that is not valid JSON, as after an interrupted write",
                 Skip::NoRequest => "skipped a line that is not a request",
                 Skip::NoUsage => "skipped a row without prompt or output tokens, as of a failed request",
                 Skip::ZeroTokens => "skipped a row with 0 prompt or output tokens",

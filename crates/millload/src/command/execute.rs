@@ -16,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 use crate::behavior::Behavior;
 use crate::client::body::{Api, Writer};
 use crate::client::default_model;
-use crate::client::pool::{IDLE_MAX, Pool};
+use crate::client::pool::{IDLE_MAX, Pool, Target};
 use crate::client::tls;
 use crate::faults::{self, Site};
 use crate::live::Live;
@@ -26,6 +26,7 @@ use crate::run::{Client, Options, Ran, Stop, replay};
 use crate::summary::{About, summarise};
 use crate::{golden, screen};
 
+use super::local_server;
 #[allow(deprecated)]
 pub use crate::compat::execute;
 
@@ -146,7 +147,8 @@ async fn watched(
     cacert: Option<&Path>,
     behavior: Behavior,
 ) -> Result<Results> {
-    let (target, tls) = tls::resolve(&send.url, cacert)?;
+    let mut url = if send.url == local_server::AUTO { local_server::URLS[0] } else { &send.url };
+    let (target, tls) = tls::resolve(url, cacert)?;
     if tls.is_some() {
         // Otherwise a bad certificate would show only as a count of failed connections.
         let pool = Pool::new(&target, 0).with_tls(tls.as_ref());
@@ -161,8 +163,12 @@ async fn watched(
         headers: send.header.clone(),
         extensions: !send.plain,
     };
+    if send.url == local_server::AUTO {
+        url = local_server::find(local_server::URLS, &writer).await?;
+        writer.target = Target::parse(url)?;
+    }
     if send.model.is_none() {
-        writer.model = default_model(&writer, tls.as_ref()).await.with_context(|| format!("asking {} for its model", send.url))?;
+        writer.model = default_model(&writer, tls.as_ref()).await.with_context(|| format!("asking {url} for its model"))?;
     }
     let model = writer.model.clone();
     let options = Options {
@@ -182,7 +188,7 @@ async fn watched(
         arrivals: plan.header.arrivals.clone(),
         users: plan.header.users,
         label: once.label.clone(),
-        url: send.url.clone(),
+        url: url.into(),
         model,
         speed: once.speed,
         part: once.part,

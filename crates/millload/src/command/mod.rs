@@ -5,6 +5,7 @@ mod calibrate;
 mod compare;
 pub mod execute;
 mod experiment;
+mod local_server;
 mod plan;
 mod run;
 mod search;

@@ -22,7 +22,7 @@ const URL_OF_CLUSTER: &str = "";
 /// What to run.
 #[derive(Args, Debug)]
 #[command(
-    mut_arg("url", |url| url.default_value_if("cluster", ArgPredicate::IsPresent, URL_OF_CLUSTER)),
+    mut_arg("url", |url| super::local_server::with_default(url).default_value_if("cluster", ArgPredicate::IsPresent, URL_OF_CLUSTER)),
     after_help = "Example:\n  millload run plan.jsonl -o results --slo ttft=500ms,tpot=50ms\n  millload run plan.jsonl --cluster .millrace --faults 'at 30s kill decode-2; at 60s drain prefill-1'"
 )]
 pub struct RunArgs {

@@ -18,6 +18,7 @@ use crate::search::{Point, Search};
 
 /// What both have in common.
 #[derive(Args, Debug)]
+#[command(mut_arg("url", super::local_server::with_default))]
 struct Common {
     /// The plan; a point takes as many of its requests as fit its time
     plan: PathBuf,

@@ -121,6 +121,7 @@ impl Fields {
 
     pub(super) fn details(&self) -> Details {
         let duration = DURATION_MS.iter().find_map(|name| Lenient::<f64>::deserialize(self.get(name)?).ok());
+        let duration_ms = duration.map(|Lenient(ms)| ms).filter(|ms| *ms >= 0.0);
         Details {
             // A trace has one line for each request, whatever its ids.
             id: if self.has("input_length") { None } else { self.id() },
@@ -129,7 +130,9 @@ impl Fields {
             conversation: self.text(&CONVERSATION),
             subagent: self.text(&SUBAGENT),
             model: self.text(&MODEL),
-            duration_ms: duration.map(|Lenient(ms)| ms).filter(|ms| *ms >= 0.0),
+            duration_ms,
+            has_unknown_duration: duration_ms.is_none()
+                && DURATION_MS.iter().filter_map(|name| self.get(name)).any(|ms| !ms.is_null()),
             ..Details::default()
         }
     }

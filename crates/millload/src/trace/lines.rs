@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use millrace_files::json::{self, Lenient};
 use millrace_files::text::Line;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::fields::Fields;
@@ -60,6 +61,9 @@ enum Parsed {
     Skipped(Skip, Option<Id>),
 }
 
+/// A line whose writer was interrupted. Agents leave such lines in their folders of logs.
+const TORN: Parsed = Parsed::Skipped(Skip::NoJson, None);
+
 /// The name of each session, by its number.
 #[derive(Default)]
 struct SessionNames(HashMap<u32, String>);
@@ -81,10 +85,10 @@ pub(super) fn read(path: &Path, rows_max: usize) -> Result<Vec<Request>> {
     let mut session_names = SessionNames::default();
     if is_folder {
         for file in super::folder::logs(path)? {
-            log.append(read_file(&file, usize::MAX, &mut session_names)?, file);
+            log.append(read_file(&file, usize::MAX, is_folder, &mut session_names)?, file);
         }
     } else {
-        log = read_file(path, rows_max, &mut session_names)?;
+        log = read_file(path, rows_max, is_folder, &mut session_names)?;
     }
     let mut requests = log.finish(path);
     if is_folder {
@@ -94,8 +98,8 @@ pub(super) fn read(path: &Path, rows_max: usize) -> Result<Vec<Request>> {
     Ok(requests)
 }
 
-fn read_file(path: &Path, rows_max: usize, session_names: &mut SessionNames) -> Result<Log> {
-    let mut log = read_rows(path, rows_max, session_names)?;
+fn read_file(path: &Path, rows_max: usize, is_in_folder: bool, session_names: &mut SessionNames) -> Result<Log> {
+    let mut log = read_rows(path, rows_max, is_in_folder, session_names)?;
     let ms = time_unit::seconds(path, log.requests.iter().map(|request| request.row.timestamp), 1e-3) * 1e3;
     for Request { line, row, .. } in &mut log.requests {
         row.timestamp *= ms;
@@ -120,13 +124,24 @@ pub(super) fn read_every_line(path: &Path, rows_max: usize) -> Result<Vec<TraceR
 }
 
 /// Reads until it has at least `rows_max` requests, and the lines that repeat them.
-fn read_rows(path: &Path, rows_max: usize, session_names: &mut SessionNames) -> Result<Log> {
+fn read_rows(path: &Path, rows_max: usize, is_in_folder: bool, session_names: &mut SessionNames) -> Result<Log> {
     let mut log = Log::default();
     let mut ids = HashSet::new();
     let mut distinct = 0;
-    for line in json::lines(path)? {
+    for (number, line) in (1..).zip(millrace_files::text::Lines::open(path)?) {
         let is_full = distinct >= rows_max;
-        let (number, parsed) = match line.map_err(Into::into).and_then(|line| Ok((line.number, parse(path, &line)?))) {
+        let parsed = match line {
+            Ok(line) if json::is_filler(&line) => continue,
+            Ok(line) => match parse(path, &line) {
+                Err(_) if is_in_folder && serde_json::from_str::<IgnoredAny>(&line.text).is_err() => Ok(TORN),
+                parsed => parsed,
+            },
+            // The line ends within a character.
+            Err(millrace_files::Error::Invalid { .. }) if is_in_folder => Ok(TORN),
+            Err(error) => Err(error.into()),
+        };
+
+        let parsed = match parsed {
             Ok(parsed) => parsed,
             Err(_) if is_full => break,
             Err(error) => return Err(error),

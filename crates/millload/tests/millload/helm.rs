@@ -43,5 +43,5 @@ fn the_manuals_commands_write_the_manuals_values() {
     let (dir, manual) = (tempfile::tempdir().unwrap(), fs::read_to_string(in_repository("docs/kubernetes.md")).unwrap());
     manual.lines().filter_map(|line| line.strip_prefix("millload ")).for_each(|words| drop(run(&dir, 0, words)));
     let values = fs::read_to_string(dir.path().join("sizing/values.yaml")).unwrap();
-    assert!(manual.contains(&format!("```yaml\n{values}```")), "docs/kubernetes.md should show:\n{values}");
+    assert_eq!(fs::read_to_string(in_repository("docs/examples/llama-70b-values.yaml")).unwrap(), values);
 }

@@ -314,3 +314,25 @@ fn a_folder_of_logs_is_read_with_its_subagents() {
     let (_, text) = simulated(&dir, "log");
     assert!(text.contains("t.jsonl: line 1: merged a row"), "{text}");
 }
+
+#[test]
+fn a_folder_is_read_past_its_torn_lines() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("logs")).unwrap();
+    let [first, second] = [(1, "a"), (9, "b")].map(|(second, id)| lines(&[assistant(second, id, [0, 50, 5])]).replace("CUT", "é"));
+    for torn in [&b"{\"type\":\"user\",\"timestamp\":\"2026-11"[..], b"{\"text\":\"\xe2\x82", b"\0\0\0\0"] {
+        fs::write(dir.path().join("logs/a.jsonl"), [first.as_bytes(), torn, b"\n", second.as_bytes(), torn].concat()).unwrap();
+        let (records, text) = simulated(&dir, "logs");
+        assert_eq!(records.len(), 2);
+        assert!(text.contains("a.jsonl: line 2: skipped a line that is not valid JSON"), "{text}");
+    }
+}
+
+#[test]
+fn a_time_with_a_unit_does_not_count_as_absent() {
+    let table = |column: &str| format!("timestamp_s,session,input_tokens,output_tokens,{column}\n0,a,9,9,\n30,a,9,9,0 ms\n");
+    let error = run(&with_log(&table("delay_ms")), 2, "simulate log --model llama-8b --device h100");
+    assert!(error.contains("line 3") && error.contains("delay_ms") && error.contains("0 ms"), "{error}");
+    let (_, text) = replayed(&table("duration_ms"), "");
+    assert!(text.contains("line 3: a duration is not a number of milliseconds"), "{text}");
+}
