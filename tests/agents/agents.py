@@ -40,9 +40,11 @@ CLAUDE_CODE = Agent(
     "millrace.json",
     "ANTHROPIC_AUTH_TOKEN",
 )
-CODEX = Agent("codex", ("node", PACKAGES / "@openai/codex/bin/codex.js"), ("exec",), ".codex/config.toml")
-OPENCODE = Agent("opencode", (PACKAGES / f"opencode-linux-{ARCH}/bin/opencode",), ("run",), "opencode.json")
-QWEN_CODE = Agent("qwen-code", ("node", PACKAGES / "@qwen-code/qwen-code/cli-entry.js"), (), ".qwen/settings.json")
+CODEX = Agent("codex", ("node", PACKAGES / "@openai/codex/bin/codex.js"), ("exec",), ".codex-millrace/config.toml")
+OPENCODE = Agent("opencode", (PACKAGES / f"opencode-linux-{ARCH}/bin/opencode",), ("run",), "millrace.json")
+QWEN_CODE = Agent(
+    "qwen-code", ("node", PACKAGES / "@qwen-code/qwen-code/cli-entry.js"), (), ".qwen-millrace/settings.json"
+)
 
 
 class Workspace:
@@ -58,6 +60,8 @@ class Workspace:
         temporary.mkdir(parents=True)
         self.env = {"PATH": os.environ["PATH"], "HOME": str(self.home), "TMPDIR": str(temporary)}
         self.env[agent.key_variable] = "dummy"
+        self.env.update(CODEX_HOME=f"{self.home}/.codex-millrace", QWEN_HOME=f"{self.home}/.qwen-millrace")
+        self.env["OPENCODE_CONFIG"] = OPENCODE.settings
         subprocess.run(["git", "init", "--quiet", self.project], check=True)
         command: list[str | Path] = [scripted.BIN / "millctl", "agent-config", agent.name, "--url", url]
         settings = (self.home if agent.settings.startswith(".") else self.project) / agent.settings

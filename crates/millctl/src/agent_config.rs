@@ -102,9 +102,11 @@ impl Agent {
             Self::ClaudeCode => {
                 "Claude Code: save as millrace.json, and run `ANTHROPIC_AUTH_TOKEN=KEY claude --settings millrace.json`"
             }
-            Self::Codex => "Codex: save as, or merge into, ~/.codex/config.toml, and run `MILLRACE_API_KEY=KEY codex`",
-            Self::Opencode => "opencode: save as opencode.json in the project, and run `MILLRACE_API_KEY=KEY opencode`",
-            Self::QwenCode => "Qwen Code: save as, or merge into, ~/.qwen/settings.json, and run `MILLRACE_API_KEY=KEY qwen`",
+            Self::Codex => "Codex: save as DIR/config.toml, and run `CODEX_HOME=DIR MILLRACE_API_KEY=KEY codex`",
+            Self::Opencode => {
+                "opencode: save as millrace.json, and run `OPENCODE_CONFIG=millrace.json MILLRACE_API_KEY=KEY opencode`"
+            }
+            Self::QwenCode => "Qwen Code: save as DIR/settings.json, and run `QWEN_HOME=DIR MILLRACE_API_KEY=KEY qwen`",
         }
     }
 
@@ -157,7 +159,7 @@ fn opencode(model: &Model) -> Value {
     json!({"model": format!("millrace/{}", model.name), "provider": {"millrace": provider}})
 }
 
-/// Qwen Code would guess the modalities from the model's name.
+/// Qwen Code would guess the modalities from the model's name. It would also end an answer after 15 minutes, queueing included.
 fn qwen_code(model: &Model) -> Value {
     let mut selected = json!({"name": model.name});
     let mut context_tokens = model.context_tokens;
@@ -173,6 +175,7 @@ fn qwen_code(model: &Model) -> Value {
     });
     let provider = json!({"id": model.name, "baseUrl": model.base_url, "envKey": KEY_VARIABLE, "generationConfig": generation});
     json!({
+        "env": {"QWEN_STREAM_MAX_LIFETIME_MS": "0"},
         "model": selected,
         "modelProviders": {"openai": [provider]},
         "security": {"auth": {"selectedType": "openai"}},

@@ -18,6 +18,7 @@ async fn the_settings_have_the_servers_address_and_limits_but_no_key() {
     let all = cluster.millctl(&["agent-config", "--api-key", &key]).await.stdout;
     assert_eq!(all.matches(&format!("http://{}", cluster.http)).count(), 4);
     assert!(all.contains("model_context_window = 200\n") && !all.contains(&key), "{all}");
+    assert!(all.contains(r#""QWEN_STREAM_MAX_LIFETIME_MS": "0""#), "{all}");
 
     let unknown = cluster.millctl(&["agent-config", "codex", "--model", "other", "--api-key", &key]).await;
     assert_eq!((unknown.code, unknown.stdout.as_str()), (Some(5), ""));
