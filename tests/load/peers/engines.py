@@ -10,14 +10,14 @@ changes by the minute is as fast for one as for the other; those that wait have 
 to that server's in the same round. `llama.cpp-file` needs a GGUF file; transformers is called as a library, for prefill and decode only.
 `--ik-bench` names your own build of ik_llama.cpp's `llama-batched-bench`, which times itself, for prefill and decode only.
 The last table compares Millrace with the best peer in each weight format. Speculative decoding is off: answers to random prompts loop.
-`--short` makes prefill 2 requests, and decode 32 tokens in and 24 out.
+`--short` makes prefill 1 request, and decode 32 tokens in and 24 out.
 
 prefill   one request at a time with one token of answer: tokens of the prompt over the mean time to the first token
 decode    N users at once, 128 tokens in and 96 out: N over the median time between two tokens
 serving   N users at once, 256 tokens in and 64 out: all tokens of answers over the time of the run, and the time to the first token
 cold      1,500 new tokens and two of answer, one request: the time to the first token, and to the second, which waits for a hand-over
 warm      1,500 tokens that were asked before and 32 that were not: the median time to the first token
-turn      the same with 6,000 and 64
+turn      700 new tokens on 7,000 that were asked before, with one token of answer: the time of the request
 """
 
 import argparse
@@ -27,11 +27,13 @@ import itertools
 import json
 import os
 import pathlib
+import random
 import signal
 import statistics
 import subprocess
 import sys
 import tempfile
+import time
 import typing
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "harness"))
@@ -44,13 +46,39 @@ from install import GGUF_TYPES, OFFLINE, OPENVINO_FORMATS, as_directory, as_gguf
 # The first start of some compiles for many minutes.
 READY_S = 1800
 # Of a server that is not installed, does not start or answers wrongly.
-FAILURES = (RuntimeError, ValueError, FileNotFoundError, ChildProcessError)
+FAILURES = (RuntimeError, ValueError, OSError, client.ApiError)
 
 
 class Case(typing.NamedTuple):
     plan: list  # for `millload plan`
     rows: typing.Callable  # figures by name, of its result
     batch: tuple = ()  # as for `random_plan`, where a library without a scheduler can do the same
+
+
+class Turn(typing.NamedTuple):
+    """An agent's turn. Every round has the same history, because computing it takes minutes."""
+
+    history_tokens: int
+    new_tokens: int
+    batch: tuple = ()
+
+    def measure(self, url: str, seed: int) -> dict[str, float]:
+        history = random_tokens(self.history_tokens, 0)
+        complete(url, history, READY_S)
+
+        began = time.perf_counter()
+        complete(url, history + random_tokens(self.new_tokens, seed), READY_S)
+        return {f"turn, {self.new_tokens} tokens on {self.history_tokens}, ms": 1e3 * (time.perf_counter() - began)}
+
+
+def random_tokens(count: int, seed: int) -> list[int]:
+    return random.Random(seed).choices(range(1000, 30_000), k=count)
+
+
+def complete(url: str, prompt: list[int], timeout_s: float) -> None:
+    model = client.ask(f"{url}/v1/models", timeout_s=5)["data"][0]["id"]
+    body = {"model": model, "prompt": prompt, "max_tokens": 1, "temperature": 0}
+    client.send_ok(f"{url}/v1/completions", body, timeout_s=timeout_s).read()
 
 
 def random_plan(prompt, output, users, requests):
@@ -105,11 +133,11 @@ CASES = {
     "serving-32": serving_case(32),
     "cold": cold_case(),
     "warm": warm_case("warm", 1500, 32),
-    "turn": warm_case("turn", 6000, 64),
+    "turn": Turn(7000, 700),
 }
 SHORT_CASES = {
     **CASES,
-    **{f"prefill-{tokens}": prefill_case(tokens, 2) for tokens in (512, 2048)},
+    **{f"prefill-{tokens}": prefill_case(tokens, 1) for tokens in (512, 2048)},
     **{f"decode-{users}": decode_case(users, 32, 24, 1) for users in (1, 8, 32)},
 }
 # For whatever is done at the first long prompt and at the first batch.
@@ -156,8 +184,10 @@ def vllm(dtype, *more):
         model = as_directory(args.cache, args.model)
         context = min(8192, json.loads((model / "config.json").read_text()).get("max_position_embeddings", 1024))
         serve = [args.cache / "vllm" / "bin" / "vllm", "serve", model, "--dtype", dtype, "--max-model-len", context, *more]
+        # Its KV has the model's dtype, and has to hold as many tokens as the others'.
+        kv_gib = args.kv_gib * (2 if dtype == "float32" else 1)
         # left alone it keeps one processor for itself
-        threads = {"VLLM_CPU_OMP_THREADS_BIND": f"0-{os.cpu_count() - 1}", "VLLM_CPU_KVCACHE_SPACE": str(args.kv_gib)}
+        threads = {"VLLM_CPU_OMP_THREADS_BIND": f"0-{os.cpu_count() - 1}", "VLLM_CPU_KVCACHE_SPACE": str(kv_gib)}
         # as its guide for CPUs recommends
         allocator = {"LD_PRELOAD": ctypes.util.find_library("tcmalloc_minimal") or ""}
         return peer([*serve, "--host", "127.0.0.1"], threads | allocator | OFFLINE)
@@ -165,15 +195,15 @@ def vllm(dtype, *more):
     return command
 
 
-def llama(weights):
+def llama(weights, *more):
     def command(args):
         # Its defaults, but for as many slots as there are users. They share one cache, as its own four do.
-        users = max(4, *(case.plan[-1] for case in args.cases))
+        users = max([4, *(case.plan[-1] for case in args.cases if isinstance(case, Case))])
         size = ["-c", 16 * kv_blocks(args), "-np", users, "--kv-unified", "-t", os.cpu_count()]
         path = args.model if weights == "file" else as_gguf(args.cache, args.model, weights)
         # the repacked Q4_1 path dies at an AMX instruction on some virtual machines
         repack = ["--no-repack"] if weights == "file" else []
-        return peer([args.cache / "llama" / "llama-server", "-m", path, *size, *repack], {})
+        return peer([args.cache / "llama" / "llama-server", "-m", path, *size, *repack, *more], {})
 
     return command
 
@@ -193,7 +223,8 @@ SERVERS = {
     **{f"ours-{weights}-whole": ours(weights, *WHOLE) for weights in GGUF_TYPES},
     "vllm-bf16": vllm("bfloat16"),
     "vllm-f32": vllm("float32"),  # the faster one where no instruction multiplies bfloat16
-    **{f"llama.cpp-{weights}": llama(weights) for weights in (*GGUF_TYPES, "file")},
+    **{f"llama.cpp-{weights}": llama(weights) for weights in (*GGUF_TYPES, "f16", "file")},
+    **{f"llama.cpp-{weights}-no-fa": llama(weights, "--flash-attn", "off") for weights in (*GGUF_TYPES, "f16")},
     **{f"openvino-{weights}": openvino(weights) for weights in OPENVINO_FORMATS},
     # Where it would compute in bfloat16, this has it quantise activations instead.
     **{f"openvino-{weights}-f32": openvino(weights, "--precision", "f32") for weights in ("int8", "int4")},
@@ -201,10 +232,12 @@ SERVERS = {
 LIBRARIES = {"transformers-bf16": "bfloat16", "transformers-f32": "float32"}
 # Ours, then the peers whose weights have as many bits, or are not quantised either.
 FORMATS = {
-    "bf16": ["ours-bf16-whole", "vllm-bf16", "vllm-f32", "llama.cpp-bf16", "openvino-fp16"],
+    "bf16": ["ours-bf16-whole", "vllm-bf16", "vllm-f32", "llama.cpp-bf16", "llama.cpp-f16", "openvino-fp16"],
     "Q8_0": ["ours-q8_0-whole", "llama.cpp-q8_0", "openvino-int8", "openvino-int8-f32"],
     "Q4_K_M": ["ours-q4_k_m-whole", "llama.cpp-q4_k_m", "openvino-int4", "openvino-int4-f32"],
 }
+for names in FORMATS.values():
+    names.extend([f"{name}-no-fa" for name in names if name.startswith("llama.cpp")])
 for ik_name, (ik_weights, _) in ik_llama.SETTINGS.items():
     FORMATS[ik_weights.upper() if ik_weights in QUANTISED else "bf16"].append(ik_name)
 
@@ -230,8 +263,7 @@ def peer(command: list, env: dict) -> typing.Iterator[Peer]:
 def answers(url: str) -> bool:
     """Whether it answers a prompt: some listen long before they can."""
     try:
-        model = client.ask(f"{url}/v1/models", timeout_s=5)["data"][0]["id"]
-        client.send_ok(f"{url}/v1/completions", {"model": model, "prompt": [1000, 1001], "max_tokens": 1}, timeout_s=60).read()
+        complete(url, [1000, 1001], 60)
     except (client.ApiError, OSError, LookupError):
         return False
     return True
@@ -250,6 +282,8 @@ class Server:
             stack.enter_context(starting.pop_all())
 
     def ask(self, case, seed):
+        if isinstance(case, Turn):
+            return case.measure(self.url, seed)
         millload, plan, out = self.args.bin / "millload", self.scratch / "plan", self.scratch / "result"
         run([millload, "plan", "-o", plan, *case.plan, "--seed", seed])
         # one of them closes connections without a word
