@@ -4,7 +4,7 @@
 //! `mutate` and `json` spoil examples, `samples` holds one of everything that goes over a wire, [`targets`] names the parsers and their
 //! promises, `run` holds one target to its promises, `corpus` keeps the inputs that once broke one. An input depends on the seed and its
 //! number alone, so that any run can be repeated; there is no feedback from coverage, because that takes a nightly compiler
-//! (`docs/testing.md`). A target is a function from bytes, to which such an engine could be put as well.
+//! (`tests/README.md`). A target is a function from bytes, to which such an engine could be put as well.
 #![allow(deprecated)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect"))]
 
