@@ -34,6 +34,25 @@ WHEEL_GOLDEN = (
 )
 # The files in docs/ that build the manual.
 NOT_MANUAL = ("*build.py", "generate_cli.py", "book.toml", "site.css", "__pycache__")
+# Symbols that tell little in a backtrace or a profile, and would take the control image over 100 MB.
+UNUSED_SYMBOLS = (
+    # The compiler's labels
+    "GCC_except_table*",
+    "anon.*",
+    ".L*",
+    # Destructors
+    "*drop_in_place*",
+    "*ops..drop..Drop*",
+    "*drop_slow*",
+    "*dying_next*",
+    # Formatting, and the standard library's shims
+    "*3fmt17h*",
+    "*core5error5Error*",
+    "*core3ops8function*",
+    "*raw_vec*",
+    # Parsing the command line
+    "*clap_builder*",
+)
 
 
 class DistError(Exception):
@@ -57,9 +76,8 @@ def fill(binaries: Path, package: Path) -> None:
     libraries = copy_programs(binaries, package)
     # Symbols are a quarter of a program. The coordinator and the nodes keep theirs, for backtraces and profiles.
     subprocess.run(["strip", package / "bin/millctl", package / "bin/millproxy"], check=True)
-    # The names of the compiler's labels and of its drop glue would take the control image over 100 MB.
-    labels = [f"--strip-symbol={pattern}" for pattern in ("GCC_except_table*", "anon.*", ".L*", "*drop_in_place*")]
-    subprocess.run(["strip", "--wildcard", *labels, package / "bin/coordinator"], check=True)
+    unused = [f"--strip-symbol={pattern}" for pattern in UNUSED_SYMBOLS]
+    subprocess.run(["strip", "--wildcard", *unused, package / "bin/coordinator"], check=True)
     if not (libraries / "libtorch_cpu.so").is_file():
         raise DistError(f"LibTorch is no longer in {libraries}: run `make setup`")
     for folder in ("lib", "setup"):
