@@ -177,8 +177,8 @@ impl Mutant {
     /// The name of its kind of world, and the scenario if that is one of [`fairness`].
     fn world(self) -> (&'static str, Option<fairness::Scenario>) {
         match self {
+            _ if scripts::of(self).is_some() => (self.describe().1, None),
             Self::Cluster(_) | Self::Role(_) => ("cluster", None),
-            Self::Tier(bug) if scripts::of(bug).is_some() => (bug.what(), None),
             Self::Tier(bug) if misses_hits(bug) => ("histories", None),
             Self::Tier(TierBug::ReadOvertakesWrite) => ("storage driver", None),
             Self::Tier(bug) if loses_states(bug) => ("places", None),
@@ -210,7 +210,10 @@ impl Mutant {
         let outcome = catch_unwind(|| match self {
             Self::Cluster(bug) => {
                 plant(planted.then_some(bug));
-                _ = run(Options { seed, steps, trace: false });
+                match scripts::of(self) {
+                    Some(script) => script(seed),
+                    None => _ = run(Options { seed, steps, trace: false }),
+                }
             }
             Self::Role(bug) => {
                 plant_role(planted.then_some(bug));
@@ -223,7 +226,7 @@ impl Mutant {
             }
             Self::Tier(bug) => {
                 plant_tier(planted.then_some(bug));
-                if let Some(script) = scripts::of(bug) {
+                if let Some(script) = scripts::of(self) {
                     script(seed);
                 } else if misses_hits(bug) {
                     _ = crate::tiers::histories::run(seed, false);

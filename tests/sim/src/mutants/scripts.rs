@@ -1,11 +1,21 @@
 //! Scripted history worlds for the planted bugs that few random ones show. Those here assert nothing themselves: the world's checks must.
 
-use millrace_core::planted::TierBug;
+use millrace_core::planted::{Bug, TierBug};
+use millrace_core::route::policy::Policy;
 
-use crate::tiers::histories::{DECODE_1, Script, Setup, Trouble, drains};
+use super::Mutant;
+use crate::tiers::histories::{Ask, DECODE_1, PREFILL, Script, Setup, Trouble, drains};
 
 /// The world that shows a bug, if it is a scripted one.
-pub const fn of(bug: TierBug) -> Option<fn(u64)> {
+pub(super) const fn of(bug: Mutant) -> Option<fn(u64)> {
+    match bug {
+        Mutant::Cluster(Bug::PreemptSent) => Some(outgrow_the_pool_during_a_transfer),
+        Mutant::Tier(bug) => of_tier_bug(bug),
+        _ => None,
+    }
+}
+
+const fn of_tier_bug(bug: TierBug) -> Option<fn(u64)> {
     match bug {
         TierBug::UnwrittenEvicted => Some(evict_an_unwritten_history),
         TierBug::LostHistoryCalledNew => Some(evict_without_storage),
@@ -43,4 +53,17 @@ fn kill_a_holder(seed: u64) {
     script.endure(Trouble::Kill(DECODE_1), 1.0);
     script.wait(3.0);
     script.ask(&history);
+}
+
+/// A node decodes a long answer while it prefills, in small steps, a prompt that takes the rest of its pool.
+fn outgrow_the_pool_during_a_transfer(seed: u64) {
+    let setup = Setup { seed, policy: Policy::Split, pool_blocks: 200, step_tokens: 16, disk_blocks: None, ..Setup::default() };
+    let mut script = Script::new(&setup);
+    let decoding = Ask { answer_tokens: 600, ..Ask::of(&script.text(160)).on(PREFILL) };
+    let transferred = Ask::of(&script.text(2_880));
+
+    let decoding = script.send(decoding);
+    script.wait(0.3);
+    script.request(transferred);
+    script.answer(decoding);
 }
