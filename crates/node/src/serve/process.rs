@@ -69,7 +69,7 @@ fn run_boxed(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) ->
     let result = run_to_end(role, args, hosts, open);
     otlp::flush();
     if args.step_timeout > 0 {
-        bound_exit();
+        bound_exit(result.is_err().into());
     }
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -80,16 +80,15 @@ fn run_boxed(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) ->
     }
 }
 
-/// Kills the process unless it ends by itself soon. The exit handlers of a GPU's libraries may wait for a device that hangs.
-fn bound_exit() {
-    let kill = || {
+/// Ends the process with this exit code unless it ends by itself soon. The exit handlers of libraries may wait for a GPU that hangs,
+/// or only for CPU time.
+fn bound_exit(code: i32) {
+    let exit = move || {
         std::thread::sleep(EXIT_WAIT_MAX);
-        _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
-        // Process 1 of a container cannot kill itself.
-        std::process::abort()
+        signal_hook::low_level::exit(code)
     };
     // Without the thread the exit is only unbounded.
-    _ = std::thread::Builder::new().name("exit".into()).spawn(kill);
+    _ = std::thread::Builder::new().name("exit".into()).spawn(exit);
 }
 
 fn run_to_end(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) -> Result<()> {

@@ -21,6 +21,7 @@ mod e2e {
     mod breakpoints;
     mod capabilities;
     mod data_connections;
+    mod exit;
     mod fairness;
     mod families;
     mod faults;
