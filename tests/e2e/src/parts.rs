@@ -24,8 +24,8 @@ use crate::{WAIT_MAX, http};
 
 /// Lines that one reader may be behind.
 const LINES_MAX: usize = 4096;
-/// Time for one answer of one replica.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Time for one answer of one replica, before another is dialed.
+const FIRST_ANSWER_WAIT: Duration = Duration::from_secs(1);
 /// What processes log: beside the usual every step of a hand-over and every placement.
 const LOG: &str = "info,millrace_node::serve=debug,coordinator::dispatch=debug";
 
@@ -124,6 +124,8 @@ pub struct Parts {
     lines: broadcast::Sender<Line>,
     gateways: watch::Sender<Vec<Gateway>>,
     asker: Asker,
+    /// Doubles with each timeout in a row, because on a busy machine the new handshake alone can take longer.
+    answer_wait: Duration,
     plan: Plan,
     bed: Testbed,
 }
@@ -157,7 +159,8 @@ impl Parts {
         file.save(bed.dir()).map_err(|e| e.to_string())?;
         let asker = Asker::new(bed.dir(), &file).map_err(|e| e.to_string())?;
         let (lines, plan) = (broadcast::Sender::new(LINES_MAX), plan.clone());
-        let mut all = Self { parts, relays, http, model: String::new(), launcher, lines, gateways, asker, plan, bed };
+        let answer_wait = FIRST_ANSWER_WAIT;
+        let mut all = Self { parts, relays, http, model: String::new(), launcher, lines, gateways, asker, answer_wait, plan, bed };
         for part in 0..all.parts.len() {
             all.spawn(part)?;
         }
@@ -250,10 +253,14 @@ impl Parts {
     /// Nobody answers.
     pub async fn status_json(&mut self) -> Result<serde_json::Value, String> {
         let query = json!({"q": "status"});
-        match timeout(ANSWER_WAIT_MAX, self.asker.ask(&query)).await {
-            Ok(Ok(status)) => Ok(status),
+        match timeout(self.answer_wait, self.asker.ask(&query)).await {
+            Ok(Ok(status)) => {
+                self.answer_wait = FIRST_ANSWER_WAIT;
+                Ok(status)
+            }
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => {
+                self.answer_wait *= 2;
                 self.asker.hang_up();
                 Err("no answer in time".into())
             }

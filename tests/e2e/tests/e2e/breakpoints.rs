@@ -335,7 +335,8 @@ async fn chats_keep_their_answers_beside_nodes_of_the_previous_release() {
         parts.launcher = released;
         for name in ["prefill-2", "decode-2"] {
             let part = parts.find(name).unwrap();
-            assert!(parts.end(part, "TERM", WAIT_MAX).await.unwrap().success(), "{name}");
+            let status = parts.end(part, "TERM", WAIT_MAX).await.unwrap();
+            assert!(status.success(), "{name}: {status}");
             parts.spawn(part).unwrap();
         }
         parts.whole(WAIT_MAX).await.unwrap();

@@ -257,7 +257,8 @@ async fn a_node_of_the_previous_release_gets_one_only_if_it_supports_them() {
     parts.launcher = released;
     for name in ["prefill-1", "prefill-2", "decode-1", "decode-2"] {
         let part = parts.find(name).unwrap();
-        assert!(parts.end(part, "TERM", WAIT_MAX).await.unwrap().success(), "{name}");
+        let status = parts.end(part, "TERM", WAIT_MAX).await.unwrap();
+        assert!(status.success(), "{name}: {status}");
         parts.spawn(part).unwrap();
     }
     parts.whole(WAIT_MAX).await.unwrap();
