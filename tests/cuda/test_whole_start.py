@@ -53,6 +53,7 @@ KERNELS = {
     "latent_split": LATENT,
     "latent_rotate": LATENT,
     "expert_matvec": ("tiny-qwen3-moe", "", "kernels"),
+    "gather_rows": ("tiny-qwen4-moe-multimodal", "", "kernels"),
     "delta_conv": DELTA,
     "mamba_scan": MAMBA,
     "mamba_norm": MAMBA,
