@@ -148,6 +148,8 @@ pub fn released(program: &str) -> Command {
     let mut command = Command::new(Path::new(&folder).join(program));
     // A release is built without optimisation, and its AVX-512 kernels then overflow the default stack.
     command.env("RUST_MIN_STACK", (64 << 20).to_string());
+    // With a step timeout, a node up to 0.6.0 kills itself if its exit takes over 10 s, as it does on a busy machine.
+    command.env("MILLRACE_STEP_TIMEOUT", "0");
     command
 }
 
@@ -256,7 +258,8 @@ async fn restart(parts: &mut Parts, name: &str, asked: &Asked) {
     let (started, running): (Vec<_>, Vec<_>) = (0..asked.bodies.len()).map(|n| asked.start(n, name, 2)).unzip();
     futures_util::future::try_join_all(started).await.unwrap();
     let part = parts.find(name).unwrap();
-    assert!(parts.end(part, "TERM", WAIT_MAX).await.unwrap().success(), "{name}");
+    let status = parts.end(part, "TERM", WAIT_MAX).await.unwrap();
+    assert!(status.success(), "{name}: {status}");
     parts.spawn(part).unwrap();
     asked.same(name, running).await;
     parts.whole(WAIT_MAX).await.unwrap();
