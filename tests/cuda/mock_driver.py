@@ -26,6 +26,8 @@ from null_device import CUDA
 
 ROOT = Path(__file__).resolve().parents[2]
 SLICES = 8
+# On emulated kernels, a node's startup check can take minutes of CPU time. Its own --startup-timeout ends one that hangs.
+START_MAX_S = 30 * 60
 LOGPROB_TOLERANCE = 2e-3
 FLAGS = "-std=c++17 -O1 -U_FORTIFY_SOURCE -Wno-unknown-pragmas -shared -fPIC"
 
@@ -125,6 +127,11 @@ class MockCluster(Cluster):
         """Starts the one node of a role."""
         env = environment(fault) | ({"LD_PRELOAD": str(flash())} if "--dtype=bf16" in self.common else {})
         return self.start_node(f"{role}-1", [*self.common, "--threads=1", *flags.split()], env)
+
+    def wait_until_ready(self, further_ranks: int = 0) -> None:
+        for node in self.named("prefill", "decode"):
+            node.ready(START_MAX_S)
+        super().wait_until_ready(further_ranks)
 
     def check(self, rows: list[dict[str, Any]], more_tokens: int = 0, salt: str = "golden") -> int:
         """Asks for these golden rows at once, and checks their tokens. Returns the cached tokens.

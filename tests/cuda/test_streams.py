@@ -27,8 +27,6 @@ PROMPTS = [FIRST, SECOND, FIRST, LONG, SECOND]
 # Between them they launch every kernel but `quantize_fp8`.
 FAMILIES = ["tiny-qwen3-moe", "tiny-gpt-oss", "tiny-deepseek-v3", "tiny-deepseek-v4", "tiny-qwen3-5", "tiny-nemotron-h"]
 FAMILIES += ["quantized/awq"]
-# With sanitizers, a node's startup check takes minutes of CPU time. Its own --startup-timeout ends one that hangs.
-SANITIZED_START_MAX_S = 30 * 60
 
 
 def answers(pool: str, timing: str | None = None, fault: str | None = None) -> list[list[int]]:
@@ -92,7 +90,7 @@ class Sanitizers(unittest.TestCase):
         for name in FAMILIES:
             with self.subTest(name), cluster(DATA / name) as running:
                 flags = [*running.common, "--threads=1", "--kv-blocks=64", "--max-num-seqs=4"]
-                running.start_node("decode-1", flags, environment() | sanitized()).ready(SANITIZED_START_MAX_S)
+                running.start_node("decode-1", flags, environment() | sanitized())
                 running.wait_until_ready()
                 [node] = running.query("nodes list")["nodes"]
                 self.assertEqual(node["gpu"]["failed_fast_paths"], [])
