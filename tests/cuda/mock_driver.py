@@ -26,7 +26,7 @@ from null_device import CUDA
 
 ROOT = Path(__file__).resolve().parents[2]
 SLICES = 8
-# On emulated kernels, a node's startup check can take minutes of CPU time. Its own --startup-timeout ends one that hangs.
+# A startup check on emulated kernels can take minutes of CPU time. The node's --startup-timeout ends one that hangs.
 START_MAX_S = 30 * 60
 LOGPROB_TOLERANCE = 2e-3
 FLAGS = "-std=c++17 -O1 -U_FORTIFY_SOURCE -Wno-unknown-pragmas -shared -fPIC"
