@@ -1,7 +1,7 @@
 openapi: 3.1.0
 info:
   title: Millrace
-  version: 0.7.0
+  version: 0.8.0
   description: OpenAI- and Anthropic-compatible text generation. A null field counts as absent, and unknown fields are ignored.
 security: [{}, {bearer: []}, {apiKey: []}]
 paths:
@@ -278,6 +278,15 @@ paths:
       responses:
         "200": {description: No gateway serves the adapter, content: {text/plain: {schema: {type: string}}}}
         default: {$ref: "#/components/responses/Error"}
+  /reset_prefix_cache:
+    post:
+      operationId: resetPrefixCache
+      summary: Evict every cached block that is not in use or pinned; needs --allow-prefix-cache-reset
+      responses:
+        "200":
+          description: "`success` is false if a node kept blocks that are in use, or did not answer"
+          content: {application/json: {schema: {type: object, required: [success], properties: {success: {type: boolean}}}}}
+        default: {$ref: "#/components/responses/Error"}
   /server_info:
     get:
       operationId: getServerInfo
@@ -480,7 +489,7 @@ components:
       description: Fields of completions and chat completions
       type: object
       properties:
-        n: {type: integer, minimum: 1, maximum: 1024}
+        n: {type: integer, minimum: 1, maximum: 16384}
         stop: {anyOf: [{type: string, minLength: 1}, {type: array, maxItems: 32, items: {type: string, minLength: 1}}]}
         echo: {type: boolean}
         prompt_logprobs: {$ref: "#/components/schemas/Top"}
@@ -542,7 +551,7 @@ components:
               anyOf:
                 - {type: string, minLength: 1}
                 - $ref: "#/components/schemas/TokenIds"
-                - {type: array, maxItems: 1024, items: {anyOf: [{type: string, minLength: 1}, {$ref: "#/components/schemas/TokenIds"}]}}
+                - {type: array, items: {anyOf: [{type: string, minLength: 1}, {$ref: "#/components/schemas/TokenIds"}]}}
             max_tokens: {type: integer, minimum: 0, default: 16, description: 0 only with `echo`}
             logprobs: {$ref: "#/components/schemas/Top"}
     Completion:

@@ -33,6 +33,11 @@ mod quick {
 }
 
 #[tokio::test]
+async fn weights_learners_adapters_batches_and_names_of_e070c7a_still_work() {
+    check_release("e070c7a", &[]).await;
+}
+
+#[tokio::test]
 async fn plans_settings_notes_kv_and_names_of_aff6652_still_work() {
     check_release("aff6652", &[]).await;
 }
