@@ -64,8 +64,11 @@ impl Api {
     /// # Errors
     /// Names the field.
     pub fn accept(self, context: &Context, body: &Object) -> Result<Accepted, ApiError> {
-        let accepted = self.read(context, body)?;
-        GrammarCheck::of(context, body, &accepted.0)?.map_or(Ok(()), GrammarCheck::run)?;
+        let mut accepted = self.read(context, body)?;
+        let check = GrammarCheck::of(context, body, &accepted.0)?;
+        if let Some(fallback) = check.map_or(Ok(None), GrammarCheck::run_with_fallback)? {
+            accepted.0.extras.options.logits.grammar = Some(fallback);
+        }
         Ok(accepted)
     }
 

@@ -29,6 +29,7 @@ mod validate;
 
 pub use constraint::Constraint;
 pub use format::{ReasoningFormat, ToolFormat};
+pub(crate) use grammar::{Culprit, GrammarSource};
 pub(crate) use parser::Ending;
 pub use parser::{Delta, Parser};
 pub(crate) use tools::{BARRED, UNLISTED, is_name, shown as shown_tools};
@@ -112,29 +113,32 @@ impl Chat {
     pub fn plan(&self, text: &TextCodec, overrides: Overrides) -> Result<Plan, ApiError> {
         self.check_options()?;
         let all = Arc::new(tools::callable(&self.tools, &self.tool_choice)?);
-        let tools = all.callable.as_slice();
         let shown = self.shown();
-        let answer = self.constraint.as_ref().map(|(constraint, param)| constraint.expression(param)).transpose()?;
         let traits = text.template_traits(!shown.tools.is_empty())?;
         let dialect = Dialect::of(traits, text, overrides);
         let prompt = prompt::render(&shown, text, &dialect)?;
         let continued = self.continued_text()?;
         let thinking = dialect.thinking(&prompt, continued.as_deref());
-        let markers = dialect.markers(text, !tools.is_empty());
-        // The prompt shows barred tools too, so only a grammar keeps the model from them.
-        let is_strict = tools.iter().any(|tool| tool.strict || !all.barred.is_empty());
-        if self.forces_a_call() || answer.is_some() || is_strict {
-            grammar::check_expansion(&dialect, tools)?;
-        }
-        let grammar = grammar::Builder::new(&dialect, &markers).strict(is_strict).build(self, tools, thinking, answer)?;
+        let source = GrammarSource {
+            markers: dialect.markers(text, !all.callable.is_empty()),
+            dialect,
+            tools: Arc::clone(&all),
+            thinking,
+            answer: self.constraint.clone(),
+            forces_a_call: self.forces_a_call(),
+            allows_several_calls: self.allows_several_calls(),
+        };
+        let grammar = source.grammar()?;
         let calls_max = if self.allows_several_calls() { usize::MAX } else { 1 };
-        let mut calls = Calls::new(dialect.syntaxes, all, calls_max, self.expected());
+        let mut calls = Calls::new(source.dialect.syntaxes, all, calls_max, self.expected());
         calls.has_grammar = grammar.is_some();
         if matches!(thinking, Thinking::Off | Thinking::Harmony { .. }) {
             calls.markdown.push_str(continued.as_deref().unwrap_or_default());
         }
-        let parser = Parser::new(calls, thinking);
-        Ok(Plan { prompt, grammar, parser, markers: markers.into_iter().map(|(_, id)| id).collect() })
+        let markers = source.markers.iter().map(|(_, id)| *id).collect();
+        let mut parser = Parser::new(calls, thinking);
+        parser.grammar_source = grammar.is_some().then(|| Arc::new(source));
+        Ok(Plan { prompt, grammar, parser, markers })
     }
 
     /// The prompt alone, without the checks and the grammar of [`Self::plan`].

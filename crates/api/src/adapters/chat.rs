@@ -73,6 +73,7 @@ fn read_with(context: &Context, fields: Fields, messages: Option<Value>) -> Resu
     let format = fields.object("response_format")?;
     chat.constraint = constraint(fields, format.map(|format| (format, "response_format")))?;
     guidance::add(&mut chat, fields, format)?;
+    guidance::add_schema(&mut chat);
     set_effort(context, &mut chat, fields.string("reasoning_effort")?);
     Ok(chat)
 }

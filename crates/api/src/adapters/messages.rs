@@ -184,6 +184,7 @@ fn chat(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
     }
     set_effort(context, &mut chat, effort(fields)?);
     chat.constraint = constraint(fields, format)?;
+    super::chat::guidance::add_schema(&mut chat);
     Ok(chat)
 }
 

@@ -86,6 +86,7 @@ fn chat(context: &Context, fields: Fields) -> Result<(Chat, Targets), ApiError> 
     if let Some(text) = text {
         guidance::add(&mut chat, text, format)?;
     }
+    guidance::add_schema(&mut chat);
     reasoning::apply(context, fields, &mut chat)?;
     Ok((chat, toolbox.targets))
 }

@@ -1,6 +1,7 @@
 //! Structured output: what a request says its answer must look like, as a grammar in llguidance's Lark dialect.
 
 use super::gbnf;
+use super::grammar::{Rules, json_answer};
 use super::schema::{self, SCHEMA_DEPTH_MAX};
 use crate::error::ApiError;
 use serde_json::{Value, json};
@@ -26,22 +27,32 @@ pub enum Constraint {
 }
 
 impl Constraint {
-    /// The grammar of a whole answer. Errors name `param`. Only size and shape are checked here; compiling may still refuse it.
+    /// The grammar of a whole answer. Errors name `param`. Compiling may still refuse it.
     pub fn lark(&self, param: &'static str) -> Result<String, ApiError> {
-        Ok(format!("start: {}\n", self.expression(param)?))
+        let mut rules = Rules::default();
+        let start = self.expression(param, &mut rules)?;
+        Ok(rules.with_start(&start))
     }
 
-    /// The right side of a rule.
-    pub(super) fn expression(&self, param: &'static str) -> Result<String, ApiError> {
-        self.checked_expression().map_err(|problem| ApiError::invalid(param, format!("{param}: {problem}")))
+    /// The schema that an answer must satisfy, if it has one.
+    pub(crate) const fn schema(&self) -> Option<&Value> {
+        match self {
+            Self::JsonSchema(schema) | Self::LenientJsonSchema(schema) => Some(schema),
+            _ => None,
+        }
     }
 
-    fn checked_expression(&self) -> Result<String, String> {
+    /// The right side of a rule. The rules that it names go into `rules`.
+    pub(super) fn expression(&self, param: &'static str, rules: &mut Rules) -> Result<String, ApiError> {
+        self.checked_expression(rules).map_err(|problem| ApiError::invalid(param, format!("{param}: {problem}")))
+    }
+
+    fn checked_expression(&self, rules: &mut Rules) -> Result<String, String> {
         let within = |what: &str, bytes: usize, max: usize| {
             if bytes <= max { Ok(()) } else { Err(format!("the {what} has {bytes} bytes, the limit is {max}")) }
         };
         match self {
-            Self::JsonObject => Ok(schema::expression(&json!({"type": "object"}), false)),
+            Self::JsonObject => json_answer(&json!({"type": "object"}), true, rules),
             Self::JsonSchema(schema) | Self::LenientJsonSchema(schema) => {
                 if !schema.is_object() && !schema.is_boolean() {
                     return Err("the schema must be an object".into());
@@ -50,7 +61,7 @@ impl Constraint {
                     return Err(format!("the schema is nested deeper than {SCHEMA_DEPTH_MAX} levels, which is the limit"));
                 }
                 within("schema", schema.to_string().len(), SCHEMA_BYTES_MAX)?;
-                Ok(schema::expression(schema, matches!(self, Self::LenientJsonSchema(_))))
+                json_answer(schema, matches!(self, Self::JsonSchema(_)), rules)
             }
             Self::Regex(pattern) => within("regular expression", pattern.len(), SOURCE_BYTES_MAX).and_then(|()| regex(pattern)),
             Self::Choice(choices) if choices.is_empty() => Err("there must be at least one choice".into()),
@@ -80,7 +91,7 @@ pub(super) fn escaped(text: &str) -> String {
 }
 
 /// A Lark regular expression. `\d`, `\w` and `\s` are ASCII, so that the answer matches in every language's dialect.
-pub(super) fn regex(pattern: &str) -> Result<String, String> {
+fn regex(pattern: &str) -> Result<String, String> {
     let (mut out, mut chars) = (String::new(), pattern.chars());
     while let Some(c) = chars.next() {
         let escape = c == '\\';

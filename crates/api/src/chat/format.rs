@@ -374,6 +374,7 @@ pub(super) enum Thinking {
 }
 
 /// The formats of one model.
+#[derive(Debug)]
 pub(super) struct Dialect {
     pub tools: ToolFormat,
     /// The first is written and enforced; all are parsed.

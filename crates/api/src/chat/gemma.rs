@@ -1,4 +1,4 @@
-//! Gemma 4's notation for arguments, and the end of its prompt. `json.rs` reads the notation, and `grammar/gemma.rs` enforces it.
+//! Gemma 4's notation for arguments, and the end of its prompt. `json.rs` reads the notation, and `grammar/values/notation.rs` enforces it.
 //!
 //! It is JSON with bare keys, and with strings that stand unescaped between two [`QUOTE`] tokens.
 

@@ -20,9 +20,9 @@ pub(super) struct Types {
     boolean: bool,
     array: bool,
     object: bool,
-    /// A string is written in JSON, as one is that has a keyword which only a JSON grammar enforces.
+    /// A string has a pattern or a format, so quotes around it are JSON's and not its own.
     restricted: bool,
-    /// A grammar writes an optional string of this schema in JSON, since it may not be just any text.
+    /// The same holds for an optional string that may not be just any text.
     bounded: bool,
 }
 
@@ -33,15 +33,6 @@ pub(super) enum Step {
     Item,
 }
 
-/// How an argument's value is written.
-pub(super) enum Form<'a> {
-    /// One of these strings, without quotes.
-    Choice(Vec<&'a str>),
-    /// Any text, without quotes, of so many characters at least and at most.
-    Text(u64, Option<u64>),
-    Json,
-}
-
 impl Types {
     /// Of the argument `key` of a tool with these parameters. One that is not declared may have any type.
     pub fn of(parameters: &Value, key: &str) -> Self {
@@ -50,9 +41,21 @@ impl Types {
         Self { bounded: is_optional && !takes_any_string(&types, resolve(parameters, &parameters["properties"][key])), ..types }
     }
 
+    /// Of the arguments that a tool does not declare.
+    pub fn of_other_keys(parameters: &Value) -> Self {
+        // No tag has an empty key.
+        Self::of(parameters, "")
+    }
+
     /// Of a value within the arguments. Where the schema is silent or too involved, it may have any type.
     pub fn at(parameters: &Value, path: &[Step]) -> Self {
         let (mut types, mut visits, mut schemas) = (Self::default(), VISITS_MAX, vec![parameters]);
+        // The arguments may be a reference or a union, although their schema has a type.
+        if parameters.get("properties").is_none() {
+            let parts = referred(parameters, parameters).into_iter().chain(branches(parameters).into_iter().take(VISITS_MAX));
+            let parts = alternatives(parameters, parts.collect(), &mut visits).unwrap_or_default().0;
+            schemas = if parts.is_empty() { schemas } else { parts };
+        }
         for step in path.iter().take(VISITS_MAX) {
             let inside = schemas.into_iter().filter_map(|schema| step.inside(schema)).collect();
             (schemas, types.restricted) = alternatives(parameters, inside, &mut visits).unwrap_or_default();
@@ -68,6 +71,7 @@ impl Types {
             (_, Some(values)) => values.iter().for_each(|value| *self.flag(value) = true),
             _ => self.allow("any"),
         }
+        self.null |= schema["nullable"] == true;
         self.restricted |= ["pattern", "format", "allOf"].iter().any(|key| schema.get(key).is_some());
     }
 
@@ -106,6 +110,14 @@ impl Types {
         self.string
     }
 
+    pub fn allows_array(&self) -> bool {
+        self.array
+    }
+
+    pub fn allows_object(&self) -> bool {
+        self.object
+    }
+
     /// Whether it allows only numbers, booleans and null, which cannot quote a tag.
     pub fn is_scalar(&self) -> bool {
         !(self.string || self.array || self.object)
@@ -139,8 +151,25 @@ impl Types {
     /// As [`Self::read`], for a format that writes strings without quotes: the quotes around an optional string are its own.
     pub fn read_unquoted(&self, text: &str) -> String {
         let read = self.read(text);
-        let is_optional_text = self.string && !(self.other() || self.restricted || self.bounded);
-        if is_optional_text && read.starts_with('"') { Value::from(text).to_string() } else { read }
+        if self.keeps_quotes() && read.starts_with('"') { Value::from(text).to_string() } else { read }
+    }
+
+    /// Whether [`Self::read_unquoted`] takes quotes for a part of the string.
+    pub fn keeps_quotes(&self) -> bool {
+        self.string && !(self.other() || self.restricted || self.bounded)
+    }
+
+    /// Regular expressions for the strings that [`Self::read_unquoted`] may read as another value.
+    pub fn misread_strings(&self) -> Vec<String> {
+        let readings = [
+            (!self.keeps_quotes(), r#""(?s:.*)""#),
+            (self.null, "null|None"),
+            (self.boolean, "true|True|false|False"),
+            (self.number, r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?"),
+            (self.array, r"\[(?s:.*)\]"),
+            (self.object, r"\{(?s:.*)\}"),
+        ];
+        readings.iter().filter(|(applies, _)| *applies).map(|(_, regex)| (*regex).to_owned()).collect()
     }
 
     /// Other spellings of a value, for a schema that takes no string. An array or object may have the slips that [`repaired`] knows.
@@ -210,44 +239,6 @@ fn cost(schema: &Value) -> usize {
     1 + (types + bytes(&schema["$ref"])) / PER_VISIT
 }
 
-/// The form that a grammar gives to the argument `key`, such that [`Types::read`] gets a valid value back.
-pub(super) fn form<'a>(parameters: &'a Value, key: &str) -> Form<'a> {
-    let (types, schema) = (Types::of(parameters, key), resolve(parameters, &parameters["properties"][key]));
-    let branches = branches(schema);
-    match values(schema) {
-        Some(values) if types.is_text() => Form::Choice(values.iter().filter_map(Value::as_str).collect()),
-        None if types.is_text() && branches.is_empty() => {
-            Form::Text(schema["minLength"].as_u64().unwrap_or(0), schema["maxLength"].as_u64())
-        }
-        _ if types.is_text() => {
-            let choices: Vec<_> = branches.iter().filter_map(|branch| values(resolve(parameters, branch))).flatten().collect();
-            if choices.is_empty() {
-                Form::Text(0, None)
-            } else {
-                Form::Choice(choices.into_iter().filter_map(Value::as_str).collect())
-            }
-        }
-        _ if !types.other() && takes_any_string(&types, schema) => Form::Text(0, None),
-        _ => Form::Json,
-    }
-}
-
-/// The forms of an argument whose tag says whether it is a string, so that one with several types can have both.
-pub(super) fn marked_forms<'a>(parameters: &'a Value, key: &str) -> Vec<Form<'a>> {
-    let (types, schema) = (Types::of(parameters, key), resolve(parameters, &parameters["properties"][key]));
-    let listed = branches(schema).into_iter().map(|branch| resolve(parameters, branch)).chain([schema]).filter_map(values);
-    let choices: Vec<&str> = listed.flatten().filter_map(Value::as_str).collect();
-    if types.is_text() {
-        vec![form(parameters, key)]
-    } else if takes_any_string(&types, schema) {
-        vec![Form::Text(0, None), Form::Json]
-    } else if types.string && !choices.is_empty() {
-        vec![Form::Choice(choices), Form::Json]
-    } else {
-        vec![Form::Json]
-    }
-}
-
 fn takes_any_string(types: &Types, schema: &Value) -> bool {
     let plain = |schema: &Value| ["enum", "const", "minLength", "maxLength", "$ref"].iter().all(|key| schema.get(key).is_none());
     types.string && !types.restricted && plain(schema) && branches(schema).into_iter().all(plain)
@@ -262,7 +253,7 @@ pub(super) fn values(schema: &Value) -> Option<&[Value]> {
 }
 
 /// Follows local references.
-pub(super) fn resolve<'a>(root: &'a Value, mut schema: &'a Value) -> &'a Value {
+fn resolve<'a>(root: &'a Value, mut schema: &'a Value) -> &'a Value {
     for _ in 0..STEPS_MAX {
         match referred(root, schema) {
             Some(target) => schema = target,

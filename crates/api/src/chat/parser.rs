@@ -6,6 +6,7 @@
 
 use super::calls::{Calls, Expected, Quoting};
 use super::format::Thinking;
+use super::grammar::GrammarSource;
 use super::harmony::Harmony;
 use super::markdown::Markdown;
 use super::quoted::{QuoteProbe, Verdict};
@@ -57,6 +58,8 @@ pub struct Parser {
     thinking: Thinking,
     /// Reads ahead while the pending text begins with a call that may be quoted.
     probe: Option<Box<QuoteProbe>>,
+    /// What the answer's grammar was made of, if it has one.
+    pub(crate) grammar_source: Option<Arc<GrammarSource>>,
 }
 
 #[derive(Clone, Debug)]
@@ -105,7 +108,7 @@ impl Parser {
             Thinking::Open { close } => Stage::reasoning(close),
             Thinking::Harmony { in_message } => Stage::Harmony(Harmony::new(in_message)),
         };
-        Self { pending: String::new(), stage, calls, thinking, probe: None }
+        Self { pending: String::new(), stage, calls, thinking, probe: None, grammar_source: None }
     }
 
     /// Takes the next text and gives what is now certain.

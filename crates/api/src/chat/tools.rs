@@ -142,14 +142,18 @@ fn read(tool: &Value) -> Result<Tool, String> {
     if !matches!(function["strict"], Value::Null | Value::Bool(_)) {
         return Err("function.strict must be true or false".into());
     }
-    let parameters = parameters(&function["parameters"]).map_err(|problem| format!("function.parameters {problem}"))?;
-    Ok(Tool { name: name.to_owned(), parameters, strict: function["strict"] == true })
+    let strict = function["strict"] == true;
+    let parameters =
+        parameters(&function["parameters"], strict).map_err(|problem| format!("function.parameters of `{name}` {problem}"))?;
+    Ok(Tool { name: name.to_owned(), parameters, strict })
 }
 
-fn parameters(given: &Value) -> Result<Value, String> {
+/// Unless the tool is strict, any object will do as its schema: other servers only show it to the model.
+fn parameters(given: &Value, strict: bool) -> Result<Value, String> {
     let mut parameters = match given {
         Value::Null => json!({}),
         Value::Object(_) if schema::depth(given) <= SCHEMA_DEPTH_MAX => given.clone(),
+        Value::Object(_) if !strict => json!({"type": "object"}),
         Value::Object(_) => return Err(format!("is nested deeper than {SCHEMA_DEPTH_MAX} levels, which is the limit")),
         _ => return Err("must be a JSON schema object".into()),
     };
@@ -157,11 +161,13 @@ fn parameters(given: &Value) -> Result<Value, String> {
         Value::Array(types) => types.contains(&json!("object")),
         one => one.is_null() || one == "object",
     };
-    if !allows_object {
+    if strict && !allows_object {
         return Err("must have type \"object\"".into());
     }
     // No parameters means no arguments; `{"type": "object"}` means any.
-    if parameters == json!({}) || parameters["properties"] == json!({}) && parameters["required"].get(0).is_none() {
+    let has_other_parts = ["$ref", "allOf", "anyOf", "oneOf"].iter().any(|keyword| parameters.get(keyword).is_some());
+    let declares_none = parameters["properties"] == json!({}) && parameters["required"].get(0).is_none() && !has_other_parts;
+    if parameters == json!({}) || declares_none {
         parameters["additionalProperties"] = parameters.get("additionalProperties").cloned().unwrap_or(false.into());
     }
     parameters["type"] = "object".into();

@@ -3,7 +3,7 @@
 //! It never rejects what the grammar allows, so `pattern`, `format`, `multipleOf` and the exclusivity of `oneOf` are not checked.
 
 use super::parameters::values;
-use super::schema;
+use super::schema::{self, branches::is_equal};
 use serde_json::{Map, Value};
 
 /// Work for each byte of the arguments, in schemas, list entries and bytes visited. What lies beyond it passes.
@@ -15,6 +15,11 @@ pub(super) fn satisfies(parameters: &Value, arguments: &str) -> bool {
     let mut check = Check { root: parameters, steps: arguments.len() * STEPS_PER_BYTE, depth: 0 };
     // A grammar allows numbers and nesting that serde_json refuses.
     serde_json::from_str(arguments).ok().is_none_or(|value| check.value(parameters, &value))
+}
+
+/// The same for a value that `schema`, which is a part of `root`, lists.
+pub(super) fn is_valid(root: &Value, schema: &Value, value: &Value) -> bool {
+    Check { root, steps: value.to_string().len() * STEPS_PER_BYTE, depth: 0 }.value(schema, value)
 }
 
 struct Check<'a> {
@@ -86,11 +91,6 @@ fn has_type(name: &Value, value: &Value) -> bool {
         Some("object") => value.is_object(),
         _ => name.as_array().is_none_or(|names| names.iter().any(|name| !name.is_string() || has_type(name, value))),
     }
-}
-
-/// `1` and `1.0` are the same number.
-fn is_equal(one: &Value, other: &Value) -> bool {
-    one == other || one.is_number() && one.as_f64() == other.as_f64()
 }
 
 fn size(value: &Value) -> usize {

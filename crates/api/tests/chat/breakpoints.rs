@@ -158,16 +158,6 @@ fn with_and_without_thinking() -> [Value; 2] {
     [json!({"enable_thinking": true}), json!({"enable_thinking": false})]
 }
 
-#[test]
-fn so_they_do_with_the_templates_of_deepseek() {
-    for model_type in ["deepseek_v32", "deepseek_v4"] {
-        let model = model_of(json!({"model_type": model_type, "max_position_embeddings": 131_072}), None, &["<think>", "</think>"]);
-        for kwargs in with_and_without_thinking() {
-            assert_eq!(check(&context(&model), &kwargs, 1), Ok(()), "{model_type} {kwargs}");
-        }
-    }
-}
-
 /// Here `<think>\n` is no prefix of the tokens of `<think>\n\n`.
 #[test]
 fn so_they_do_with_a_vocabulary_of_words_and_the_token_cache() {
@@ -369,6 +359,17 @@ mod slow {
             let model = model(&template);
             for kwargs in with_and_without_thinking() {
                 assert_eq!(check(&context(&model), &kwargs, 1), Ok(()), "{kwargs} {template}");
+            }
+        }
+    }
+
+    #[test]
+    fn so_they_do_with_the_templates_of_deepseek() {
+        for model_type in ["deepseek_v32", "deepseek_v4"] {
+            let model =
+                model_of(json!({"model_type": model_type, "max_position_embeddings": 131_072}), None, &["<think>", "</think>"]);
+            for kwargs in with_and_without_thinking() {
+                assert_eq!(check(&context(&model), &kwargs, 1), Ok(()), "{model_type} {kwargs}");
             }
         }
     }

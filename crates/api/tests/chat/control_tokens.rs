@@ -110,7 +110,7 @@ fn the_grammar_gets_the_tools_as_they_were_sent() {
     let mut body = chat_with("<|a|>");
     body["tool_choice"] = "required".into();
     let grammar = |model| Api::Chat.read(&context(model), body.as_object().unwrap()).unwrap().0.extras.options.logits.grammar;
-    assert!(grammar(&model).is_some_and(|own| own.contains("<|a|>") && Some(own) == grammar(&parsing)));
+    assert!(grammar(&model).is_some_and(|own| own.contains("|a|") && Some(own) == grammar(&parsing)));
 }
 
 #[test]

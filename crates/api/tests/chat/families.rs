@@ -72,7 +72,7 @@ fn gemmas_grammar_allows_exactly_the_values_of_a_schema() {
             json!({"x": 1, "xx": true}),
             &["{x:true}", "{x :true}", "{y:1}"],
         ),
-        (json!({"type": "object", "properties": many}), "{k1:1,k69:2,}", json!({"k1": 1, "k69": 2}), &["{k70:1,}"]),
+        (json!({"type": "object", "properties": many}), "{k1:1,k69:2}", json!({"k1": 1, "k69": 2}), &["{k70:1}"]),
         (json!({"type": "array", "items": {"$ref": "#/properties/a"}}), "[[],[[]]]", json!([[], [[]]]), &["[1]"]),
     ];
     for model in &gemma() {
@@ -85,33 +85,26 @@ fn gemmas_grammar_allows_exactly_the_values_of_a_schema() {
 }
 
 #[test]
-fn keywords_that_gemmas_grammar_lacks_are_refused_only_in_strict_tools() {
+fn gemmas_grammar_enforces_the_keywords_that_json_grammars_do() {
     let [_, model] = gemma();
-    let refusal = |schema: &Value, strict| {
-        with_argument(schema, strict, ToolChoice::Required)
-            .plan(model.text.as_ref().unwrap(), Overrides::default())
-            .unwrap_err()
-            .message
-    };
-    for (keyword, schema) in [
-        ("`format`", json!({"type": "string", "format": "date"})),
-        ("`pattern`", json!({"type": "string", "pattern": "^a|^b"})),
-        ("`pattern`", json!({"type": "string", "pattern": "(?!a)"})),
-        ("`oneOf`", json!({"oneOf": [{"type": "string"}, {"type": "null"}]})),
-        ("`allOf`", json!({"allOf": [{"type": "string"}, {"minLength": 1}]})),
+    for (schema, good, bad) in [
+        (json!({"type": "string", "format": "date"}), "2027-01-02", "'x'"),
+        (json!({"type": "string", "pattern": "^a|^b"}), "bx", "'xb'"),
+        (json!({"type": "string", "pattern": "^(?!a)"}), "x", "'ax'"),
+        (json!({"oneOf": [{"type": "string"}, {"type": "null"}]}), "x", "1"),
+        (json!({"allOf": [{"type": "string"}, {"minLength": 1}]}), "x", "''"),
     ] {
-        assert!(refusal(&schema, true).contains(keyword), "{schema}");
-        let plan = plan(&model, &with_argument(&schema, false, ToolChoice::Required));
-        assert_eq!(argument(&model, &plan, &gemma_call("'x'")), Some(json!("x")), "{schema}");
+        let plan = plan(&model, &with_argument(&schema, true, ToolChoice::Required));
+        assert_eq!(argument(&model, &plan, &gemma_call(&format!("'{good}'"))), Some(json!(good)), "{schema}");
+        assert_eq!(argument(&model, &plan, &gemma_call(bad)), None, "{schema}");
     }
-    assert!(refusal(&json!({"$ref": "other.json"}), false).contains("other.json"));
 }
 
 #[test]
 fn large_schemas_give_gemma_a_small_grammar_or_a_refusal() {
     let [_, model] = gemma();
-    let planned = |schema: Value| {
-        with_argument(&schema, false, ToolChoice::Required).plan(model.text.as_ref().unwrap(), Overrides::default())
+    let planned = |schema: &Value, strict| {
+        with_argument(schema, strict, ToolChoice::Required).plan(model.text.as_ref().unwrap(), Overrides::default())
     };
     let doubling = (0..50).fold(json!({"type": "null"}), |inner, _| json!({"type": ["array", "array"], "items": inner}));
     let link = |at: usize| json!({"$ref": format!("#/properties/a/$defs/{at}")});
@@ -119,12 +112,13 @@ fn large_schemas_give_gemma_a_small_grammar_or_a_refusal() {
     let chain = json!({"$ref": link(0)["$ref"], "$defs": Value::from_iter(links.chain([("200".into(), json!({"type": "null"}))]))});
     for schema in [doubling, chain, json!({"type": "array", "maxItems": 1 << 24}), json!({"type": "string", "maxLength": u64::MAX})]
     {
-        let grammar = planned(schema).unwrap().grammar.unwrap();
+        let grammar = planned(&schema, false).unwrap().grammar.unwrap();
         assert!(grammar.len() < 20_000, "{}", grammar.len());
         model.grammars().unwrap().compile(&grammar).unwrap();
     }
     let wide = json!({"type": "object", "properties": Value::from_iter((0..1501).map(|key| (key.to_string(), json!({}))))});
-    assert!(planned(wide).unwrap_err().message.contains("1500"));
+    assert!(planned(&wide, true).unwrap_err().message.contains("1500"));
+    assert!(planned(&wide, false).unwrap().grammar.unwrap().len() < 20_000);
 }
 
 #[test]

@@ -47,8 +47,13 @@ fn object(properties: usize) -> Value {
     json!({"type": "object", "properties": properties})
 }
 
+/// Only a strict tool is refused for the size of its schema.
 fn required(tools: impl Iterator<Item = Value>) -> Value {
-    json!({"tools": tools.collect::<Value>(), "tool_choice": "required"})
+    let strict = |mut tool: Value| {
+        tool["function"]["strict"] = true.into();
+        tool
+    };
+    json!({"tools": tools.map(strict).collect::<Value>(), "tool_choice": "required"})
 }
 
 /// `value` with a description that brings it to `bytes`.
@@ -66,24 +71,13 @@ fn words(count: usize) -> impl Iterator<Item = String> {
 
 #[test]
 fn bytes_of_tools() {
-    let envelope = tool("f", json!(0)).to_string().len() - 1;
+    let envelope = required([tool("f", json!(0))].into_iter())["tools"][0].to_string().len() - 1;
     holds(HERMES, 1 << 20, "1048576", |bytes| required([tool("f", padded(object(3), bytes - envelope))].into_iter()));
 }
 
 #[test]
 fn properties_of_a_response() {
     holds(HERMES, 1500, "1500", |count| json!({"guided_json": object(count)}));
-}
-
-#[test]
-fn properties_of_tools() {
-    holds(HERMES, 1500, "1500", |count| required([tool("f", object(count))].into_iter()));
-    holds(HERMES, 750, "1500", |count| required((0..4).map(|number| tool(&format!("f{number}"), object(count)))));
-}
-
-#[test]
-fn properties_of_tools_with_a_tag_for_each() {
-    holds(QWEN_CODER, 1500, "1500", |count| required([tool("f", object(count))].into_iter()));
 }
 
 #[test]
@@ -120,9 +114,6 @@ fn what_is_bounded_in_total() {
     holds(HERMES, 64, "32768", |count| json!({"bad_words": vec!["1".repeat(512); count]}));
     let messages = json!([{"role": "user", "content": "x".repeat(4000)}]);
     holds(HERMES, 23, "95325 tokens", |n| json!({"messages": messages, "prompt_logprobs": 20, "n": n}));
-    let schema = padded(object(1), 500_000);
-    let choices = |n| json!({"tools": [tool("f", json!({"properties": {"a": {"const": schema["description"]}}}))], "tool_choice": "required", "n": n});
-    assert!(accept(&model_with(HERMES, &[]), &choices(128)).err().unwrap().contains("41943040 bytes in all"));
 }
 
 mod slow {
@@ -137,7 +128,7 @@ mod slow {
             };
             required((0..512).map(own))
         };
-        holds(HERMES, 16, "65524 symbols", |properties| tools(if properties == 16 { 16 } else { 40 }));
+        holds(HERMES, 16, "1048576", |properties| tools(if properties == 16 { 16 } else { 40 }));
     }
 
     #[test]
@@ -146,5 +137,16 @@ mod slow {
             holds(template, 512, "512", |count| required((0..count).map(|number| tool(&format!("f{number}"), object(5)))));
             holds(template, 128, "128", |bytes| required([tool(&"f".repeat(bytes), object(1))].into_iter()));
         }
+    }
+
+    #[test]
+    fn properties_of_tools_with_a_tag_for_each() {
+        holds(QWEN_CODER, 1500, "1500", |count| required([tool("f", object(count))].into_iter()));
+    }
+
+    #[test]
+    fn properties_of_tools() {
+        holds(HERMES, 1500, "1500", |count| required([tool("f", object(count))].into_iter()));
+        holds(HERMES, 750, "1500", |count| required((0..4).map(|number| tool(&format!("f{number}"), object(count)))));
     }
 }

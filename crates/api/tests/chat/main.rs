@@ -18,6 +18,7 @@ mod prefixes;
 mod prompts;
 mod scores;
 mod turns;
+mod untidy_tools;
 mod walks;
 
 use millrace_api::chat::Chat;

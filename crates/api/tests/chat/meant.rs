@@ -3,6 +3,7 @@
 mod apis;
 mod formats;
 mod property;
+mod values;
 
 use formats::{FORMATS, Format, Outcome, format, read, save, shell};
 use millrace_api::chat::{Chat, Delta, ToolChoice};
@@ -227,31 +228,6 @@ fn an_answer_that_stops_after_a_call_in_a_file_is_cut_off() {
     }
 }
 
-#[test]
-fn lookahead_is_bounded() {
-    let format = format("qwen3_coder");
-    let call = format.write(&[shell("ls")]);
-    let filler = "a".repeat(64 << 10);
-    // Held text is given out before the answer ends.
-    for opening in [format!("So:\n```\n{call}"), call.clone()] {
-        let mut parser = format.parser();
-        parser.push(&opening);
-        assert!((0..65).any(|_| !parser.push(&filler).is_empty()));
-        parser.finish();
-        assert!(parser.has_broken_call());
-    }
-    // Each of these calls is decided only by the end of the answer.
-    let filler = "\n".repeat(64 << 10);
-    for unit in [format!("So:\n```a\n{call}\n"), format!("So:\n{call}")] {
-        for (count, is_cut_off) in [(4, false), (20, true)] {
-            let mut parser = format.parser();
-            parser.push(&(unit.repeat(count) + &filler));
-            parser.finish();
-            assert_eq!(parser.has_broken_call(), is_cut_off, "{count} of {unit}");
-        }
-    }
-}
-
 mod slow {
     use super::*;
 
@@ -293,6 +269,31 @@ mod slow {
                     let calls = [call];
                     assert_eq!(strict.read(&format.write(&calls)), Some(Outcome::of("", &calls)), "{} {is_special}", format.name);
                 }
+            }
+        }
+    }
+
+    #[test]
+    fn lookahead_is_bounded() {
+        let format = format("qwen3_coder");
+        let call = format.write(&[shell("ls")]);
+        let filler = "a".repeat(64 << 10);
+        // Held text is given out before the answer ends.
+        for opening in [format!("So:\n```\n{call}"), call.clone()] {
+            let mut parser = format.parser();
+            parser.push(&opening);
+            assert!((0..65).any(|_| !parser.push(&filler).is_empty()));
+            parser.finish();
+            assert!(parser.has_broken_call());
+        }
+        // Each of these calls is decided only by the end of the answer.
+        let filler = "\n".repeat(64 << 10);
+        for unit in [format!("So:\n```a\n{call}\n"), format!("So:\n{call}")] {
+            for (count, is_cut_off) in [(4, false), (20, true)] {
+                let mut parser = format.parser();
+                parser.push(&(unit.repeat(count) + &filler));
+                parser.finish();
+                assert_eq!(parser.has_broken_call(), is_cut_off, "{count} of {unit}");
             }
         }
     }

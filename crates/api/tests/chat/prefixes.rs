@@ -153,23 +153,76 @@ fn a_request_decides_whose_reasoning_is_kept() {
 }
 
 #[test]
-fn truncation_drops_the_oldest_input_in_steps_that_keep_the_prefix() {
-    let (model, mut input, mut starts) = (model(WITHOUT_CALLS), Vec::new(), Vec::new());
-    for turn in 0..60 {
-        input.push(json!({"role": "user", "content": format!("Turn{turn:02} {}", "x".repeat(1000))}));
-        let mut body = json!({"instructions": "Instructions.", "input": input, "max_output_tokens": 100});
-        let is_whole = accept(&model, Api::Responses, &body).is_ok();
-        body["truncation"] = json!("auto");
-        let prompt = prompt(&model, Api::Responses, &body).unwrap();
-        assert!(prompt.len() + 100 <= 32768 && prompt.contains("Instructions.") && prompt.contains(&format!("Turn{turn:02}")));
-        assert_eq!(prompt.contains("Turn00"), is_whole);
-        assert_eq!(
-            adapters::count_input_tokens(&context(&model), body.as_object().unwrap()).unwrap()["input_tokens"],
-            prompt.len()
-        );
-        starts.push(prompt[prompt.find("Turn").unwrap()..][..6].to_owned());
-        input.push(json!({"role": "assistant", "content": "Yes."}));
+fn a_model_with_tools_is_shown_the_schema_of_its_answer_in_every_turn() {
+    let model = model(WITHOUT_CALLS);
+    let schema = json!({"type": "object", "properties": {"größe": {"type": "integer"}}});
+    let parameters = json!({"type": "object"});
+    let bodies = [
+        (
+            Api::Chat,
+            "messages",
+            json!({
+                "tools": [tool("read", parameters.clone())], "response_format": {"type": "json_schema", "json_schema": {"name": "s", "schema": schema}},
+            }),
+        ),
+        (Api::Chat, "messages", json!({"tools": [tool("read", parameters.clone())], "structured_outputs": {"json": schema}})),
+        (
+            Api::Responses,
+            "input",
+            json!({
+                "tools": [{"type": "function", "name": "read", "parameters": parameters}],
+                "text": {"format": {"type": "json_schema", "name": "s", "schema": schema}},
+            }),
+        ),
+        (
+            Api::Messages,
+            "messages",
+            json!({
+                "tools": [{"name": "read", "input_schema": parameters}], "max_tokens": 9,
+                "output_config": {"format": {"type": "json_schema", "schema": schema}},
+            }),
+        ),
+    ];
+    let shown = r#"{"type": "object", "properties": {"größe": {"type": "integer"}}}"#;
+
+    for (api, field, mut body) in bodies {
+        let turn = |role: &str, content: &str| json!({"role": role, "content": content});
+        body[field] = json!([turn("user", "First?")]);
+        let first = prompt(&model, api, &body).unwrap();
+        assert_eq!(first.matches(shown).count(), 1, "{first}");
+
+        body[field] = json!([turn("user", "First?"), turn("assistant", "{}"), turn("user", "Second?")]);
+        body["tool_choice"] = if api == Api::Messages { json!({"type": "none"}) } else { json!("none") };
+        let second = prompt(&model, api, &body).unwrap();
+        assert!(second.starts_with(&first), "{first}\n{second}");
+
+        body["tools"] = json!([]);
+        assert!(!prompt(&model, api, &body).unwrap().contains(shown), "a prompt without tools stays as it is");
     }
-    starts.dedup();
-    assert!((2..10).contains(&starts.len()), "{starts:?}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn truncation_drops_the_oldest_input_in_steps_that_keep_the_prefix() {
+        let (model, mut input, mut starts) = (model(WITHOUT_CALLS), Vec::new(), Vec::new());
+        for turn in 0..60 {
+            input.push(json!({"role": "user", "content": format!("Turn{turn:02} {}", "x".repeat(1000))}));
+            let mut body = json!({"instructions": "Instructions.", "input": input, "max_output_tokens": 100});
+            let is_whole = accept(&model, Api::Responses, &body).is_ok();
+            body["truncation"] = json!("auto");
+            let prompt = prompt(&model, Api::Responses, &body).unwrap();
+            assert!(prompt.len() + 100 <= 32768 && prompt.contains("Instructions.") && prompt.contains(&format!("Turn{turn:02}")));
+            assert_eq!(prompt.contains("Turn00"), is_whole);
+            assert_eq!(
+                adapters::count_input_tokens(&context(&model), body.as_object().unwrap()).unwrap()["input_tokens"],
+                prompt.len()
+            );
+            starts.push(prompt[prompt.find("Turn").unwrap()..][..6].to_owned());
+            input.push(json!({"role": "assistant", "content": "Yes."}));
+        }
+        starts.dedup();
+        assert!((2..10).contains(&starts.len()), "{starts:?}");
+    }
 }

@@ -117,6 +117,10 @@ fn parsers_have_vllms_names() {
 #[test]
 fn refusals_name_the_field_and_the_cause() {
     let with_tools = |tools| Chat { tools, ..question() };
+    let strict = |mut tool: Value| {
+        tool["function"]["strict"] = true.into();
+        tool
+    };
     let constrained = |constraint| Chat { constraint: Some((constraint, "response_format")), ..question() };
     let deep = (0..40).fold(json!({}), |inner, _| json!({"properties": {"a": inner}}));
     let long = json!({"description": "a".repeat(1 << 20)});
@@ -127,8 +131,8 @@ fn refusals_name_the_field_and_the_cause() {
         (with_tools(vec![tool("a b", Value::Null)]), "tools", "function.name"),
         (with_tools(vec![tool("a", Value::Null); 2]), "tools", "twice"),
         (with_tools(vec![tool("a", Value::Null); 513]), "tools", "512"),
-        (with_tools(vec![tool("a", json!({"type": "string"}))]), "tools", "object"),
-        (with_tools(vec![tool("a", deep.clone())]), "tools", "64 levels"),
+        (with_tools(vec![strict(tool("a", json!({"type": "string"})))]), "tools", "object"),
+        (with_tools(vec![strict(tool("a", deep.clone()))]), "tools", "64 levels"),
         (with_tools(vec![tool("a", long.clone())]), "tools", "1048576"),
         (Chat { tool_choice: ToolChoice::Required, ..question() }, "tool_choice", "no tools"),
         (Chat { tool_choice: ToolChoice::Named("b".into()), ..history() }, "tool_choice", "`b`"),
@@ -155,8 +159,10 @@ fn odd_schemas_do_not_derail_the_grammar_of_tagged_arguments() {
             Chat { tools: vec![tool("a", json!({"properties": properties}))], tool_choice: ToolChoice::Required, ..question() };
         chat.plan(DEMO.text.as_ref().unwrap(), overrides)
     };
-    let grammar = plan(json!({"a": [{"$ref": "#"}]})).unwrap().grammar.unwrap();
-    assert!(DEMO.grammars().unwrap().compile(&grammar).is_err());
     let many = (0..1000).map(|key| (key.to_string(), json!({"$ref": "#"}))).collect();
-    assert!(plan(many).unwrap_err().message.contains("references"));
+    for properties in [json!({"a": [{"$ref": "#"}]}), many] {
+        let grammar = plan(properties).unwrap().grammar.unwrap();
+        assert!(grammar.len() < 1 << 20, "{}", grammar.len());
+        DEMO.grammars().unwrap().compile(&grammar).unwrap();
+    }
 }

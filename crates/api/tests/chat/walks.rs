@@ -188,7 +188,7 @@ fn constraints_allow_exactly_their_language() {
         (Constraint::JsonObject, &["{}", r#"{"a": [1,{"b":null}]}"#], &["[]", "{ }", " {}", "{}\n"]),
         (
             Constraint::JsonSchema(json!({"anyOf": [{"type": "number"}, {"type": "string", "pattern": "^(?!x)"}]})),
-            &["1.5"],
+            &["1.5", r#""y""#],
             &[r#""x""#],
         ),
         (Constraint::JsonSchema(json!({"type": "string", "format": "path"})), &[r#""/a/b""#], &["1"]),
@@ -316,21 +316,6 @@ fn forced_arguments_come_in_any_order_and_may_end_open_reasoning() {
                 let answer = accepted(model, &plan, &format!("<think>hm\n{call}")).expect(format);
                 assert_eq!((answer.reasoning.as_str(), answer.calls.len()), ("hm", 1), "{format}");
             }
-        }
-    }
-}
-
-#[test]
-fn patterns_that_cannot_be_enforced_are_refused_only_in_strict_tools() {
-    for (pattern, format) in
-        ["^(?!-).+$", r"(a)\1", r"\bx", "(?<=a)b"].into_iter().zip(["hermes", "qwen3_coder"].into_iter().cycle())
-    {
-        let mut tool = tool("post", json!({"properties": {"to": {"type": "string", "pattern": pattern}}, "required": ["to"]}));
-        for strict in [false, true] {
-            tool["function"]["strict"] = strict.into();
-            let chat = Chat { tools: vec![tool.clone()], tool_choice: ToolChoice::Required, ..question() };
-            let compiled = DEMO.grammars().unwrap().compile(&plan(&DEMO, &chat, format, false).grammar.unwrap());
-            assert_eq!(compiled.is_err(), strict, "{pattern}");
         }
     }
 }

@@ -1,6 +1,7 @@
-//! OpenAI's `verbosity` and the `description` of an output format. No chat template has a variable for them, so they become
-//! text at the end of the system prompt.
+//! OpenAI's `verbosity`, the `description` of an output format, and its schema. No chat template has a variable for them, so they
+//! become text at the end of the system prompt, which stays the same from turn to turn.
 
+use millrace_checkpoint::python_json;
 use serde_json::{Value, json};
 
 use crate::chat::Chat;
@@ -21,6 +22,18 @@ pub(in crate::adapters) fn add(chat: &mut Chat, options: Fields, format: Option<
         append_to_system_prompt(chat, &format!("The format of your answer: {description}"));
     }
     Ok(())
+}
+
+/// Shows the answer's schema to a model that has tools too. Its grammar forbids prose, so it would otherwise know only one form of
+/// answer, and call its tools without end. `tool_choice` does not matter, since agents change that between turns.
+pub(in crate::adapters) fn add_schema(chat: &mut Chat) {
+    let schema = chat.constraint.as_ref().and_then(|(constraint, _)| constraint.schema());
+    if let Some(schema) = schema.filter(|_| !chat.tools.is_empty()).map(python_json) {
+        append_to_system_prompt(
+            chat,
+            &format!("When you need no more tool calls, answer with JSON that follows this schema: {schema}"),
+        );
+    }
 }
 
 /// Malformed messages stay as they are, for [`Chat::plan`] to refuse.

@@ -1,277 +1,284 @@
-//! The grammar of a call's arguments, which may come in any order.
-//!
-//! llguidance's `%json` fixes the order of properties, so a model that writes a later one first can no longer write the earlier one, and
-//! an optional argument is lost without a sign. Its parametric rules keep a bit for each argument that has been written.
+//! The grammar of a call's arguments in each kind of format: as JSON, as Python's keyword arguments, in Gemma's notation, or with tags.
 
 use super::super::constraint::literal;
-use super::super::format::{Tags, keyword};
-use super::super::parameters::{self, Form};
-use super::super::schema;
+use super::super::format::{Body, Tags, keyword};
+use super::super::gemma::{CALL_END, QUOTE};
+use super::super::parameters::Types;
+use super::super::schema::branches::Document;
+use super::super::schema::pattern::Language;
 use super::super::tools::Tool;
-use super::free::Continuations;
+use super::rules::{Count, Member, Members};
+use super::strings::Spelling;
+use super::values::{ARRAY_START, Alternative, COMMA, Fields, Notation, OBJECT_START, Values};
 use super::{Builder, TEXT, without};
-use serde_json::{Value, json};
-use std::collections::BTreeSet;
 
-/// Bits of a rule's parameter. An object with more properties has them in the schema's order.
-pub(super) const ANY_ORDER_MAX: usize = 64;
-/// Levels of objects and arrays whose properties may come in any order; references may form a cycle.
-const ANY_ORDER_DEPTH_MAX: usize = 4;
-/// Keywords that constrain nothing.
-const ANNOTATIONS: [&str; 8] = ["description", "title", "default", "examples", "$comment", "$schema", "$defs", "definitions"];
-/// The separators of `schema::expression`.
-const COMMA: &str = "/, ?/";
-const COLON: &str = "/: ?/";
+/// The keys that a schema does not name, in a tag and in a Python call.
+const TAG_KEY: &str = r#"/[^\s<>"'=]+/"#;
+const PYTHON_KEY: &str = "/[A-Za-z_][0-9A-Za-z_]*/";
 
-/// What arguments in any order may add to a grammar in a JSON format. Later objects fall back to `%json`, which is more compact.
-#[derive(Clone)]
-pub(super) struct Budget {
-    properties: usize,
-    expanded_bytes: usize,
+/// An argument of a format with tags.
+struct Tagged<'a, 's> {
+    tool: &'s Tool,
+    tags: &'a Tags,
+    /// How the parser will read its text.
+    types: Types,
+    value: &'a [Alternative<'s>],
+    /// The arguments are a union, whose other branches may give this key values of the other `types`.
+    is_in_union: bool,
 }
 
-impl Default for Budget {
-    fn default() -> Self {
-        Self { properties: 1024, expanded_bytes: 128 << 10 }
+impl Tagged<'_, '_> {
+    /// How the arrays and objects begin that another branch may have under this key.
+    fn starts_in_other_branches(&self) -> Vec<&'static str> {
+        let starts = [(self.types.allows_array(), ARRAY_START), (self.types.allows_object(), OBJECT_START)];
+        starts.into_iter().filter(|(is_allowed, _)| self.is_in_union && *is_allowed).map(|(_, start)| start).collect()
     }
-}
-
-pub(super) struct Member {
-    pub rule: String,
-    pub required: bool,
-    /// Another way to write it, which ends the arguments.
-    pub last: Option<String>,
-    /// It may be an unescaped string whose closing delimiter turns out to be part of it.
-    pub may_continue: bool,
-}
-
-/// Where each argument has a grammar of its own, every `$ref` may copy its tool's schema. The bytes that this may come to.
-pub(super) fn expanded_bytes(tool: &Tool) -> usize {
-    let text = tool.parameters.to_string();
-    text.matches("\"$ref\"").count() * text.len()
 }
 
 impl Builder<'_> {
-    /// The declared arguments, each at most once, and the tags that end the call.
-    pub(super) fn tagged_arguments(&mut self, tool: &Tool, tags: &Tags) -> String {
-        let required = required(&tool.parameters);
-        let member = |key: &str| {
-            let opening = self.pieces(&[tags.key_open, key]);
-            let forms = if tags.typed {
-                parameters::marked_forms(&tool.parameters, key)
-            } else {
-                vec![parameters::form(&tool.parameters, key)]
-            };
-            let text_max = forms.iter().find_map(|form| if let Form::Text(_, max) = form { Some(*max) } else { None });
-            let may_continue = text_max.is_some_and(|max| self.may_continue(max));
-            let values: Vec<String> = forms.into_iter().map(|form| self.tagged_value(tool, key, tags, form)).collect();
-            let value = format!("({}) {}", values.join(" | "), self.pieces(&[tags.end]));
-            let rule = format!("{opening} {}", self.shared_rule(&value));
-            let open_ended = [self.unclosed_value(tool, key, tags), text_max.and_then(|max| self.string_with_markup(tool, max))];
-            let before = self.after_key(tags, true);
-            let mut last: Vec<String> = open_ended.iter().flatten().map(|value| format!("{before} {value}")).collect();
-            if may_continue && !tags.end.is_empty() {
-                last.push(format!("{} {}", values[0], self.instead_of(&[tags.end])));
-            }
-            let last = (!last.is_empty()).then(|| format!("{opening} {}", self.shared_rule(&last.join(" | "))));
-            Member { rule, required: required.contains(key), last, may_continue }
-        };
-        let members: Vec<Member> = keys(&tool.parameters).map(member).collect();
-        // DeepSeek's calls without arguments have an empty line.
-        let tail = format!("{}{}", if tags.typed && required.is_empty() { "\"\\n\"? " } else { "" }, self.pieces(self.syntax.tail));
-        if (1..=ANY_ORDER_MAX).contains(&members.len()) {
-            return self.any_order(members, None, ("", &tail));
+    /// The arguments of a call, and in a format without brackets around them also its end. The error names the property.
+    pub(super) fn arguments(&mut self, tool: &Tool) -> Result<String, String> {
+        let body = &self.syntax.body;
+        if !matches!(body, Body::Tags(_) | Body::Python | Body::Gemma) {
+            return self.values(tool).arguments_as_object();
         }
-        members.iter().map(|member| format!("({}){} ", member.rule, if member.required { "" } else { "?" })).chain([tail]).collect()
+
+        self.has_token_after_values |= match body {
+            Body::Tags(tags) => self.special(tags.value_close).is_some(),
+            Body::Gemma => self.special(QUOTE).is_some(),
+            _ => false,
+        };
+
+        let branches = self.values(tool).arguments()?;
+        let mut each = Vec::new();
+        for fields in &branches {
+            each.extend(match body {
+                Body::Tags(tags) => self.tagged_arguments(tool, tags, fields, branches.len() > 1),
+                Body::Python => self.keyword_arguments(tool, fields),
+                _ => self.gemma_arguments(tool, fields),
+            });
+        }
+        assert!(!each.is_empty(), "the count of a branch's fields can be met");
+        Ok(format!("({})", each.join(" | ")))
     }
 
-    /// The same as a Python call's arguments, with values in JSON.
-    pub(super) fn keyword_arguments(&mut self, tool: &Tool) -> String {
-        let required = required(&tool.parameters);
-        let member = |key: &str| {
-            let value = self.json_value(tool, tool.parameters["properties"].get(key).unwrap_or(&Value::Bool(true)), 1);
-            Member {
-                rule: format!("{} \"=\" {value}", literal(&keyword(key))),
-                required: required.contains(key),
-                last: None,
-                may_continue: false,
-            }
+    fn values<'s>(&mut self, tool: &'s Tool) -> Values<'_, 's> {
+        let notation = match self.syntax.body {
+            Body::Python => Notation::Python,
+            Body::Gemma => Notation::Gemma(self.special(QUOTE)),
+            _ => Notation::Json,
         };
-        let members: Vec<Member> = keys(&tool.parameters).map(member).collect();
-        if (1..=ANY_ORDER_MAX).contains(&members.len()) {
-            return format!("\"(\" {}", self.any_order(members, None, (COMMA, "\")\"")));
+        Values::new(Document::new(&tool.parameters, tool.strict), notation, &mut self.rules, &mut self.budget)
+    }
+
+    fn keyword_arguments<'s>(&mut self, tool: &'s Tool, fields: &Fields<'s>) -> Option<String> {
+        let mut named = Vec::new();
+        for field in &fields.named {
+            let value = self.values(tool).expression(&field.value);
+            let mut key = literal(&keyword(field.key));
+            // Python's identifiers may have any letters, although the prompt shows such a key in quotes.
+            if !field.key.is_ascii() && field.key.chars().all(|character| character.is_alphanumeric() || character == '_') {
+                key = format!("({key} | {})", literal(field.key));
+            }
+            named.push(Member::new(format!(r#"{key} "=" {value}"#), field.required));
         }
-        let each = members.iter().map(|member| format!("({} {COMMA}){} ", member.rule, if member.required { "" } else { "?" }));
-        format!("\"(\" {}\")\"", each.collect::<String>())
+        let mut others = Vec::new();
+        for other in &fields.others {
+            let key = self.bare_key(PYTHON_KEY, other.keys.as_ref());
+            others.push(format!(r#"{key} "=" {}"#, self.values(tool).expression(&other.value)));
+        }
+
+        let members = Members { named, others, count: fields.count, separator: COMMA, end: r#"")""# };
+        Some(format!(r#""(" {}"#, self.rules.any_order(members, None)?))
+    }
+
+    fn gemma_arguments<'s>(&mut self, tool: &'s Tool, fields: &Fields<'s>) -> Option<String> {
+        let mut named = Vec::new();
+        for field in &fields.named {
+            let key = self.values(tool).key(field.key);
+            let value = self.values(tool).expression(&field.value);
+            let length = plain_length(&field.value);
+            let markup = length.and_then(|length| self.string_with_markup(tool, length.max));
+            named.push(Member {
+                rule: format!("{key} {value}"),
+                required: field.required,
+                last: markup.map(|markup| format!("{key} {} {markup}", self.special(QUOTE).unwrap_or_default())),
+                may_continue: length.is_some_and(|length| self.may_continue(length.max)),
+            });
+        }
+
+        let others = self.values(tool).other_members(fields);
+        let end = self.pieces(&["}", CALL_END]);
+        let members = self.unescaped_members(Members { named, others, count: fields.count, separator: r#"",""#, end: &end })?;
+        Some(format!(r#""{{" {members}"#))
+    }
+
+    fn tagged_arguments<'s>(&mut self, tool: &'s Tool, tags: &Tags, fields: &Fields<'s>, is_in_union: bool) -> Option<String> {
+        let mut named = Vec::new();
+        for field in &fields.named {
+            let argument = Tagged { tool, tags, types: Types::of(&tool.parameters, field.key), value: &field.value, is_in_union };
+            let opening = self.pieces(&[tags.key_open, field.key]);
+            named.push(self.tagged_member(&opening, &argument, field.required));
+        }
+        let mut others = Vec::new();
+        for other in &fields.others {
+            let argument = Tagged { tool, tags, types: Types::of_other_keys(&tool.parameters), value: &other.value, is_in_union };
+            let opening = format!("{} {}", self.pieces(&[tags.key_open]), self.bare_key(TAG_KEY, other.keys.as_ref()));
+            others.push(self.tagged_member(&opening, &argument, false).rule);
+        }
+
+        // DeepSeek's calls without arguments have an empty line.
+        let may_be_empty = tags.typed && !named.iter().any(|member| member.required);
+        let end = format!("{}{}", if may_be_empty { r#""\n"? "# } else { "" }, self.pieces(self.syntax.tail));
+        self.unescaped_members(Members { named, others, count: fields.count, separator: "", end: &end })
+    }
+
+    fn unescaped_members(&mut self, members: Members<'_>) -> Option<String> {
+        let continuations = members.named.iter().any(|member| member.may_continue).then(|| self.continuations());
+        self.rules.any_order(members, continuations)
+    }
+
+    /// The terminal for those of `keys`, or else of all keys, that are also `readable` without quotes.
+    fn bare_key(&mut self, readable: &str, keys: Option<&Language>) -> String {
+        let keys = keys.map(|keys| format!(" & {}", Spelling::Raw.language(keys, &mut self.rules)));
+        self.rules.terminal(&format!("{readable}{}", keys.unwrap_or_default()))
+    }
+
+    /// `opening` is the argument's tag up to the end of its key.
+    fn tagged_member(&mut self, opening: &str, argument: &Tagged<'_, '_>, required: bool) -> Member {
+        let Tagged { tool, tags, value, .. } = *argument;
+        let forms = if tags.typed { self.marked_forms(argument) } else { self.unmarked_forms(argument) };
+        let ending = self.rules.shared_rule(&format!("({}) {}", forms.join(" | "), self.pieces(&[tags.end])));
+        let mut member = Member::new(format!("{opening} {ending}"), required);
+
+        // The lexemes for markup outlast any other, so they would hide a rule that begins where they do.
+        let has_rules = !tags.typed && (forms.len() > 1 || !argument.starts_in_other_branches().is_empty());
+        let Some(length) = plain_length(value).filter(|_| !has_rules) else { return member };
+        member.may_continue = self.may_continue(length.max);
+
+        let unclosed = self.unclosed_value(tool, tags).filter(|_| length == Count::default());
+        let open_ended = [unclosed, self.string_with_markup(tool, length.max)];
+        let before = self.after_key(tags, true);
+        let mut last: Vec<String> = open_ended.iter().flatten().map(|value| format!("{before} {value}")).collect();
+        if member.may_continue && !tags.end.is_empty() {
+            last.push(format!("{} {}", forms[0], self.instead_of(&[tags.end])));
+        }
+        member.last = (!last.is_empty()).then(|| format!("{opening} {}", self.rules.shared_rule(&last.join(" | "))));
+        member
+    }
+
+    /// All that may follow a key through the closing tag, where the tag says whether its value is a string. The strings come first.
+    fn marked_forms(&mut self, argument: &Tagged<'_, '_>) -> Vec<String> {
+        let mut forms = Vec::new();
+        if let Some(strings) = self.unquoted_strings(argument) {
+            forms.push(self.text_form(argument.tags, &strings));
+        }
+        if !argument.types.is_text() || forms.is_empty() {
+            let json = self.values(argument.tool).expression(argument.value);
+            forms.push(self.json_form(argument.tags, &json));
+        }
+        forms
+    }
+
+    /// The same where only the text shows the type. The lexer cannot follow two readings of one text, so strings, constants and
+    /// numbers are one terminal, and no string begins as an array or object does.
+    fn unmarked_forms(&mut self, argument: &Tagged<'_, '_>) -> Vec<String> {
+        let Tagged { tool, tags, value, ref types, .. } = *argument;
+        let other_starts = argument.starts_in_other_branches();
+        if !tool.strict && !other_starts.is_empty() {
+            return vec![self.text_form(tags, &format!("{TEXT} & {}", without(tags.value_close)))];
+        }
+
+        let strings = self.unquoted_strings(argument);
+        if let Some(strings) = strings.as_ref().filter(|_| types.is_text() || !tool.strict && has_free_text(value)) {
+            return vec![self.text_form(tags, strings)];
+        }
+
+        let rules: Vec<(&str, &str)> = value
+            .iter()
+            .filter_map(|one| if let Alternative::Rule(rule, first) = one { Some((&**rule, *first)) } else { None })
+            .collect();
+        let mut texts: Vec<String> = value.iter().filter_map(|one| one.scalar(true)).collect();
+        if let Some(strings) = strings {
+            let mut misread = types.misread_strings();
+            let starts = rules.iter().map(|(_, first)| *first).chain(other_starts);
+            misread.extend(starts.map(|first| format!("{first}(?s:.*)")));
+            misread.sort_unstable();
+            misread.dedup();
+            texts.push(if misread.is_empty() { strings } else { format!(r"({strings}) & ~/\s*(?:{})\s*/", misread.join("|")) });
+            if !types.keeps_quotes() {
+                let quoted = self.values(tool).strings(value).join(" | ");
+                texts.push(format!("({quoted}) & {}", without(tags.value_close)));
+            }
+        }
+
+        let mut forms = Vec::new();
+        if !texts.is_empty() {
+            forms.push(self.text_form(tags, &texts.join(" | ")));
+        }
+        if !rules.is_empty() {
+            let each: Vec<&str> = rules.iter().map(|(rule, _)| *rule).collect();
+            forms.push(self.json_form(tags, &format!("({})", each.join(" | "))));
+        }
+        forms
+    }
+
+    /// The expression of an argument's strings as they are. `None` if it has none.
+    fn unquoted_strings(&mut self, argument: &Tagged<'_, '_>) -> Option<String> {
+        let mut each = Vec::new();
+        for alternative in argument.value {
+            match alternative {
+                Alternative::Choice(choice) => each.push(literal(choice)),
+                Alternative::Text(text) => {
+                    let contents = text.contents(Spelling::Raw, &mut self.rules);
+                    each.push(format!("{contents} & {}", without(argument.tags.value_close)));
+                }
+                _ => {}
+            }
+        }
+        (!each.is_empty()).then(|| each.join(" | "))
+    }
+
+    /// The terminal `text` as a value. Its lexeme includes the closing tag, since only that tells where it ends.
+    fn text_form(&mut self, tags: &Tags, text: &str) -> String {
+        let close = self.pieces(&[tags.padding, tags.value_close]);
+        let value = self.through_token(&format!("({text}) {}", literal(tags.padding)), tags.value_close);
+        let value = value.unwrap_or_else(|| self.rules.terminal(&format!("({text}) {close}")));
+        format!("{} {value}", self.after_key(tags, true))
+    }
+
+    fn json_form(&self, tags: &Tags, json: &str) -> String {
+        format!("{} {json} {}", self.after_key(tags, false), self.pieces(&[tags.padding, tags.value_close]))
     }
 
     /// Free text that lacks its closing tag, and the rest of its call. Otherwise all that would count as the value, and the model could
     /// not end its turn. The parser finds the arguments in it, unchecked, so a strict tool does not get this.
-    fn unclosed_value(&mut self, tool: &Tool, key: &str, tags: &Tags) -> Option<String> {
-        let is_free = matches!(parameters::form(&tool.parameters, key), Form::Text(0, None));
+    fn unclosed_value(&mut self, tool: &Tool, tags: &Tags) -> Option<String> {
         let spelled = self.syntax.tail.iter().take_while(|piece| self.special(piece).is_none()).count();
-        if tool.strict || !is_free || tags.padding.is_empty() || spelled == 0 || self.special(tags.value_close).is_some() {
+        if tool.strict || tags.padding.is_empty() || spelled == 0 || self.special(tags.value_close).is_some() {
             return None;
         }
         let (next, end) = ([tags.padding, tags.key_open].concat(), [tags.padding, &self.syntax.tail[..spelled].concat()].concat());
         let text = format!("({TEXT} & {}) ({} {TEXT})?", without(tags.value_close), literal(&next));
         let body = format!("(({text}) & {}) {}", without(&end), literal(&end));
-        Some(format!("{} {}", self.shared_terminal(&body), self.pieces(&self.syntax.tail[spelled..])))
+        Some(format!("{} {}", self.rules.terminal(&body), self.pieces(&self.syntax.tail[spelled..])))
     }
 
     /// What stands between a key and its value.
     fn after_key(&self, tags: &Tags, is_string: bool) -> String {
         self.pieces(&[&[tags.attribute(is_string).as_str()], tags.key_close, &[tags.padding]].concat())
     }
-
-    /// All that follows a key, through the value's closing tag.
-    fn tagged_value(&mut self, tool: &Tool, key: &str, tags: &Tags, form: Form<'_>) -> String {
-        let (before, close) = (self.after_key(tags, !matches!(form, Form::Json)), self.pieces(&[tags.padding, tags.value_close]));
-        let text = match form {
-            Form::Json => {
-                let schema = tool.parameters["properties"].get(key).unwrap_or(&Value::Bool(true));
-                return format!("{before} {} {close}", self.json_value(tool, schema, 1));
-            }
-            Form::Choice(choices) => choices.into_iter().map(literal).collect::<Vec<_>>().join(" | "),
-            Form::Text(min, max) => {
-                let max = max.map_or_else(String::new, |max| max.to_string());
-                format!("/(?s:.{{{min},{max}}})/ & {}", without(tags.value_close))
-            }
-        };
-        let value = self.through_token(&format!("({text}) {}", literal(tags.padding)), tags.value_close);
-        format!("{before} {}", value.unwrap_or_else(|| self.shared_terminal(&format!("({text}) {close}"))))
-    }
-
-    pub(super) fn json_arguments(&mut self, tool: &Tool) -> String {
-        let left = self.budget.expanded_bytes.checked_sub(expanded_bytes(tool));
-        let object = left.and_then(|left| {
-            self.budget.expanded_bytes = left;
-            self.json_object(tool, &tool.parameters, 0)
-        });
-        object.unwrap_or_else(|| self.rule(&schema::expression(&tool.parameters, !tool.strict)))
-    }
-
-    /// The rule for a part of a tool's schema that is `depth` levels down.
-    fn json_value(&mut self, tool: &Tool, schema: &Value, depth: usize) -> String {
-        if let Some(rule) = self.json_container(tool, schema, depth) {
-            return rule;
-        }
-        self.shared_rule(&schema::expression(&standing_alone(tool, schema), !tool.strict))
-    }
-
-    /// The rule for an object with properties, or an array of them, that has no other constraint.
-    fn json_container(&mut self, tool: &Tool, schema: &Value, depth: usize) -> Option<String> {
-        let target = schema["$ref"].as_str().filter(|_| has_only(schema, &["$ref"]));
-        let schema = target.and_then(|target| schema::resolve(&tool.parameters, target)).unwrap_or(schema);
-        if depth > ANY_ORDER_DEPTH_MAX {
-            return None;
-        }
-        if schema["type"] != "array" {
-            return self.json_object(tool, schema, depth);
-        }
-        let least = schema.get("minItems").map_or(Some(0), Value::as_u64).filter(|least| *least <= 1)?;
-        let item =
-            has_only(schema, &["type", "items", "minItems"]).then(|| self.json_container(tool, &schema["items"], depth + 1))??;
-        Some(self.rule(&format!("\"[\" ({item} ({COMMA} {item})*){} \"]\"", if least == 0 { "?" } else { "" })))
-    }
-
-    fn json_object(&mut self, tool: &Tool, schema: &Value, depth: usize) -> Option<String> {
-        let (properties, required) = (schema["properties"].as_object()?, required(schema));
-        let plain = schema["type"] == "object"
-            && has_only(schema, &["type", "properties", "required", "additionalProperties"])
-            && (1..=ANY_ORDER_MAX).contains(&properties.len())
-            && required.iter().all(|key| properties.contains_key(*key))
-            && properties.values().all(Value::is_object);
-        // Each reference that is left at the last level would copy the tool's schema.
-        let recursive = depth > 0 && schema["properties"].to_string().contains("\"$ref\"");
-        self.budget.properties = self.budget.properties.checked_sub(properties.len()).filter(|_| plain && !recursive)?;
-        let keys: Vec<String> = properties.keys().map(|key| literal(&json!(key).to_string())).collect();
-        let member = |((key, schema), quoted): ((&String, &Value), &String)| Member {
-            rule: format!("{quoted} {COLON} {}", self.json_value(tool, schema, depth + 1)),
-            required: required.contains(key.as_str()),
-            last: None,
-            may_continue: false,
-        };
-        let members = properties.iter().zip(&keys).map(member).collect();
-        let other = schema.get("additionalProperties").filter(|other| **other != false).map(|other| {
-            let key = self.terminal(&format!(r#"/"[^"\\\x00-\x1f]*"/ & ~({})"#, keys.join(" | ")));
-            format!("{key} {COLON} {}", self.json_value(tool, other, depth + 1))
-        });
-        let members = self.any_order(members, other, (COMMA, "\"}\""));
-        Some(self.rule(&format!("\"{{\" {members}")))
-    }
-
-    /// Each of `members` at most once and the required ones for certain, among any number of `other`; then `end`.
-    pub(super) fn any_order(&mut self, mut members: Vec<Member>, other: Option<String>, (separator, end): (&str, &str)) -> String {
-        members.sort_by_key(|member| !member.required);
-        let required = members.iter().filter(|member| member.required).count();
-        let rules: Vec<String> = members.iter().map(|member| self.rule(&member.rule)).collect();
-        let rest = format!("rest_{}", self.rules.len());
-        let after_string = format!("text_{}", self.rules.len());
-        let after = |bit: usize| if members[bit].may_continue { &after_string } else { &rest };
-        let each = rules.iter().enumerate();
-        let mut first: Vec<String> = each.clone().map(|(bit, rule)| format!("{rule} {}::{:#x}", after(bit), 1u64 << bit)).collect();
-        let mut next: Vec<String> =
-            each.map(|(bit, rule)| format!("{separator} {rule} {}::set_bit({bit}) %if bit_clear({bit})", after(bit))).collect();
-        first.extend(other.iter().map(|other| format!("{other} {rest}::0x0")));
-        next.extend(other.iter().map(|other| format!("{separator} {other} {rest}::_")));
-        for (bit, last) in members.iter().enumerate().filter_map(|(bit, member)| Some((bit, member.last.as_ref()?))) {
-            first.push(last.clone());
-            next.push(format!("{separator} {last} %if bit_clear({bit})"));
-        }
-        first.extend((required == 0).then(|| end.to_owned()));
-        let if_complete = if required == 0 { String::new() } else { format!(" %if is_ones([0:{required}])") };
-        next.push(format!("{end}{if_complete}"));
-        self.rules.push(format!("{rest}::_ : {}", next.join(" | ")));
-        if members.iter().any(|member| member.may_continue) {
-            let Continuations { always, when_complete, when_full } = self.continuations();
-            let full = if other.is_none() { format!(" | {when_full} %if is_ones([0:{}])", members.len()) } else { String::new() };
-            self.rules.push(format!("{after_string}::_ : {rest}::_ | {always} | {when_complete}{if_complete}{full}"));
-        }
-        format!("({})", first.join(" | "))
-    }
 }
 
-/// The declared properties, then those that are only required.
-pub(super) fn keys(schema: &Value) -> impl Iterator<Item = &str> {
-    let declared = schema["properties"].as_object().into_iter().flatten().map(|(key, _)| key.as_str());
-    declared.chain(required(schema).into_iter().filter(|key| schema["properties"].get(key).is_none()))
+fn has_free_text(value: &[Alternative<'_>]) -> bool {
+    value.iter().any(|alternative| matches!(alternative, Alternative::Text(text) if text.is_free()))
 }
 
-pub(super) fn required(schema: &Value) -> BTreeSet<&str> {
-    schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
-}
-
-/// Whether a schema has no constraint but these.
-fn has_only(schema: &Value, keywords: &[&str]) -> bool {
-    let known = |key: &String| keywords.contains(&key.as_str()) || ANNOTATIONS.contains(&key.as_str());
-    schema.as_object().is_some_and(|fields| fields.keys().all(known))
-}
-
-/// A part of a tool's schema as a schema of its own: if it has references, the tool's schema goes with it.
-fn standing_alone(tool: &Tool, part: &Value) -> Value {
-    let mut schema = part.clone();
-    if schema.is_object() && rebase_references(&mut schema) {
-        let mut root = tool.parameters.clone();
-        rebase_references(&mut root);
-        schema["$defs"] = json!({"tool": root});
-    }
-    schema
-}
-
-/// Points local references into `$defs/tool`; false if there are none.
-fn rebase_references(value: &mut Value) -> bool {
-    let mut found = false;
-    if let Some(Value::String(target)) = value.get_mut("$ref")
-        && let Some(path) = target.strip_prefix('#')
-    {
-        *target = format!("#/$defs/tool{path}");
-        found = true;
-    }
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| found |= rebase_references(item)),
-        Value::Object(fields) => fields.values_mut().for_each(|field| found |= rebase_references(field)),
-        _ => {}
-    }
-    found
+/// The length of a value's longest strings that have no pattern. Such a string may hold markup.
+fn plain_length(value: &[Alternative<'_>]) -> Option<Count> {
+    let length = |alternative: &Alternative<'_>| match alternative {
+        Alternative::Text(text) if text.patterns.is_empty() => Some(text.length),
+        _ => None,
+    };
+    value.iter().filter_map(length).max_by_key(|length| length.max.unwrap_or(u32::MAX))
 }

@@ -10,7 +10,7 @@ use super::super::tools::Tool;
 use super::{Builder, TEXT, without};
 
 /// A string with a smaller `maxLength` stays constrained whatever it holds.
-const LENGTH_MIN: u64 = 64;
+const LENGTH_MIN: u32 = 64;
 
 /// A lexeme of a syntax.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,30 +37,30 @@ impl Builder<'_> {
         let prose = format!(r"({span}|~~?|\\+)?[^`~\\]");
         let block = |mark: char| format!(r" *{mark}{{3}}[^`~\n]*\n({mark}{{0,2}}[^{mark}])*\n {{0,3}}{mark}{{3}}\n");
         let blocks = format!("({}|{})*", block('`'), block('~'));
-        self.shared_terminal(&format!(r"/{blocks}({prose}|\n{blocks})*({span})?/"))
+        self.rules.terminal(&format!(r"/{blocks}({prose}|\n{blocks})*({span})?/"))
     }
 
     /// Any text and markers, to the end of the answer.
     pub(super) fn free(&mut self) -> String {
         let rest = self.tokens_except(&[]).map(|tokens| format!("({tokens} {TEXT})*"));
-        self.shared_rule(&format!("{TEXT} {}", rest.unwrap_or_default()))
+        self.rules.shared_rule(&format!("{TEXT} {}", rest.unwrap_or_default()))
     }
 
     /// Text in which code may be open, a marker's special token, and the rest of the answer.
     pub(super) fn token_in_code(&mut self) -> Option<String> {
         let tokens = self.tokens_except(&[])?;
         let outside = self.outside_code();
-        Some(format!("{} {tokens} {}", self.shared_terminal(&format!("{TEXT} & ~{outside}")), self.free()))
+        Some(format!("{} {tokens} {}", self.rules.terminal(&format!("{TEXT} & ~{outside}")), self.free()))
     }
 
     /// Whether the model may go on with a string after its closing delimiter. One that was not trained on the format, or that
     /// `max` characters have stopped, needs the grammar to lead it to the end of its call.
-    pub(super) fn may_continue(&self, max: Option<u64>) -> bool {
+    pub(super) fn may_continue(&self, max: Option<u32>) -> bool {
         self.dialect.native && max.is_none() && !self.is_compact
     }
 
     /// A string of at most `max` characters that holds markup, after its opening delimiter, and the rest of the answer.
-    pub(super) fn string_with_markup(&mut self, tool: &Tool, max: Option<u64>) -> Option<String> {
+    pub(super) fn string_with_markup(&mut self, tool: &Tool, max: Option<u32>) -> Option<String> {
         if self.is_compact || !(self.dialect.native || tool.strict) || max.is_some_and(|max| max < LENGTH_MIN) {
             return None;
         }
@@ -77,21 +77,21 @@ impl Builder<'_> {
             spelled += &format!(" | ({text} & ~({TEXT} {})) {}", literal(padding), literal(close));
         }
         // The lexeme goes on, so that it outlasts that of a string which ends at the first delimiter.
-        let mut each = vec![self.shared_terminal(&format!("({spelled}) {TEXT}"))];
+        let mut each = vec![self.rules.terminal(&format!("({spelled}) {TEXT}"))];
         if let Some(tokens) = self.tokens_except(&self.atoms(&[close])) {
-            each.push(format!("{} {tokens}", self.shared_terminal(&text)));
+            each.push(format!("{} {tokens}", self.rules.terminal(&text)));
         }
         each.extend(self.inner_token_in_string(&text, close));
         self.has_free_strings = true;
         let body = format!("({}) {}", each.join(" | "), self.free());
-        Some(self.shared_rule(&body))
+        Some(self.rules.shared_rule(&body))
     }
 
     /// The terminal `text` and a tag that shares its special token with the closing tag `close`.
     fn inner_token_in_string(&mut self, text: &str, close: &'static str) -> Option<String> {
         let [Atom::Text(before), token, after] = self.atoms(&[close])[..] else { return None };
-        let other = self.shared_terminal(&format!("{text} & ~({TEXT} {})", literal(before)));
-        let closing = self.shared_terminal(&format!("{text} {}", literal(before)));
+        let other = self.rules.terminal(&format!("{text} & ~({TEXT} {})", literal(before)));
+        let closing = self.rules.terminal(&format!("{text} {}", literal(before)));
         let token = self.atom(token);
         Some(format!("{other} {token} | {closing} {token} {}", self.departure(&[vec![after]])))
     }
@@ -137,7 +137,7 @@ impl Builder<'_> {
             let prefixes: Vec<String> = text.char_indices().skip(1).map(|(at, _)| format!(" | {}", literal(&text[..at]))).collect();
             other += &format!(" & ~({} {TEXT}{})", literal(text), prefixes.concat());
         }
-        let mut each = vec![self.shared_terminal(&other)];
+        let mut each = vec![self.rules.terminal(&other)];
         each.extend(self.tokens_except(&firsts));
         for first in firsts {
             let rests: Vec<Vec<Atom>> = paths.iter().filter_map(|path| first.strip_from(path)).collect();
@@ -145,7 +145,7 @@ impl Builder<'_> {
                 each.push(format!("{} {}", self.atom(first), self.departure(&rests)));
             }
         }
-        self.shared_rule(&each.join(" | "))
+        self.rules.shared_rule(&each.join(" | "))
     }
 
     /// The lexemes into which [`Self::pieces`] cuts them.

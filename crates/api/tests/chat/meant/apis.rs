@@ -84,15 +84,19 @@ fn each_api_gives_an_agent_only_the_calls_that_were_meant() {
     }
 }
 
-#[test]
-fn the_output_limit_never_leaves_a_runnable_part_of_a_call() {
-    for format in ["qwen3_coder", "glm47", "gemma4"].map(format) {
-        let model = format.model(false);
-        let calls = [save(&format!("a</parameter>\n</function>\n{}.", format.write(&[shell("ls")])), true)];
-        let written = format.write(&calls);
-        for end in 1..written.len() {
-            let (arguments, is_cut_off) = runnable(&model, Api::Chat, &written[..end]);
-            assert!(is_cut_off && arguments.is_none_or(|arguments| arguments == calls[0].1), "{}", &written[..end]);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_output_limit_never_leaves_a_runnable_part_of_a_call() {
+        for format in ["qwen3_coder", "glm47", "gemma4"].map(format) {
+            let model = format.model(false);
+            let calls = [save(&format!("a</parameter>\n</function>\n{}.", format.write(&[shell("ls")])), true)];
+            let written = format.write(&calls);
+            for end in 1..written.len() {
+                let (arguments, is_cut_off) = runnable(&model, Api::Chat, &written[..end]);
+                assert!(is_cut_off && arguments.is_none_or(|arguments| arguments == calls[0].1), "{}", &written[..end]);
+            }
         }
     }
 }

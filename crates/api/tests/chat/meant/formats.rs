@@ -1,8 +1,9 @@
 //! Each format as its chat template writes it, independently of the product's table, and what a client reads of an answer.
 
+use super::values::serialisers::{JSON, Serialiser};
 use crate::{model_with, question, tool};
 use millrace_api::chat::{Chat, Delta, Overrides, Parser, ToolChoice};
-use millrace_checkpoint::{Checkpoint, Matcher};
+use millrace_checkpoint::{Checkpoint, Matcher, TextCodec};
 use serde_json::{Value, json};
 
 /// A tool's name and its arguments, which are strings.
@@ -200,6 +201,38 @@ impl Format {
         format!("{open}{}{close}", calls.iter().map(call).collect::<Vec<_>>().join(separator))
     }
 
+    /// The ways in which its models write values.
+    pub fn serialisers(&self) -> &'static [Serialiser] {
+        match self.argument {
+            "KEY=JSON" => &[Serialiser::Repr, Serialiser::Python, Serialiser::JavaScript],
+            _ if self.name == "gemma4" => &[Serialiser::Gemma],
+            _ => &JSON,
+        }
+    }
+
+    /// One call with arguments of any type.
+    pub fn write_as(&self, name: &str, arguments: &Value, serialiser: Serialiser) -> String {
+        let argument = |(key, value): (&String, &Value)| {
+            let written = serialiser.write(value);
+            let is_identifier = key.chars().all(|character| character.is_alphanumeric() || character == '_');
+            let text = match value {
+                _ if serialiser == Serialiser::Gemma => return format!("{key}:{written}"),
+                _ if self.argument == "KEY=JSON" && is_identifier => return format!("{key}={written}"),
+                _ if self.argument == "KEY=JSON" => return format!("\"{key}\"={written}"),
+                _ if !self.is_unescaped() => return format!("{}: {written}", serialiser.key(key)),
+                Value::String(text) => text.clone(),
+                // Qwen3-Coder's template prints these with Jinja's `string`.
+                Value::Null | Value::Bool(_) if self.name == "qwen3_coder" => Serialiser::Repr.write(value),
+                _ => written,
+            };
+            let tags = self.argument.replace("string=\"true\"", &format!("string=\"{}\"", value.is_string()));
+            tags.replace("KEY", key).replace("TEXT", &text)
+        };
+        let each: Vec<String> = arguments.as_object().unwrap().iter().map(argument).collect();
+        let [open, _, close] = self.list;
+        format!("{open}{}{close}", self.call.replace("NAME", name).replace("ARGUMENTS", &each.join(self.comma)))
+    }
+
     /// What begins the markup before an unescaped value, and what closes the value.
     pub fn delimiters(&self) -> [&'static str; 2] {
         let close = self.argument.split_once("TEXT").unwrap().1.trim();
@@ -225,35 +258,43 @@ impl Format {
     }
 
     pub fn strict(&self, is_special: bool, tool_choice: ToolChoice) -> Strict {
-        let model = self.model(is_special);
-        let chat = Chat { tools: tools(true), tool_choice, ..question() };
-        let plan = chat.plan(model.text.as_ref().unwrap(), Overrides::default()).unwrap();
-        let grammar = plan.grammar.unwrap();
-        let matcher = model.grammars().unwrap().compile(&grammar).unwrap_or_else(|error| panic!("{error}\n{grammar}"));
-        Strict { model, matcher, parser: plan.parser }
+        Strict::of(&self.model(is_special), &Chat { tools: tools(true), tool_choice, ..question() })
     }
 }
 
-/// The grammar and the parser of a request with strict tools.
+/// The grammar and the parser of a request.
 pub struct Strict {
-    model: Checkpoint,
+    text: TextCodec,
+    end: u32,
     matcher: Matcher,
     parser: Parser,
 }
 
 impl Strict {
-    /// `None` if the grammar does not let the model write `text` and stop.
-    pub fn read(&self, text: &str) -> Option<Outcome> {
+    pub fn of(model: &Checkpoint, chat: &Chat) -> Self {
+        let text = model.text.clone().unwrap();
+        let plan = chat.plan(&text, Overrides::default()).unwrap_or_else(|error| panic!("{}\n{chat:?}", error.message));
+        let grammar = plan.grammar.unwrap();
+        let matcher = model.grammars().unwrap().compile(&grammar).unwrap_or_else(|error| panic!("{error}\n{grammar}"));
+        Self { text, end: model.config.eos[0], matcher, parser: plan.parser }
+    }
+
+    /// Whether the masks let the model write `text` and stop.
+    pub fn allows(&self, text: &str) -> bool {
         let mut matcher = self.matcher.fork();
-        for token in self.model.text.as_ref().unwrap().encode_bare(text).unwrap().into_iter().chain([self.model.config.eos[0]]) {
-            let mut logits = vec![0.0; self.model.config.vocab_size];
-            matcher.mask(&mut logits).unwrap();
-            if logits[token as usize] != 0.0 {
-                return None;
+        for token in self.text.encode_bare(text).unwrap().into_iter().chain([self.end]) {
+            let mask = matcher.allowed().unwrap_or_else(|error| panic!("{error} within {text}"));
+            if mask[token as usize / 32] >> (token % 32) & 1 == 0 {
+                return false;
             }
             matcher.advance(token).unwrap();
         }
-        Some(read(&self.parser, text))
+        true
+    }
+
+    /// `None` if the grammar does not let the model write `text` and stop.
+    pub fn read(&self, text: &str) -> Option<Outcome> {
+        self.allows(text).then(|| read(&self.parser, text))
     }
 }
 
