@@ -3,6 +3,7 @@
 //! It answers without a quorum too, from what this replica has applied, and says what it cannot know: `stale` is true when
 //! no quorum vouches for the state, and a member that cannot be asked has `reachable: false` and no term.
 
+mod awaited;
 mod cache;
 mod config;
 mod groups;
@@ -174,7 +175,8 @@ pub struct Admin {
     saves: snapshot::Saves,
     refusals: Refusals,
     copies: report::Copies,
-    probes: parking_lot::Mutex<probes::Orders>,
+    probes: awaited::Awaited<millrace_core::message::ProbeReport>,
+    adapter_copies: awaited::Awaited<millrace_core::message::AdapterCopy>,
 }
 
 /// A command that did not get into the log, for the operator. The first word of a refusal is `millctl`'s exit code.
@@ -212,7 +214,8 @@ impl Admin {
             saves,
             refusals,
             copies: report::Copies::default(),
-            probes: parking_lot::Mutex::default(),
+            probes: awaited::Awaited::default(),
+            adapter_copies: awaited::Awaited::default(),
         }
     }
 

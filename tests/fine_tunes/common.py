@@ -6,7 +6,7 @@ import json
 import sys
 import unittest
 from pathlib import Path
-from typing import Any
+from typing import Any, Callable
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 
@@ -51,3 +51,12 @@ def serving(model: Path) -> str:
 def update_json(path: Path, **fields: Any) -> None:
     """Writes the file anew, with another indentation."""
     path.write_text(json.dumps({**json.loads(path.read_text()), **fields}, indent=3))
+
+
+def rename_tensors(file: Path, rename: Callable[[str], str]) -> None:
+    data = file.read_bytes()
+    end = 8 + int.from_bytes(data[:8], "little")
+    tensors = {rename(name): place for name, place in json.loads(data[8:end]).items() if name != "__metadata__"}
+    header = json.dumps(tensors).encode()
+    header += b" " * (-len(header) % 8)
+    file.write_bytes(len(header).to_bytes(8, "little") + header + data[end:])

@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from common import DATA, NODE, PROMPT, ClusterTest, client, pressure, serving, update_json
+from common import DATA, NODE, PROMPT, ClusterTest, client, pressure, rename_tensors, serving, update_json
 
 ALLOWED = {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1"}
 
@@ -21,7 +21,8 @@ class Adapters(ClusterTest):
     def start(self, coordinators, flags="", node_flags=""):
         self.gateways = self.cluster.start_coordinators(coordinators, f"{serving(self.base)} {flags}", ALLOWED)
         for name in ("prefill-1", "decode-1"):
-            self.cluster.start_node(name, f"{serving(self.base)} {NODE} {node_flags.format(name=name)}")
+            flags = f"{serving(self.base)} {NODE} {node_flags.format(name=name)}"
+            self.cluster.start_node(name, flags, {"XDG_CACHE_HOME": str(self.cluster.folder / name)})
         self.cluster.wait_until_ready()
 
     def load(self, path, name="policy", headers=None, **fields):
@@ -47,6 +48,55 @@ class Adapters(ClusterTest):
         status, text = self.load(DATA / "lora/plain")
         self.assertEqual((status, "load_inplace" in text), (400, True))
         self.assertEqual([self.unload("policy"), self.unload("policy")], [200, 404])
+
+    def copies(self):
+        return len(list(self.cluster.folder.glob("*/millrace/adapters/local/*")))
+
+    def test_after_a_load_the_directory_may_change_or_go(self):
+        self.start(1, "--route=split", "--max-loras=1")
+        expected = {}
+        for name in ("plain", "patterns"):
+            self.assertEqual(self.load(DATA / "lora" / name, name)[0], 200)
+            expected[name] = self.tokens(name)
+            self.assertEqual(self.unload(name), 200)
+        self.assertNotEqual(expected["plain"], expected["patterns"])
+        self.cluster.wait("no copies", lambda: self.copies() == 0)
+
+        # A trainer saves each step into the same directory, with torch.compile's prefix, and deletes it at the end.
+        saved = self.cluster.folder / "trainer"
+        for name in expected:
+            shutil.copytree(DATA / "lora" / name, saved, dirs_exist_ok=True)
+            rename_tensors(saved / "adapter_model.safetensors", lambda tensor: f"_orig_mod.{tensor}")
+            self.assertEqual(self.load(saved, name)[0], 200)
+        shutil.rmtree(saved)
+
+        # Each request evicts the other adapter.
+        self.assertEqual([self.tokens(name) for name in [*expected] * 2], [*expected.values()] * 2)
+        for name in ("prefill-1", "decode-1"):
+            self.cluster.stop(name)
+        self.cluster.restart_stopped()
+        self.cluster.wait_until_ready()
+        self.assertEqual({name: self.tokens(name) for name in expected}, expected)
+
+        self.assertEqual(self.load(DATA / "lora/plain", "patterns")[0], 400)
+        self.cluster.wait("no copy of what was refused", lambda: self.copies() == 4)
+
+    def test_a_load_fails_if_no_node_can_read_the_adapter(self):
+        # The path names another directory in each process, as a volume does that only coordinators mount.
+        shutil.copytree(DATA / "lora/plain", self.base / "adapter")
+        self.cluster.cwd = self.base
+        self.cluster.start_coordinators(1, serving(self.base), ALLOWED)
+        self.cluster.cwd = self.tuned
+        self.cluster.start_node("decode-1", f"{serving(self.base)} {NODE} --lora-cache-size=1KB")
+        self.cluster.wait_until_ready()
+
+        status, text = self.load("/proc/self/cwd/adapter")
+        self.assertEqual((status, "no node can read" in text), (400, True), text)
+        self.assertEqual(self.cluster.query("lora list")["adapters"], [])
+
+        added = self.cluster.query(f"lora add policy {self.base}/adapter")
+        self.assertRegex(added["warning"], "decode-1 keeps no copy.*--lora-cache-size")
+        self.assertNotEqual(self.tokens("policy"), self.tokens())
 
     def test_the_routes_are_off_by_default(self):
         pressure.serve(self.cluster, self.base, NODE)

@@ -1,18 +1,8 @@
 """A fine-tune's files are applied, or the start names them."""
 
-import json
 import shutil
 
-from common import DATA, NODE, SMOLLM2, ClusterTest, client, pressure, serving, update_json
-
-
-def rename_tensors(model, rename):
-    data = (model / "model.safetensors").read_bytes()
-    end = 8 + int.from_bytes(data[:8], "little")
-    tensors = {rename(name): place for name, place in json.loads(data[8:end]).items() if name != "__metadata__"}
-    header = json.dumps(tensors).encode()
-    header += b" " * (-len(header) % 8)
-    (model / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + data[end:])
+from common import DATA, NODE, SMOLLM2, ClusterTest, client, pressure, rename_tensors, serving, update_json
 
 
 class Files(ClusterTest):
@@ -48,11 +38,11 @@ class Files(ClusterTest):
 
     def test_tensors_under_a_prefix_are_served_or_named(self):
         compiled = self.copy("compiled")
-        rename_tensors(compiled, lambda name: f"_orig_mod.{name}")
+        rename_tensors(compiled / "model.safetensors", lambda name: f"_orig_mod.{name}")
         pressure.serve(self.cluster, self.base, f"compiled={compiled} {NODE}")
         self.assertEqual(self.tokens("compiled"), self.tokens())
 
-        rename_tensors(self.tuned, lambda name: name.replace("q_proj.", "q_proj.base_layer."))
+        rename_tensors(self.tuned / "model.safetensors", lambda name: name.replace("q_proj.", "q_proj.base_layer."))
         with self.assertRaisesRegex(ChildProcessError, r"q_proj\.base_layer\.weight; merge the adapter"):
             self.cluster.millctl(f"serve {self.tuned} --port=0 --host=127.0.0.1")
 

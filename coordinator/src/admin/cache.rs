@@ -172,7 +172,7 @@ impl Admin {
 
     /// Has blocks dropped; what each node says, and how many went in all. Unless one node is named, the log then keeps the
     /// eviction for those that missed it; `not_recorded` says why it could not.
-    pub(super) async fn evict_on(
+    pub(crate) async fn evict_on(
         &self,
         only: Option<&str>,
         model: Option<&str>,

@@ -1,5 +1,7 @@
 //! LoRA adapters, for operators. The coordinator that is asked reads and checks an adapter's files before it enters the log.
 
+mod copies;
+
 use data_encoding::HEXLOWER;
 use millrace_checkpoint::CheckpointError;
 use millrace_checkpoint::lora::{LoraAdapter, LoraModule};
@@ -106,13 +108,32 @@ impl Admin {
         if hides && tenant.is_none() && !replace {
             return Err(format!("conflict: --lora-modules names another adapter {:?}; --replace hides it", adapter.name));
         }
-        let registered = RegisteredAdapter::new(tenant, model, adapter);
-        let mut shown = adapter_json(&registered);
-        if let Some(warning) = warning {
+
+        let copies = self.copy_adapter(&model, &adapter).await;
+        let warnings: Vec<String> = warning.into_iter().chain(copies.warning()).collect();
+        for warning in &warnings {
             tracing::warn!("{warning}");
-            shown["warning"] = warning.into();
         }
-        self.change_adapters(if replace { AdapterChange::Replace(registered) } else { AdapterChange::Add(registered) }).await?;
+        if copies.is_unreadable() {
+            let cure = "the nodes must see it at the same path, and the coordinator's log has their reason";
+            return Err(format!("usage: no node can read the adapter at {}; {cure}", adapter.source));
+        }
+
+        let registered = RegisteredAdapter::new(tenant, model, adapter.clone());
+        let mut shown = adapter_json(&registered);
+        if !warnings.is_empty() {
+            shown["warning"] = warnings.join("; ").into();
+        }
+        let change = if replace { AdapterChange::Replace(registered) } else { AdapterChange::Add(registered) };
+        match self.change_adapters(change).await {
+            Ok(()) => self.confirm_copies(&copies, &adapter).await,
+            // After any other error the entry may still be committed.
+            Err(refusal) if refusal.starts_with("conflict") => {
+                self.discard_copies(&copies, &adapter);
+                return Err(refusal);
+            }
+            Err(unknown) => return Err(unknown),
+        }
         Ok(shown)
     }
 

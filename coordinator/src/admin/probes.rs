@@ -2,23 +2,19 @@
 //!
 //! A query has only names. The addresses are those in the log, and both nodes must have said that they know probes.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
 use millrace_control::pairs::PairFault;
 use millrace_core::cluster::Node;
 use millrace_core::message::{Frame, PROBE_MS_MAX, PathProbe, ProbeOrder, ProbeReport, ProbeTarget};
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::oneshot;
-use tokio::time::timeout;
 
+use super::awaited::ORDERS_MAX;
 use super::{Admin, health};
 
-/// Orders in flight, and in one query. A further one has no result.
-const ORDERS_MAX: usize = 4096;
 const PATH_TIMEOUT: Duration = Duration::from_millis(PROBE_MS_MAX + 1_000);
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// What is kept of the reason that a node gives.
@@ -39,26 +35,6 @@ pub(super) struct Which {
 #[serde(default)]
 pub(super) struct Results {
     passed: HashSet<(String, String)>,
-}
-
-/// The orders in flight.
-#[derive(Default)]
-pub(super) struct Orders {
-    last_id: u64,
-    /// By node and id, so that no node can answer for another.
-    awaited: HashMap<(String, u64), oneshot::Sender<ProbeReport>>,
-}
-
-/// Forgets an order when its query ends, however it does.
-struct Awaited<'a> {
-    orders: &'a Mutex<Orders>,
-    key: (String, u64),
-}
-
-impl Drop for Awaited<'_> {
-    fn drop(&mut self) {
-        self.orders.lock().awaited.remove(&self.key);
-    }
 }
 
 impl Admin {
@@ -89,9 +65,7 @@ impl Admin {
 
     /// Takes a report from the link of `node`. One that nobody waits for is dropped.
     pub(crate) fn probed(&self, node: &str, report: ProbeReport) {
-        if let Some(waiting) = self.probes.lock().awaited.remove(&(node.to_owned(), report.id)) {
-            let _ = waiting.send(report);
-        }
+        self.probes.answered(node, report.id, report);
     }
 
     async fn probe_node(&self, name: &str) -> Option<Value> {
@@ -133,20 +107,7 @@ impl Admin {
 
     async fn order_probe(&self, node: &Node, target: Option<ProbeTarget>) -> Option<ProbeReport> {
         let wait = if target.is_some() { PATH_TIMEOUT } else { NODE_TIMEOUT };
-        let (sender, report) = oneshot::channel();
-        let awaited = {
-            let mut orders = self.probes.lock();
-            if orders.awaited.len() >= ORDERS_MAX {
-                return None;
-            }
-            orders.last_id += 1;
-            let key = (node.name.clone(), orders.last_id);
-            orders.awaited.insert(key.clone(), sender);
-            Awaited { orders: &self.probes, key }
-        };
-        if !self.proposer.nodes.send_frame(&node.name, node.epoch, Frame::Probe(ProbeOrder { id: awaited.key.1, target })) {
-            return None;
-        }
-        timeout(wait, report).await.ok()?.ok()
+        let send = |id| self.proposer.nodes.send_frame(&node.name, node.epoch, Frame::Probe(ProbeOrder { id, target }));
+        self.probes.ask(&node.name, wait, send).await
     }
 }

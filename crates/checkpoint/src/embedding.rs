@@ -88,6 +88,16 @@ impl Checkpoint {
         }
     }
 
+    /// Whether its files say that it is an embedding model. Any other model can give embeddings too.
+    #[doc(hidden)]
+    pub fn declares_embeddings(&self) -> bool {
+        let Some(file) = self.weights.files.first().filter(|file| file.path() == self.path()) else {
+            return is_embedding_model(self.path());
+        };
+        let has_pooling = |gguf: Gguf<'_>| gguf.count(&pooling_key(&gguf).ok()?).ok()?;
+        Gguf::parse(self.path(), file.bytes()).ok().and_then(has_pooling).is_some()
+    }
+
     /// False for an embedding model that was saved without its LM head, and so cannot generate.
     pub fn has_lm_head(&self) -> bool {
         !self.weights.lacks_head
@@ -117,7 +127,7 @@ fn of_gguf(gguf: &Gguf<'_>) -> Result<EmbeddingConfig> {
     if let Some(tensor) = gguf.tensors.iter().find(|tensor| is_head(&tensor.name)) {
         return Err(CheckpointError::unsupported(gguf.file, format!("tensor {}", tensor.name), "a layer after the pooling"));
     }
-    let key = format!("{}.pooling_type", gguf.text("general.architecture")?.unwrap_or_default());
+    let key = pooling_key(gguf)?;
     let pooling = match gguf.count(&key)? {
         Some(1) => Pooling::Mean,
         Some(2) => Pooling::First,
@@ -127,6 +137,10 @@ fn of_gguf(gguf: &Gguf<'_>) -> Result<EmbeddingConfig> {
         Some(other) => return Err(CheckpointError::unsupported(gguf.file, key, other)),
     };
     Ok(EmbeddingConfig { pooling, ..EmbeddingConfig::DEFAULT })
+}
+
+fn pooling_key(gguf: &Gguf<'_>) -> Result<String> {
+    Ok(format!("{}.pooling_type", gguf.text("general.architecture")?.unwrap_or_default()))
 }
 
 fn of_directory(directory: &Path) -> Result<(EmbeddingConfig, EmbeddingInput)> {

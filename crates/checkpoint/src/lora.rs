@@ -9,7 +9,7 @@ mod modules;
 pub(crate) mod pickle;
 mod targets;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use millrace_types::message::{Adapter, AdapterDigest};
 
@@ -41,6 +41,14 @@ pub struct LoraAdapter {
 }
 
 impl LoraAdapter {
+    /// The files of an adapter's directory that [`Self::open`] reads.
+    #[doc(hidden)]
+    pub fn files_in(directory: &Path) -> [PathBuf; 2] {
+        let [plain, pickled] = WEIGHTS.map(|name| directory.join(name));
+        let is_pickled = !plain.exists() && pickled.exists();
+        [directory.join(CONFIG), if is_pickled { pickled } else { plain }]
+    }
+
     /// Opens a directory, or a Hugging Face id after downloading it. Reads all of it for the digest.
     pub fn open(source: &str, progress: Progress<'_>) -> Result<Self> {
         let given = Path::new(source);
@@ -54,9 +62,9 @@ impl LoraAdapter {
         let text = if directory.is_dir() { read_small(&directory.join(CONFIG), CONFIG_BYTES_MAX)? } else { None };
         let text = text.ok_or_else(|| absent(CONFIG, "; an adapter is a directory that PEFT has saved"))?;
         let config = Config::read(&directory.join(CONFIG), &text)?;
-        let [plain, pickled] = WEIGHTS.map(|name| directory.join(name));
-        let is_pickled = !plain.exists() && pickled.exists();
-        let file = MappedFile::open(if is_pickled { &pickled } else { &plain })?;
+        let [_, weights] = Self::files_in(&directory);
+        let is_pickled = weights.ends_with(WEIGHTS[1]);
+        let file = MappedFile::open(&weights)?;
         let tensors = if is_pickled { pickle::read(&file)? } else { safetensors::read_header(&file, 0)? };
         let modules = Module::all(file.path(), tensors, &config)?;
         let mut hasher = blake3::Hasher::new_derive_key("millrace 2026 adapter v1");

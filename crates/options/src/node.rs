@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use bytesize::ByteSize;
 use clap::Args;
 use millrace_net::address::HostPort;
 use millrace_net::args::{parse_block_tokens, parse_coordinator, parse_data_connections, parse_step_tokens};
@@ -128,6 +129,12 @@ pub struct NodeFlags {
     /// Send and receive each QUIC packet of KV as one UDP datagram. Costs more CPU time at MTU 1500. Otherwise packets shrink only under loss
     #[arg(long, env = "MILLRACE_NO_KV_FRAGMENTS", help_heading = "Network", value_parser = clap::builder::BoolishValueParser::new())]
     pub no_kv_fragments: bool,
+    /// Where the node keeps copies of adapters that were added at run time [default: ~/.cache/millrace/adapters/CLUSTER; under millctl, in its directory]
+    #[arg(long, env = "MILLRACE_LORA_CACHE_DIR", value_name = "PATH", help_heading = "LoRA adapters")]
+    pub lora_cache_dir: Option<PathBuf>,
+    /// Size of --lora-cache-dir; an adapter that does not fit is read from its own directory
+    #[arg(long, env = "MILLRACE_LORA_CACHE_SIZE", value_name = "SIZE", default_value = "10GiB", help_heading = "LoRA adapters")]
+    pub lora_cache_size: ByteSize,
     /// Storage tiers.
     #[command(flatten, next_help_heading = "Storage tiers")]
     pub tiers: TierOptions,

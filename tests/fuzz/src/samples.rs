@@ -227,6 +227,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(probe_frames())
         .chain([memory_limits_frame()])
         .chain(fetch_frames(ticket, token))
+        .chain(adapter_copy_frames())
         .collect()
 }
 
@@ -405,6 +406,19 @@ fn memory_limits_frame() -> Frame {
     details.image_pixels_max = 1 << 20;
     details.context_flags = vec!["--kv-offload".into()];
     Frame::NodeDetails(details)
+}
+
+fn adapter_copy_frames() -> [Frame; 5] {
+    use millrace_core::message::{Adapter, AdapterCopy, AdapterDigest};
+    let mut details = NodeDetails::default();
+    details.copies_adapters = true;
+    [
+        Frame::NodeDetails(details),
+        Frame::CopyAdapter(7, Adapter::new("sql".into(), "/adapters/sql".into(), AdapterDigest([7; 32]))),
+        Frame::AdapterCopied(7, AdapterCopy::Kept),
+        Frame::AdapterCopied(7, AdapterCopy::NotKept("full".into())),
+        Frame::AdapterCopied(7, AdapterCopy::Unreadable("missing".into())),
+    ]
 }
 
 fn probe_frames() -> [Frame; 6] {

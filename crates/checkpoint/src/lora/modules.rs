@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::Result;
 use super::config::Config;
+use crate::fine_tunes::unwrapped;
 use crate::mapping::MappedFile;
 use crate::weights::{Order, Slot};
 use crate::{CheckpointError, TensorView};
@@ -32,8 +33,13 @@ pub(super) struct Module {
 impl Module {
     pub(super) fn all(path: &Path, tensors: Vec<(String, Slot)>, config: &Config) -> Result<Vec<Self>> {
         let mut pairs = BTreeMap::<String, [Option<Slot>; 2]>::new();
-        for (tensor, slot) in tensors.into_iter().filter(|(name, _)| !FROZEN.iter().any(|end| name.ends_with(end))) {
-            let name = tensor.strip_prefix("base_model.model.").unwrap_or(&tensor);
+        for (tensor, slot) in tensors {
+            // A trainer's wrappers may be outside PEFT's, inside it, or both.
+            let outer = unwrapped(&tensor);
+            let name = unwrapped(outer.strip_prefix("base_model.model.").unwrap_or(&outer));
+            if FROZEN.iter().any(|end| name.ends_with(end)) {
+                continue;
+            }
             let Some((module, half)) = HALVES.iter().find_map(|(end, half)| Some((name.strip_suffix(end)?, *half))) else {
                 let what = "a tensor other than LoRA's A and B, such as a trained or resized embedding,";
                 return Err(CheckpointError::unsupported(path, tensor, what));

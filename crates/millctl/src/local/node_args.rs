@@ -237,8 +237,8 @@ impl NodeArgs {
             let (kind, name) = nodes[index];
             let args = args_of(index);
             let cores = [flag("threads", Some(threads[index])), flag("core-group", core_group)];
-            [cores.into_iter().flatten().collect(), devices, args.of_kind(kind), args.disk(dir, name), args.forwarded.words.clone()]
-                .concat()
+            let files = [args.disk(dir, name), args.adapter_copies(dir)].concat();
+            [cores.into_iter().flatten().collect(), devices, args.of_kind(kind), files, args.forwarded.words.clone()].concat()
         };
         Ok(devices.into_iter().enumerate().map(node).collect())
     }
@@ -273,6 +273,12 @@ impl NodeArgs {
 
     pub const fn has_disk_cache(&self) -> bool {
         self.kv_disk_size.is_some()
+    }
+
+    /// The copies of adapters belong to the cluster's state, and are deleted with it.
+    fn adapter_copies(&self, dir: &Path) -> Vec<String> {
+        let is_given = self.given("lora-cache-dir").is_some() || std::env::var_os("MILLRACE_LORA_CACHE_DIR").is_some();
+        flag("lora-cache-dir", (!is_given).then(|| dir.join("adapters").display().to_string())).into_iter().collect()
     }
 
     /// The disk tier of the node `name`.

@@ -1,15 +1,19 @@
 //! The threads that load LoRA adapters beside the engine, and the record of those that fail to load.
 
+mod copies;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use millrace_core::engine::{AdapterJob, AdapterLoader};
-use millrace_core::message::{AdapterDigest, AdapterFailure};
+use millrace_core::engine::{AdapterCache, AdapterJob, AdapterLoader};
+use millrace_core::message::{Adapter, AdapterDigest, AdapterFailure};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+pub(super) use self::copies::Copies;
 use super::event::Event;
 
 /// Loads at a time, so that one download does not hold up all others.
@@ -55,13 +59,18 @@ pub(super) struct AdapterWorkers {
 struct Worker {
     jobs: Arc<Mutex<Receiver<AdapterJob>>>,
     loader: Arc<dyn AdapterLoader>,
+    /// The adapters of `--lora-modules`. They are never removed, so they get no copies.
+    declared: Arc<[Adapter]>,
+    copies: Arc<Copies>,
     events: mpsc::Sender<Event>,
 }
 
 impl AdapterWorkers {
-    pub(super) fn new(loader: Arc<dyn AdapterLoader>, events: mpsc::Sender<Event>) -> Self {
+    pub(super) fn new(cache: AdapterCache, copies: Arc<Copies>, events: mpsc::Sender<Event>) -> Self {
         let (jobs, queue) = channel();
-        Self { jobs, worker: Worker { jobs: Arc::new(Mutex::new(queue)), loader, events }, is_started: false }
+        let worker =
+            Worker { jobs: Arc::new(Mutex::new(queue)), loader: cache.loader, declared: cache.declared.into(), copies, events };
+        Self { jobs, worker, is_started: false }
     }
 
     pub(super) fn submit(&mut self, job: AdapterJob) -> std::io::Result<()> {
@@ -83,8 +92,7 @@ impl Worker {
         evict.into_iter().for_each(|digest| self.loader.evict(digest));
         drop(jobs);
         let began = Instant::now();
-        let result =
-            catch_unwind(AssertUnwindSafe(|| self.loader.load(&load))).unwrap_or_else(|_| Err("the loader panicked".into()));
+        let result = catch_unwind(AssertUnwindSafe(|| self.load(&load))).unwrap_or_else(|_| Err("the loader panicked".into()));
         match &result {
             Ok(()) => tracing::info!(adapter = load.name, elapsed_ms = began.elapsed().as_millis() as u64, "LoRA adapter loaded"),
             Err(error) => tracing::warn!(adapter = load.name, error, "LoRA adapter cannot be loaded"),
@@ -94,5 +102,21 @@ impl Worker {
             AdapterFailure::new(load.clone(), rank.map(|rank| rank as u32), error.chars().take(REASON_CHARS_MAX).collect())
         });
         self.events.blocking_send(Event::AdapterLoaded(load.digest, failure)).ok()
+    }
+
+    /// Prefers the node's copy. Ranks on other hosts may not see that, so the adapter's own directory is tried next.
+    fn load(&self, adapter: &Adapter) -> Result<(), String> {
+        let is_declared = self.declared.iter().any(|own| own.digest == adapter.digest);
+        if is_declared || !Path::new(&adapter.source).is_absolute() {
+            return self.loader.load(adapter);
+        }
+
+        // A node that joined after the adapter was added has had no order to copy it.
+        if self.copies.find(adapter).is_none() {
+            self.copies.keep(adapter);
+        }
+        let Some(copy) = self.copies.find(adapter) else { return self.loader.load(adapter) };
+        let Err(of_copy) = self.loader.load(&copy) else { return Ok(()) };
+        self.loader.load(adapter).map_err(|of_source| if Path::new(&adapter.source).exists() { of_source } else { of_copy })
     }
 }

@@ -101,6 +101,7 @@ pub(super) fn config(flags: &NodeFlags, model: ModelIdentity, positions: usize) 
         shutdown_timeout_us,
         roles: Some(roles),
         zone: flags.zone.clone().unwrap_or_default(),
+        adapter_copies: super::adapters::Copies::new(flags.lora_cache_dir.clone(), flags.lora_cache_size, &flags.cluster).into(),
     }
 }
 

@@ -40,13 +40,27 @@ pub(super) struct Links {
     next: Arc<AtomicU64>,
     streams: StreamContext,
     probes: Probes,
+    adapter_copies: Arc<super::adapters::Copies>,
 }
 
 impl Links {
-    pub(super) fn new(endpoint: Endpoint, hello: Hello, streams: StreamContext) -> Self {
+    pub(super) fn new(
+        endpoint: Endpoint,
+        hello: Hello,
+        streams: StreamContext,
+        adapter_copies: Arc<super::adapters::Copies>,
+    ) -> Self {
         let uplink_hello = watch::Sender::new(hello.clone());
         let probes = Probes::new(endpoint.clone());
-        Self { endpoint, hello: watch::Sender::new(hello), uplink_hello, next: Arc::new(AtomicU64::new(1)), streams, probes }
+        Self {
+            endpoint,
+            hello: watch::Sender::new(hello),
+            uplink_hello,
+            next: Arc::new(AtomicU64::new(1)),
+            streams,
+            probes,
+            adapter_copies,
+        }
     }
 
     /// Reports the digest of the model's config to coordinators.
@@ -71,9 +85,26 @@ impl Links {
             return;
         }
         while let Some(frame) = receiver.receive().await {
-            if let Frame::Probe(order) = frame {
-                tokio::spawn(self.clone().probe(order, link.clone()));
-            } else if events.send(Event::Node(NodeInput::Frame(no, Box::new(frame)))).await.is_err() {
+            match frame {
+                Frame::Probe(order) => {
+                    tokio::spawn(self.clone().probe(order, link.clone()));
+                    continue;
+                }
+                Frame::CopyAdapter(order, adapter) => {
+                    let (copies, link) = (self.adapter_copies.clone(), link.clone());
+                    tokio::task::spawn_blocking(move || {
+                        link.send_frame(&Frame::AdapterCopied(order, copies.keep(&adapter))).is_ok()
+                    });
+                    continue;
+                }
+                // The node drops their KV.
+                Frame::AdaptersRemoved(ref digests) => {
+                    let (copies, digests) = (self.adapter_copies.clone(), digests.clone());
+                    tokio::task::spawn_blocking(move || copies.remove(&digests));
+                }
+                _ => {}
+            }
+            if events.send(Event::Node(NodeInput::Frame(no, Box::new(frame)))).await.is_err() {
                 return;
             }
         }
@@ -253,7 +284,7 @@ mod tests {
             pages: crate::serve::pages::Pages::new(KvSlab::new(64, 1, 1).unwrap()),
             events: events_tx,
         };
-        let links = Links::new(own, hello("prefill-1"), streams);
+        let links = Links::new(own, hello("prefill-1"), streams, Arc::default());
         tokio::spawn(links.keep_uplinks(replicas[..1].to_vec(), told));
         assert_eq!(next(&mut events).await, (1, true), "the one of the command line");
         let list = |of: &[usize]| -> Vec<ReplicaAddress> {

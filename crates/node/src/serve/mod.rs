@@ -77,6 +77,7 @@ struct Config {
     roles: Option<RoleSetup>,
     /// Empty for none.
     zone: String,
+    adapter_copies: Arc<adapters::Copies>,
 }
 
 /// What a node runs on.
@@ -101,7 +102,7 @@ impl Config {
         let (events_tx, events) = mpsc::channel(event::EVENTS_MAX);
         let pages = pages::Pages::new(slab).with_head_of(engine.as_ref())?;
         let streams = receiving::StreamContext { gates: receiving::Gates::default(), pages, events: events_tx.clone() };
-        let dialer = links::Links::new(endpoint.clone(), hello, streams.clone());
+        let dialer = links::Links::new(endpoint.clone(), hello, streams.clone(), self.adapter_copies.clone());
         if let Some(digest) = engine.config_digest() {
             dialer.report_config(digest);
         }
@@ -149,7 +150,8 @@ impl Config {
         warn_of_short_context(&node, &details);
         details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
         details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
-        let adapters = cache.map(|cache| adapters::AdapterWorkers::new(cache.loader, events_tx.clone()));
+        details.copies_adapters = cache.is_some();
+        let adapters = cache.map(|cache| adapters::AdapterWorkers::new(cache, self.adapter_copies, events_tx.clone()));
         let compute = Compute::start(engine, events_tx, self.by_layer).context("starting the engine's thread")?;
         let drive = drive::Drive {
             name,

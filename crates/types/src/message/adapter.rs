@@ -21,6 +21,18 @@ pub struct Adapter {
     pub digest: AdapterDigest,
 }
 
+/// What became of an order to copy an adapter's files. The reasons are for operators, and may contain paths.
+#[doc(hidden)]
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum AdapterCopy {
+    /// The node no longer needs the adapter's directory.
+    Kept,
+    /// The node can read the directory, but has no place for a copy.
+    NotKept(String),
+    /// The node cannot read the directory, or found other files in it.
+    Unreadable(String),
+}
+
 /// What `vllm:lora_requests_info` reports of a node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

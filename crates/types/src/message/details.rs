@@ -62,6 +62,9 @@ pub struct NodeDetails {
     /// See [`crate::engine::Engine::tokenizer_content`].
     #[doc(hidden)]
     pub tokenizer_content: Option<[u8; 32]>,
+    /// The node answers [`Frame::CopyAdapter`](super::Frame::CopyAdapter).
+    #[doc(hidden)]
+    pub copies_adapters: bool,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

@@ -134,6 +134,12 @@ pub enum Frame {
     /// The answer: the last block of the offer, and whether the node now holds the whole chain.
     #[doc(hidden)]
     HistoryTaken(crate::ids::BlockHash, bool),
+    /// From a coordinator: read this adapter's files, and keep a copy of them. The number names the order.
+    #[doc(hidden)]
+    CopyAdapter(u64, super::Adapter),
+    /// The node's answer to the order of this number.
+    #[doc(hidden)]
+    AdapterCopied(u64, super::AdapterCopy),
 }
 
 crate::kinds! {
@@ -194,6 +200,9 @@ crate::kinds! {
     221 rev 1 since 4: (offer, session) => { Self::HistoryOffer(offer, session) }
     222 rev 1 since 4: (last, is_whole) => { Self::HistoryTaken(last, is_whole) }
     223 rev 1 since 6: (digests) => { Self::AdaptersRemoved(digests) }
+    // Sent only to a node that has reported the tag 226, or in answer to that.
+    226 rev 1 since 4: (order, adapter) => { Self::CopyAdapter(order, adapter) }
+    227 rev 1 since 4: (order, outcome) => { Self::AdapterCopied(order, outcome) }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
@@ -274,6 +283,8 @@ impl Frame {
         match self {
             Self::Message(message) => message.may_send(role),
             Self::Probe(_) | Self::Successors(_) | Self::AdaptersRemoved(_) => matches!(role, Role::Coordinator),
+            Self::CopyAdapter(..) => matches!(role, Role::Coordinator),
+            Self::AdapterCopied(..) => matches!(role, Role::Prefill | Role::Decode),
             Self::HistoryOffer(..) | Self::HistoryTaken(..) => matches!(role, Role::Prefill | Role::Decode),
             Self::Probed(_) | Self::ProbeEcho(_) => matches!(role, Role::Prefill | Role::Decode),
             Self::WeightsReady | Self::WeightsAnswer(_) => matches!(role, Role::Coordinator),

@@ -139,6 +139,7 @@ tables! {
         210 optional: image_pixels_max,
         211 optional: context_flags,
         225 optional: tokenizer_content,
+        226 optional: copies_adapters,
     }
     CacheUse {
         162 optional: load,

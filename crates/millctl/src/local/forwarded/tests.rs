@@ -55,30 +55,12 @@ fn launch(launcher: &str, word: &str) -> Result<Vec<String>, clap::Error> {
 }
 
 #[test]
-fn every_node_flag_is_forwarded_or_owned_by_each_launcher() {
-    // `CONTEXT` has `--kv-shared`.
-    let unowned = declarations().filter(|arg| !OWNED.contains(&long(arg)) && long(arg) != "kv-shared");
-    for (arg, word) in unowned.map(|arg| (arg, sample(arg))) {
-        for launcher in LAUNCHERS {
-            let launched = launch(launcher, &word);
-            if launcher == "join" && CLUSTER_WIDE.contains(&long(arg)) {
-                assert_eq!(launched.unwrap_err().kind(), ErrorKind::UnknownArgument, "join {word}");
-                continue;
-            }
-            let words = launched.unwrap_or_else(|error| panic!("{launcher} {word}: {error}"));
-            assert!(parsed(&words).is_ok() && words.contains(&"--kv-shared=shared".into()), "{launcher} {word}: {words:?}");
-            let own: Vec<_> = words.into_iter().filter(|given| given.split('=').next() == word.split('=').next()).collect();
-            assert_eq!(parsed(&own).unwrap(), parsed(std::slice::from_ref(&word)).unwrap(), "{launcher} {word}");
-        }
-    }
-}
-
-#[test]
 fn a_flag_that_was_not_given_is_left_to_the_node() {
     for launcher in LAUNCHERS {
         let words = launch(launcher, "").unwrap();
         let is_sent = |arg: &&Arg| words.iter().any(|word| word.split('=').next() == Some(&format!("--{}", long(arg))));
-        assert_eq!(forwarded().filter(is_sent).map(long).collect::<Vec<_>>(), ["kv-shared"], "{launcher}");
+        // The copies of adapters are in the launcher's directory.
+        assert_eq!(forwarded().filter(is_sent).map(long).collect::<Vec<_>>(), ["lora-cache-dir", "kv-shared"], "{launcher}");
     }
 }
 
@@ -114,5 +96,28 @@ fn a_step_must_hold_all_sequences() {
         let error = launch(launcher, "--max-num-seqs 64 --max-num-batched-tokens 32").unwrap_err();
         assert!(error.exit_code() == 2 && error.to_string().contains("32 is less than --max-num-seqs 64"), "{error}");
         assert!(launch(launcher, "--max-num-batched-tokens 32").is_ok());
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_node_flag_is_forwarded_or_owned_by_each_launcher() {
+        // `CONTEXT` has `--kv-shared`.
+        let unowned = declarations().filter(|arg| !OWNED.contains(&long(arg)) && long(arg) != "kv-shared");
+        for (arg, word) in unowned.map(|arg| (arg, sample(arg))) {
+            for launcher in LAUNCHERS {
+                let launched = launch(launcher, &word);
+                if launcher == "join" && CLUSTER_WIDE.contains(&long(arg)) {
+                    assert_eq!(launched.unwrap_err().kind(), ErrorKind::UnknownArgument, "join {word}");
+                    continue;
+                }
+                let words = launched.unwrap_or_else(|error| panic!("{launcher} {word}: {error}"));
+                assert!(parsed(&words).is_ok() && words.contains(&"--kv-shared=shared".into()), "{launcher} {word}: {words:?}");
+                let own: Vec<_> = words.into_iter().filter(|given| given.split('=').next() == word.split('=').next()).collect();
+                assert_eq!(parsed(&own).unwrap(), parsed(std::slice::from_ref(&word)).unwrap(), "{launcher} {word}");
+            }
+        }
     }
 }
