@@ -249,7 +249,7 @@ httpRoute:
   # Defaults to all paths.
   matches: []
   # 0s lifts the gateway's limit on the length of a response. Empty leaves that limit.
-  # auto is 0s, but empty on GKE, whose Gateways reject a route with timeouts.
+  # auto is 0s. GKE's own Gateways reject a timeout, so there it keeps that of the release's route, and a new route has none.
   requestTimeout: auto
 
 # For workload identity or image pull secrets. No pod calls the Kubernetes API, so none mounts a token.

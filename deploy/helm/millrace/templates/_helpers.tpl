@@ -94,3 +94,19 @@ spec:
       {{- include "millrace.selector" . | nindent 6 }}
 {{- end }}
 {{- end -}}
+
+{{/*
+The HTTPRoute's timeout, or nothing. GKE's own Gateways reject a route that has one, and the deployer may lack the permission to read a
+Gateway's class. So on GKE `auto` keeps what the release's route has: without it, another Gateway would cut streams at its default.
+*/}}
+{{- define "millrace.requestTimeout" -}}
+{{- $timeout := dig "requestTimeout" "auto" (.Values.httpRoute | default dict) -}}
+{{- if ne (toString $timeout) "auto" -}}
+{{- $timeout | default "" -}}
+{{- else if .Capabilities.APIVersions.Has "networking.gke.io/v1/GCPBackendPolicy" -}}
+{{- $running := lookup "gateway.networking.k8s.io/v1" "HTTPRoute" .Release.Namespace (include "millrace.name" .) -}}
+{{- $running | dig "spec" "rules" list | first | default dict | dig "timeouts" "request" "" -}}
+{{- else -}}
+0s
+{{- end -}}
+{{- end -}}

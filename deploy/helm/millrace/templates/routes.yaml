@@ -40,11 +40,7 @@ spec:
     {{- end }}
 {{- end }}
 {{- if $route.enabled }}
-{{- $timeout := dig "requestTimeout" "auto" $route }}
-{{- if eq $timeout "auto" }}
-  {{- /* GKE's Gateways reject a route with timeouts. The deployer may lack the permission to read a Gateway's class. */}}
-  {{- $timeout = ternary "" "0s" (.Capabilities.APIVersions.Has "networking.gke.io/v1/GCPBackendPolicy") }}
-{{- end }}
+{{- $timeout := include "millrace.requestTimeout" . }}
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
