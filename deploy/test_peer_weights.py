@@ -136,14 +136,15 @@ class PeerWeights(unittest.TestCase):
         self.assert_answers(url, "tiny")
         self.assertEqual(self.hub.downloads.count(WEIGHTS), 2)
 
-    def join(self, model: str, more: str = "") -> None:
+    def join(self, model: str, more: str = "", flags: str = "", token: str = "") -> None:
         """Serves `model`, and joins from a machine that has no token and no copy."""
         serve = f"millctl serve {model} --listen 127.0.0.1:0 --http 127.0.0.1:0 --dir cluster {more}"
         self.cluster.spawn("first", serve, self.machine("first")).ready()
         command = self.await_log("first", "  millctl join ")
         (self.dir / "second").mkdir()
-        join = f"millctl join {command} --peer-weights-timeout {1 if more else WAIT_MAX_S}"
-        self.cluster.spawn("second", join, self.machine("second", token=""), self.dir / "second")
+        timeout_s = 1 if "--no-peer-weights" in more else WAIT_MAX_S
+        join = f"millctl join {command} --peer-weights-timeout {timeout_s} {flags}"
+        self.cluster.spawn("second", join, self.machine("second", token), self.dir / "second")
 
     def test_a_machine_joins_a_gated_gguf_model_without_the_token(self) -> None:
         self.join("org/gguf:F32")
@@ -162,6 +163,18 @@ class PeerWeights(unittest.TestCase):
         self.await_log("second", " joined")
         [snapshot] = self.dir.glob("second/.cache/huggingface/hub/models--millrace-peers--own/snapshots/*")
         self.assertEqual({path.name: path.read_bytes() for path in snapshot.iterdir()}, self.files)
+
+    def test_a_served_name_that_is_an_id_stands_for_a_path_that_the_machine_lacks(self) -> None:
+        shutil.copytree(TINY, self.dir / "own")
+        self.join(OWN, "--no-peer-weights --served-model-name org/tiny", "--model org/tiny", "hub-secret")
+        self.await_log("second", " joined")
+        self.assertIn(WEIGHTS, self.hub.downloads)
+
+    def test_a_served_name_that_the_hub_lacks_comes_from_peers(self) -> None:
+        shutil.copytree(TINY, self.dir / "own")
+        self.join(OWN, "--served-model-name org/private", "--model org/private")
+        self.await_log("second", " joined")
+        self.assertIn(FROM_PEERS, self.log("second"))
 
     def test_a_cluster_can_keep_its_weights_to_itself(self) -> None:
         shutil.copytree(TINY, self.dir / "own")

@@ -8,6 +8,7 @@ mod backlog;
 pub(crate) mod image_files;
 mod inboxes;
 mod run;
+mod unread;
 mod wakers;
 
 #[cfg(test)]
@@ -38,6 +39,7 @@ use crate::nodes::Nodes;
 use crate::state::SharedCluster;
 use crate::traffic::Traffic;
 use millrace_log::RaftStatus;
+use millrace_memory::Budget;
 
 pub use asked::{Asked, AskedPrefixes};
 use backlog::Backlog;
@@ -53,11 +55,12 @@ pub use types::{
 };
 #[allow(deprecated)]
 pub use types::{Delivered, Event, Explanation, Prompt};
+use unread::Unread;
 use wakers::Wakers;
 
-/// Events that wait for a client; a client that leaves them unread for [`CLIENT_WAIT_MAX`] loses its request.
+/// Events that can always wait for a client. More can while its tenant has memory for them.
 pub const EVENTS_MAX: usize = 1024;
-/// See [`EVENTS_MAX`].
+/// A client loses its request if no further event can wait for so long.
 pub const CLIENT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The memory limit allows one open request for so many bytes. Large prompts also count in the memory budget.
@@ -81,6 +84,8 @@ struct Inner {
     traffic: Arc<Traffic>,
     lifecycle: Arc<Lifecycle>,
     journal: Arc<Journal>,
+    /// What the requests of each tenant hold.
+    memory: Budget,
     /// The HTTP request whose choices this clone starts.
     call: Option<Arc<Call>>,
 }
@@ -94,6 +99,7 @@ pub(crate) struct RequestHandle {
     /// Where the first attempt was placed, if at once.
     pub(crate) nodes: Vec<NodeId>,
     outputs: mpsc::Receiver<Output>,
+    _unread: Arc<Unread>,
     stats: oneshot::Receiver<RequestStats>,
     call: Option<Arc<Call>>,
 }
@@ -128,6 +134,7 @@ impl Dispatcher {
         let woken = wakers.clone();
         gateway.enable_queue(move |id| woken.wake(id));
         Self(Arc::new(Inner {
+            memory: Budget::default(),
             gateway,
             nodes,
             raft,
@@ -174,6 +181,10 @@ impl Dispatcher {
         &self.0.journal
     }
 
+    pub(crate) fn memory(&self) -> &Budget {
+        &self.0.memory
+    }
+
     /// Says how requests are placed, before the first.
     pub fn place_by(&self, policy: Policy) {
         self.0.gateway.routing.place_by(policy);
@@ -190,19 +201,20 @@ impl Dispatcher {
         spec.hash_cache = self.0.journal.cache.hash_cache();
         let (now, id) = (Instant::now(), RequestId(rand::random()));
         let (inbox, turn) = (self.0.inboxes.open(id), self.0.wakers.open(id));
+        let unread = Arc::new(Unread::new(self.0.memory.hold(&spec.tenant)));
         let request = Request::submit(now, self.0.gateway.clone(), id, spec, &mut &*self.0).inspect_err(|_| self.0.close(id))?;
         let nodes = request.state().running().into_iter().flat_map(request::Running::needs).map(|peer| peer.node).collect();
         // The task keeps one place for a slow client's failure.
-        let (sender, outputs) = mpsc::channel(EVENTS_MAX + 1);
+        let (sender, outputs) = mpsc::channel(unread::OUTPUTS_MAX + 1);
         let (mut took, stats) = oneshot::channel();
-        let task = run::Task::new(self.0.clone(), request, (inbox, turn), sender);
+        let task = run::Task::new(self.0.clone(), request, (inbox, turn), (sender, unread.clone()));
         let task = async move {
             let stats = task.run(took.closed()).await;
             // Nobody may want to know any more.
             let _ = took.send(stats);
         };
         tokio::spawn(task.in_current_span());
-        Ok(RequestHandle { id, nodes, outputs, stats, call: self.0.call.clone() })
+        Ok(RequestHandle { id, nodes, outputs, _unread: unread, stats, call: self.0.call.clone() })
     }
 
     /// The names of the full blocks of a prompt of this tenant. O(tokens).

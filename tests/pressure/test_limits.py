@@ -57,17 +57,18 @@ class Capped(ClusterTest):
 
     def test_batches_are_served_up_to_their_limits(self):
         prompts = [f"question {number}" for number in range(1025)]
-        for field, served, refused, choices in [
-            ("prompt", prompts[:1024], prompts, 1024),
-            ("n", 1024, 1025, 1024),
-            ("stop", prompts[:32], prompts[:33], 1),
-        ]:
-            body = {"prompt": pressure.prompt(0, 200), "max_tokens": 1}
-            answer = client.ask(self.completions, {**body, field: served})
+        body = {"prompt": pressure.prompt(0, 200), "max_tokens": 1}
+        for fields, choices in ({"prompt": prompts}, 1025), ({"n": 1025}, 1025), ({"stop": prompts[:32]}, 1):
+            answer = client.ask(self.completions, {**body, **fields})
             self.assertEqual([choice["index"] for choice in answer["choices"]], list(range(choices)))
-            status, text = client.fetch(self.completions, {**body, field: refused})
-            self.assertEqual(status, 400)
-            self.assertRegex(text, f'(1024|32).*"param":"{field}"')
+        for fields, expected, cause in [
+            ({"stop": prompts[:33]}, 400, '32.*"param":"stop"'),
+            ({"n": 16_385}, 400, '16384.*"param":"n"'),
+            ({"prompt": prompts, "n": 16_384}, 429, "not enough memory"),
+        ]:
+            status, text = client.fetch(self.completions, {**body, **fields})
+            self.assertEqual(status, expected)
+            self.assertRegex(text, cause)
 
         chunks = [f"{pressure.prompt(0, 496)}{number:04}" for number in range(1000)]
         answer = client.ask(f"{self.cluster.url}/v1/embeddings", {"input": chunks})

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep_until;
 
 use super::inboxes::Inbox;
+use super::unread::{OUTPUTS_MAX, Unread};
 use super::{CLIENT_WAIT_MAX, Inner};
 use crate::journal::Call;
 
@@ -26,6 +27,7 @@ pub(super) struct Task {
     /// Its turn in the queue.
     turn: Arc<Notify>,
     outputs: mpsc::Sender<Output>,
+    unread: Arc<Unread>,
     /// A place in `outputs` for the failure of a client that does not read. It is used once, and no output follows it.
     failure_place: Option<mpsc::OwnedPermit<Output>>,
     links_changed: watch::Receiver<u64>,
@@ -44,10 +46,10 @@ impl Task {
         inner: Arc<Inner>,
         request: Request,
         (inbox, turn): (Inbox, Arc<Notify>),
-        outputs: mpsc::Sender<Output>,
+        (outputs, unread): (mpsc::Sender<Output>, Arc<Unread>),
     ) -> Self {
         let failure_place = Some(outputs.clone().try_reserve_owned().expect("a new channel is open and empty"));
-        Self { links_changed: inner.nodes.changed(), inner, request, inbox, turn, outputs, failure_place }
+        Self { links_changed: inner.nodes.changed(), inner, request, inbox, turn, outputs, unread, failure_place }
     }
 
     /// Drives the request to its end and returns its statistics. `unwanted` completes when nobody will read them.
@@ -126,14 +128,19 @@ impl Task {
             return;
         }
         self.inner.record(|call| call.delivered(Instant::now(), self.request.state().id(), &output));
-        let Err(unsent) = self.outputs.try_send(output) else { return };
-        match while_running(CLIENT_WAIT_MAX, self.outputs.send(unsent.into_inner())).await {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => self.feed(CLIENT_GONE),
-            Err(_) => {
+
+        // The channel has a place for the most outputs that can wait, so the allowance is kept by leaving places free.
+        let waiting = OUTPUTS_MAX - self.outputs.capacity();
+        let allowance = self.unread.allowance(waiting, &output);
+        if waiting >= allowance {
+            let freed = async { drop(self.outputs.reserve_many(OUTPUTS_MAX - allowance + 1).await) };
+            if while_running(CLIENT_WAIT_MAX, freed).await.is_err() {
                 let cancel = self.slow_client();
-                self.feed(cancel);
+                return self.feed(cancel);
             }
+        }
+        if self.outputs.try_send(output).is_err() {
+            self.feed(CLIENT_GONE);
         }
     }
 

@@ -572,25 +572,41 @@ async fn a_deleted_tenants_requests_end() {
     assert_eq!(asked.iter().map(|a| (a.tenant.as_str(), a.blocks)).collect::<Vec<_>>().len(), 2);
 }
 
+/// A request whose `count` tokens have all come from its node while its client read none.
+async fn unread_answer(world: &mut World, count: usize) -> RequestHandle {
+    let mut node = world.join("decode-0", Role::Decode, 1);
+    let mut prompt = prompt(20);
+    prompt.sampling.max_new = count as u32;
+    let mut request = world.dispatcher.submit(prompt.into_spec(Delivered::default())).unwrap();
+    let attempt = node.ticket().await.attempt;
+    for index in 0..count as u32 {
+        world.dispatcher.token(node.who.0, out(attempt, index, index + 1 == count as u32));
+        tokio::task::yield_now().await;
+    }
+
+    (&mut request.stats).await.unwrap();
+    assert_eq!(world.dispatcher.running(), 0);
+    request
+}
+
+#[tokio::test]
+async fn a_request_ends_while_its_client_pauses_and_the_answer_waits() {
+    let count = 4 * EVENTS_MAX;
+    let mut request = unread_answer(&mut World::new(), count).await;
+    for expected in 0..count as u32 {
+        assert!(matches!(request.next().await, Some(Output::Token { index, .. }) if index == expected));
+    }
+    assert!(!matches!(request.next().await, Some(Output::Failed { .. })));
+}
+
 mod slow {
     use super::*;
 
     /// The nodes finish the request, but its last token finds the client's queue full.
     #[tokio::test]
     async fn a_client_that_lost_a_token_gets_the_reason_and_no_finish() {
-        let mut world = World::new();
-        let mut node = world.join("decode-0", Role::Decode, 1);
-        let count = EVENTS_MAX as u32 + 1;
-        let mut prompt = prompt(20);
-        prompt.sampling.max_new = count;
-        let mut request = world.dispatcher.submit(prompt.into_spec(Delivered::default())).unwrap();
-        let attempt = node.ticket().await.attempt;
-        for index in 0..count {
-            world.dispatcher.token(node.who.0, out(attempt, index, index + 1 == count));
-        }
-        (&mut request.stats).await.unwrap();
-        assert_eq!(world.dispatcher.running(), 0);
-        for expected in 0..EVENTS_MAX as u32 {
+        let mut request = unread_answer(&mut World::new(), unread::OUTPUTS_MAX + 1).await;
+        for expected in 0..unread::OUTPUTS_MAX as u32 {
             assert!(matches!(request.next().await, Some(Output::Token { index, .. }) if index == expected));
         }
         assert!(matches!(request.next().await, Some(Output::Failed { kind: FailureKind::SlowClient, .. })));

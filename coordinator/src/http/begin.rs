@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use millrace_api::adapters::{Api, Head, Writer};
-use millrace_api::generation::{Accepted, Generation};
+use millrace_api::generation::{Accepted, CHOICE_BYTES, Generation, RUNNING_OPTION_BYTES_MAX};
 use millrace_api::transcript::{Counts, Transcript};
 use millrace_checkpoint::Checkpoint;
 use millrace_control::types::{Admission, RequestSpec, SessionHold};
@@ -112,7 +112,13 @@ impl Begin {
     pub(super) fn held_bytes(&self) -> usize {
         let Generation { prompts, n, .. } = &self.generation;
         let bytes: usize = prompts.iter().map(|prompt| size_of_val(prompt.as_slice()) + self.generation.option_bytes()).sum();
-        2 * (n * bytes).min(bytes + RUNNING_BYTES_MAX)
+        let prompt_bytes = bytes - prompts.len() * self.generation.option_bytes();
+        2 * (n * bytes).min(prompt_bytes + RUNNING_BYTES_MAX) + self.parts.len() * CHOICE_BYTES
+    }
+
+    /// Takes the grammar that [`millrace_api::generation::GrammarCheck`] has found in place of the request's own.
+    pub(super) fn replace_grammar(&mut self, lark: String) {
+        self.generation.extras.options.logits.grammar = Some(lark);
     }
 
     /// Submits what is not over yet. Choices beyond the request's [`Places`] start as others end.
@@ -136,6 +142,8 @@ impl Begin {
         let mut is_full = false;
 
         for (index, (mut transcript, given)) in parts.into_iter().enumerate() {
+            // A trainer's step may have a hundred thousand choices, and this thread carries other requests' tokens.
+            tokio::task::coop::consume_budget().await;
             let first = index % generation.n == 0;
             if first {
                 beside.clear();
@@ -191,7 +199,8 @@ impl Begin {
 
 fn running_choices_max(generation: &Generation) -> usize {
     let prompt_bytes = generation.prompts.iter().map(|prompt| size_of_val(prompt.as_slice())).max().unwrap_or(1);
-    RUNNING_BYTES_MAX.div_ceil(prompt_bytes + generation.option_bytes())
+    let for_the_links = RUNNING_OPTION_BYTES_MAX.checked_div(generation.option_bytes()).unwrap_or(usize::MAX);
+    RUNNING_BYTES_MAX.div_ceil(prompt_bytes + generation.option_bytes()).min(for_the_links.max(1))
 }
 
 /// Completes a choice's [`spec`]. A choice that waits has no copy of these large fields.

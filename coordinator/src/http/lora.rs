@@ -81,20 +81,26 @@ impl Gateway {
         self.admin_keys.as_ref().is_some_and(|file| is_listed(file, headers))
     }
 
+    /// Refuses a caller without an admin key, unless the server has no keys at all.
+    pub(super) async fn check_operator(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+        if self.has_admin_key(headers) {
+            return Ok(());
+        }
+        let anonymous = self.await_caller(&HeaderMap::new()).await;
+        if self.admin_keys.is_some() || anonymous.as_ref().is_err_and(|error| error.status == StatusCode::UNAUTHORIZED) {
+            let message = "This route needs a key from the coordinators' --admin-key-file";
+            return Err(ApiError::new(StatusCode::UNAUTHORIZED, "admin_key_required", message));
+        }
+        anonymous.map(drop)
+    }
+
     /// Reads the body of a caller who may change adapters.
     async fn read_adapter_change<T: DeserializeOwned>(&self, headers: &HeaderMap, body: Body) -> Result<T, ApiError> {
         if !self.allows_lora_updates {
             let instead = "start the server with VLLM_ALLOW_RUNTIME_LORA_UPDATING=1, or use `millctl lora`";
             return Err(unsupported(StatusCode::NOT_FOUND, "Changing adapters through the API", instead));
         }
-        if !self.has_admin_key(headers) {
-            let anonymous = self.await_caller(&HeaderMap::new()).await;
-            if self.admin_keys.is_some() || anonymous.as_ref().is_err_and(|error| error.status == StatusCode::UNAUTHORIZED) {
-                let message = "This route needs a key from the coordinators' --admin-key-file";
-                return Err(ApiError::new(StatusCode::UNAUTHORIZED, "admin_key_required", message));
-            }
-            anonymous?;
-        }
+        self.check_operator(headers).await?;
 
         let (bytes, _held) = self.parsing.of(millrace_control::types::DEFAULT_TENANT).read(headers, body, 0).await?;
         serde_json::from_slice(&bytes).map_err(|error| ApiError::invalid("body", error.to_string()))

@@ -18,6 +18,7 @@ mod models;
 mod parsing;
 mod pause;
 mod places;
+mod reset;
 mod respond;
 mod retry;
 mod scores;
@@ -49,6 +50,7 @@ use millrace_api::session;
 pub use millrace_api::{auth, front, request, stop};
 use millrace_api::{body, error, generation, listen};
 use millrace_control::models::Served;
+use millrace_core::cluster::TenantSetting;
 use millrace_core::version::Version;
 use millrace_net::telemetry::trace;
 use serde_json::{Value, json};
@@ -102,6 +104,7 @@ struct Gateway {
     overrides: Overrides,
     prefix_caching: bool,
     allows_lora_updates: bool,
+    allows_cache_reset: bool,
     images: ImageRules,
     keys: Option<KeyFile>,
     admin_keys: Option<KeyFile>,
@@ -138,6 +141,10 @@ pub(crate) fn serve(
     if let Some(store) = &app.responses {
         tokio::spawn(stored::maintain(store.clone(), app.clone()));
     }
+    if let Some(warning) = listen::file_limit_warning() {
+        tracing::warn!("{warning}");
+    }
+    let memory = app.dispatcher.memory().clone();
     let gateway = Gateway {
         embeddings: embeddings::configs(&checkpoints),
         scorers: scores::scorers(&checkpoints),
@@ -146,11 +153,12 @@ pub(crate) fn serve(
         checkpoints,
         metrics,
         limiter: Arc::default(),
-        parsing: Parsing::new(processors, millrace_memory::Budget::default()),
+        parsing: Parsing::new(processors, memory),
         renderer: Arc::new(pause::Renderer::new(processors)),
         overrides: port.api.overrides(),
         prefix_caching: !port.api.defaults.no_enable_prefix_caching,
         allows_lora_updates: port.api.allow_runtime_lora_updating,
+        allows_cache_reset: port.api.allow_prefix_cache_reset,
         images: ImageRules::new(&port.api),
         keys: port.keys,
         admin_keys: port.ui.admin_keys.clone(),
@@ -205,6 +213,7 @@ fn router(gateway: Gateway) -> Router {
         .route("/openapi.json", get(async || Json(openapi())))
         .route("/v1/load_lora_adapter", post(lora::load))
         .route("/v1/unload_lora_adapter", post(lora::unload))
+        .route("/reset_prefix_cache", post(reset::prefix_cache))
         .route("/server_info", get(lora::server_info))
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::get))
@@ -379,6 +388,10 @@ impl Gateway {
             let resume = begin::resume(order, &mut bytes)?;
             let mut body = gateway.parse(&bytes)?;
             described.describe(&mut body);
+            // The response names the tier that serves it, by which other gateways price it.
+            if gateway.app.dispatcher.gateway().cluster.read().tenant_setting(&asker.tenant, TenantSetting::FLEX) != 0 {
+                body.insert("service_tier".into(), "flex".into());
+            }
             let kept = (bytes.len() <= pause::BODY_BYTES_MAX).then(|| bytes.clone());
             drop((bytes, held));
             let target = gateway.pinned_target(&asker, gateway.model_name(&body)?, required_adapter)?;
@@ -421,7 +434,7 @@ impl Gateway {
     async fn submit(
         &self,
         caller: &Client,
-        Parsed { served, begin, grammar, turns, keeper }: Parsed,
+        Parsed { served, mut begin, grammar, turns, keeper }: Parsed,
         headers: &HeaderMap,
         (mut clock, call): (Clock, &Arc<Call>),
     ) -> Result<Response, ApiError> {
@@ -437,7 +450,10 @@ impl Gateway {
         let (requests, tokens) = begin.size(caller.limits.prompt_tokens_per_minute);
         let permit = self.limiter.admit(caller, requests, tokens)?;
         if let Some(grammar) = grammar {
-            turns.run(if grammar.is_slow() { Work::Grammar } else { Work::Body(0) }, || grammar.run()).await??;
+            let work = if grammar.is_slow() { Work::Grammar } else { Work::Body(0) };
+            if let Some(fallback) = turns.run(work, || grammar.run_with_fallback()).await?? {
+                begin.replace_grammar(fallback);
+            }
             clock.parsed();
         }
         if let Some(id) = begin.compared() {

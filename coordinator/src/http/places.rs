@@ -90,10 +90,15 @@ impl Places {
     pub(super) async fn submit(&self, spec: impl Fn() -> RequestSpec) -> Result<(RequestHandle, Place), SubmitError> {
         let _turn = self.0.turn.lock().await;
         let began = Instant::now();
-        while began.elapsed() < QUEUE_WAIT_MAX {
+        let mut idle_since = began;
+        while idle_since.elapsed() < QUEUE_WAIT_MAX {
             self.0.dispatcher.backlog().room(began + PACING_MAX).await;
             if let Some(submitted) = self.try_submit(&spec)? {
                 return Ok(submitted);
+            }
+            // The request's own parts may take long, and waiting for them is no lack of capacity.
+            if self.0.running.load(Relaxed) > 0 {
+                idle_since = Instant::now();
             }
             let _ = tokio::time::timeout(POLL_INTERVAL, self.0.freed.notified()).await;
         }

@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use millrace_api::adapters::{Answer, Api, Head, Writer};
-use millrace_api::generation::RESPONSE_SCORES_MAX;
 use millrace_api::transcript::{Counts, End, Token};
 use millrace_control::types::{RequestStats, SessionHold};
 use millrace_core::route::policy::Fallback;
@@ -149,24 +148,19 @@ async fn write<T: Send + 'static>(
     if items > INLINE_ITEMS_MAX { turns.run(work, write).await } else { Ok(write()) }
 }
 
-/// The log probabilities that come with a token, counted as for [`RESPONSE_SCORES_MAX`].
+/// The log probabilities that come with a token: for each position, two more than its alternatives.
 pub(super) fn scores_of(token: &Token) -> usize {
     token.scores.token.iter().chain(&token.scores.prompt).map(|logprobs| logprobs.top.len() + 2).sum()
 }
 
-/// `scores` counts the log probabilities of all choices. How long an answer gets is not known beforehand.
+/// `scores` counts the log probabilities of all choices. How long an answer gets is not known beforehand, so only `memory` bounds it.
 async fn collect(mut choice: Choice, scores: &AtomicUsize, memory: &Hold) -> Result<(Answer, Box<RequestStats>), ApiError> {
     let mut tokens = Vec::new();
     loop {
         match choice.next().await {
             Some(Piece::Token(token)) => {
                 let more = scores_of(&token);
-                if scores.fetch_add(more, Relaxed) + more > RESPONSE_SCORES_MAX {
-                    let message = format!("the response would have over {RESPONSE_SCORES_MAX} log probabilities; stream it");
-                    let error = ApiError::invalid("logprobs", message);
-                    choice.fail(&error);
-                    return Err(error);
-                }
+                scores.fetch_add(more, Relaxed);
                 let kept = memory.grow(KEPT_BYTES[0] + more * KEPT_BYTES[1]);
                 if let Err(error) = kept.map_err(ApiError::from) {
                     choice.fail(&error);

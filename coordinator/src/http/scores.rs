@@ -46,9 +46,20 @@ pub(super) fn route(route: ScoreRoute) -> MethodRouter<Gateway> {
 }
 
 impl Gateway {
+    /// The first model is the default if it is made for scores. A chat model's scores would look valid and mean nothing.
+    fn scoring_model_name<'a>(&'a self, body: &'a Object) -> Result<&'a str, ApiError> {
+        let first = self.models().first().name();
+        let is_made_for_scores =
+            || matches!(self.scorers[first], Ok(Scorer::Reranker(_))) || self.checkpoints[first].declares_embeddings();
+        match self.model_name(body) {
+            Err(_) if body.get("model").is_none_or(serde_json::Value::is_null) && is_made_for_scores() => Ok(first),
+            named => named,
+        }
+    }
+
     async fn score(&self, route: ScoreRoute, headers: &HeaderMap, body: Body, call: &Arc<Call>) -> Result<Response, ApiError> {
         let read = move |gateway: &Self, caller: &Client, body: &Object| {
-            let target = gateway.target(caller, gateway.model_name(body)?)?;
+            let target = gateway.target(caller, gateway.scoring_model_name(body)?)?;
             let refuse = |reason: String| ApiError::invalid("model", format!("this model gives no scores: {reason}"));
             let scorer = gateway.scorers[target.served.name()].clone().map_err(refuse)?;
             Ok((ScoreRequest::read(&gateway.context(caller, &target.served), scorer, route, body)?, target))

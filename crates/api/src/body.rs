@@ -31,7 +31,21 @@ pub async fn read(headers: &HeaderMap, body: Body, more_bytes: usize) -> Result<
         true => too_large(),
         false => ApiError::new(StatusCode::REQUEST_TIMEOUT, "slow_body", "the body did not come in time"),
     };
-    crate::timeout::while_running(BODY_WAIT_MAX, collect(body, bytes_max)).await.map_err(slow)?
+    let bytes = crate::timeout::while_running(BODY_WAIT_MAX, collect(body, bytes_max)).await.map_err(slow)??;
+    refuse_compressed(headers, &bytes)?;
+    Ok(bytes)
+}
+
+/// Some clients put a character set into the header, so it counts only where the body does not begin as JSON.
+fn refuse_compressed(headers: &HeaderMap, body: &[u8]) -> Result<(), ApiError> {
+    let Some(encoding) = headers.get(header::CONTENT_ENCODING).filter(|encoding| *encoding != "identity") else { return Ok(()) };
+    let text = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body).trim_ascii_start();
+    if text.first().is_none_or(|first| *first == b'{') {
+        return Ok(());
+    }
+    let encoding = String::from_utf8_lossy(encoding.as_bytes());
+    let message = format!("`Content-Encoding: {encoding:.40}` is not supported; send the body uncompressed");
+    Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_encoding", message))
 }
 
 async fn collect(mut body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {
@@ -72,6 +86,20 @@ mod tests {
     use futures_util::stream::{self, StreamExt};
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_compressed_body_is_refused_by_its_header() {
+        let outcome = async |encoding: &'static str, body: &'static [u8]| {
+            let headers = HeaderMap::from_iter([(header::CONTENT_ENCODING, HeaderValue::from_static(encoding))]);
+            read(&headers, Body::from(body), 0).await
+        };
+        for (encoding, body) in [("gzip", b"\x1f\x8b\x08\x00"), ("zstd", b"\x28\xb5\x2f\xfd")] {
+            let error = outcome(encoding, body).await.unwrap_err();
+            assert_eq!(error.status, StatusCode::UNSUPPORTED_MEDIA_TYPE);
+            assert!(error.message.contains(&format!("Content-Encoding: {encoding}")), "{}", error.message);
+        }
+        assert_eq!(outcome("utf-8", b" {}").await.unwrap(), " {}");
+    }
 
     #[tokio::test]
     async fn a_body_that_is_too_large_is_read_to_its_end_unless_the_client_waits_to_be_told() {

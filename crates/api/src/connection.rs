@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use crate::error::ApiError;
 use crate::http2;
-use crate::listen::{GONE_AFTER, Peer, Places};
+use crate::listen::{PAUSE_MAX, Peer, Places};
 use crate::server::Server;
 use crate::tls::Accepted;
 
@@ -50,7 +50,7 @@ impl Connection {
         head_wait_max: Duration,
         stopped: watch::Receiver<()>,
     ) -> Self {
-        Self { router, server, stopped, crowded: places.crowded(), places, head_wait_max, unread_max: GONE_AFTER }
+        Self { router, server, stopped, crowded: places.crowded(), places, head_wait_max, unread_max: PAUSE_MAX }
     }
 
     pub(crate) async fn serve(self, stream: TcpStream) {

@@ -30,10 +30,17 @@ use crate::transcript::Finish;
 pub use grammar::GrammarCheck;
 pub(crate) use rendered::common_length;
 
-/// Choices of one request: prompts times `n`.
+/// Choices of a stream that a failover proxy can resume. A request may have as many choices as memory allows.
 pub const CHOICES_MAX: usize = crate::request::PROMPTS_MAX;
-/// Log probabilities that a gateway holds for one response: for each position, two more than its alternatives. As JSON, each takes
-/// some hundred bytes of memory.
+/// The memory that a gateway keeps for a choice from the start of its request, beside its prompt and tokens.
+#[doc(hidden)]
+pub const CHOICE_BYTES: usize = 4 << 10;
+/// The [`Generation::option_bytes`] of the choices that run at a time. A prefill node may pass all of them on at once, over a link
+/// that tenants share.
+#[doc(hidden)]
+pub const RUNNING_OPTION_BYTES_MAX: usize = 40 << 20;
+/// Log probabilities of all prompts of one request: for each position, two more than its alternatives. They arrive at once, and as
+/// JSON each takes some hundred bytes of memory.
 pub const RESPONSE_SCORES_MAX: usize = 1 << 21;
 
 /// What a request is checked against.

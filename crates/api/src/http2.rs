@@ -96,8 +96,12 @@ pub(crate) async fn serve(
 
 fn builder(unread_max: Duration) -> Builder<Streams> {
     let mut builder = Builder::new(Streams { unread_max });
+    let streams_max = connections_in_memory() + EXTRA_STREAMS;
     builder
-        .max_concurrent_streams(connections_in_memory() + EXTRA_STREAMS)
+        .max_concurrent_streams(streams_max)
+        // Beyond this many cancelled requests that it has not read yet, h2 ends the connection with all its streams, which behind
+        // a load balancer are other users'. Its default of 20 is reached in one short stall.
+        .max_pending_accept_reset_streams(streams_max as usize)
         .max_header_list_size(STREAM_BUFFER_BYTES)
         .initial_stream_window_size(STREAM_BUFFER_BYTES)
         .initial_connection_window_size(CONNECTION_BUFFER_BYTES)
@@ -186,6 +190,7 @@ mod tests {
     use http_body_util::BodyExt;
     use hyper::client::conn::http2::{Builder as ClientBuilder, SendRequest};
     use hyper_util::rt::TokioExecutor;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::task::JoinHandle;
     use tokio::time::timeout;
 
@@ -299,6 +304,38 @@ mod tests {
         assert_eq!(read(unread).await, None);
         pair.speak.notify_one();
         assert_eq!(read(silent).await.unwrap(), "late");
+    }
+
+    #[tokio::test]
+    async fn requests_that_are_cancelled_during_a_stall_end_no_other_stream() {
+        // Raw frames, so that the server finds all requests and their resets in one read.
+        let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+            [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+        };
+        let (data, headers, reset, settings, go_away) = (0, 1, 3, 4, 7);
+        // GET, https and the path /, from HPACK's static table; the flags end the headers and the stream.
+        let request = |stream| frame(headers, 5, stream, &[0x82, 0x87, 0x84]);
+        let mut sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(settings, 0, 0, &[]), request(1)].concat();
+        for stream in (3..400).step_by(2) {
+            sent.extend([request(stream), frame(reset, 0, stream, &8_u32.to_be_bytes())].concat());
+        }
+
+        let (mut near, far) = tokio::io::duplex(LARGE_BYTES);
+        near.write_all(&sent).await.unwrap();
+        let (_stopping, stopped) = watch::channel(());
+        let router = Router::new().route("/", get(async || "whole"));
+        tokio::spawn(serve(Connection::new(router, Server::default(), Places::new(1), NEVER, stopped), far, None));
+
+        loop {
+            let mut head = [0; 9];
+            timeout(HANG, near.read_exact(&mut head)).await.unwrap().unwrap();
+            let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+            near.read_exact(&mut payload).await.unwrap();
+            assert_ne!(head[3], go_away, "{}", String::from_utf8_lossy(&payload));
+            if head[3] == data && head[5..] == 1_u32.to_be_bytes() {
+                return assert_eq!(payload, b"whole");
+            }
+        }
     }
 
     #[tokio::test]

@@ -1,7 +1,10 @@
 //! Takes connections for a gateway or a front: a bounded number, and none that says nothing for long. `axum::serve` bounds neither, and each
 //! connection is an open file, which the log needs too.
 
+mod liveness;
+
 use std::net::IpAddr;
+use std::os::fd::AsRawFd;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +12,11 @@ use std::time::Duration;
 use axum::Router;
 use axum::serve::Listener;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpStream};
+use socket2::SockRef;
+use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+pub(crate) use self::liveness::PAUSE_MAX;
 use crate::connection::Connection;
 use crate::server::Server;
 
@@ -25,8 +29,8 @@ const MEMORY_PER_CONNECTION_BYTES: u64 = 128 << 10;
 /// Time in which the head of a request must have come, also of the next one on an open connection: longer than fronts and balancers keep
 /// idle connections (Google's 600 s), or they would ask on one that is just being closed.
 const HEAD_WAIT_MAX: Duration = Duration::from_secs(620);
-/// A client that acknowledges nothing for so long, or reads nothing of what waits for it, has lost its connection.
-pub(crate) const GONE_AFTER: Duration = Duration::from_secs(30);
+/// With fewer connections than this, the limit on open files gets a warning.
+const CONNECTIONS_ADVISED: u32 = 4096;
 
 /// The other end of a request's connection, in the request's extensions.
 #[derive(Clone, Copy, Debug)]
@@ -105,26 +109,35 @@ async fn serve_within(
             next = next => next,
             () = &mut stop => break,
         };
-        // An error says that it is closed already.
-        drop(prepare(&stream));
+        // A token must not wait until the one before it is acknowledged. An error says that the stream is closed already.
+        drop(stream.set_nodelay(true).and_then(|()| liveness::prepare(&stream)));
         let connection = connection.clone();
         let held = (place, open.subscribe());
         tokio::spawn(async move {
             let _held = held; // until the connection is closed
-            connection.serve(stream).await;
+            let socket = stream.as_raw_fd();
+            tokio::select! {
+                biased;
+                () = connection.serve(stream) => {}
+                () = liveness::gone(socket) => {}
+            }
         });
     }
     drop((listener, stopping));
     open.closed().await;
 }
 
-fn prepare(stream: &TcpStream) -> std::io::Result<()> {
-    // A token must not wait until the one before it is acknowledged.
-    stream.set_nodelay(true)?;
-    // Who is gone without a word must not keep a place among the requests of its tenant.
-    let socket = SockRef::from(stream);
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(GONE_AFTER / 2).with_interval(GONE_AFTER / 6))?;
-    socket.set_tcp_user_timeout(Some(GONE_AFTER))
+/// For the start of a server whose hard limit on open files allows few connections.
+#[doc(hidden)]
+pub fn file_limit_warning() -> Option<String> {
+    let connections = connections_max();
+    let files = getrlimit(Resource::Nofile).current?;
+    (connections < CONNECTIONS_ADVISED).then(|| {
+        format!(
+            "the limit of {files} open files allows {connections} connections, beyond which idle ones are closed; \
+             raise it with `ulimit -Hn`, systemd's LimitNOFILE or `docker run --ulimit nofile=65536`"
+        )
+    })
 }
 
 /// A third of the files that the process may open: a front has a second one for each connection, and the rest of the process needs some.
@@ -146,17 +159,9 @@ mod tests {
     use std::io::Read;
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
 
     use super::*;
-
-    #[tokio::test]
-    async fn a_client_without_a_sign_of_life_is_given_up() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        prepare(&stream).unwrap();
-        let socket = SockRef::from(&stream);
-        assert_eq!((socket.keepalive().unwrap(), socket.tcp_user_timeout().unwrap()), (true, Some(GONE_AFTER)));
-    }
 
     #[tokio::test]
     async fn a_connection_too_many_waits_until_a_silent_one_is_closed() {

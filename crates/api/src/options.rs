@@ -40,8 +40,11 @@ pub struct ApiArgs {
     #[arg(long, value_name = "LIMIT", env = "MILLRACE_LIMIT_MM_PER_PROMPT", value_parser = parse_image_limit)]
     pub limit_mm_per_prompt: Option<usize>,
     /// Serve /v1/load_lora_adapter and /v1/unload_lora_adapter, which name files on the server; with API keys they need an admin key
-    #[arg(long, env = "VLLM_ALLOW_RUNTIME_LORA_UPDATING", value_parser = clap::builder::FalseyValueParser::new())]
+    #[arg(long, env = "VLLM_ALLOW_RUNTIME_LORA_UPDATING", value_parser = parse_vllm_switch)]
     pub allow_runtime_lora_updating: bool,
+    /// Serve /reset_prefix_cache, which evicts the cache of all tenants; with API keys it needs an admin key
+    #[arg(long, env = "VLLM_SERVER_DEV_MODE", value_parser = parse_vllm_switch)]
+    pub allow_prefix_cache_reset: bool,
     /// Stored responses.
     #[command(flatten)]
     pub responses: crate::response_store::ResponseStoreArgs,
@@ -89,6 +92,11 @@ fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, 
     text.parse().map_err(|error: T::Err| error.to_string())
 }
 
+/// vLLM's rule. These variables open routes, so no other value may count as true.
+fn parse_vllm_switch(text: &str) -> Result<bool, std::convert::Infallible> {
+    Ok(matches!(text.trim().to_ascii_lowercase().as_str(), "1" | "true"))
+}
+
 /// vLLM's two forms. Other kinds of media are never served, so their limits mean nothing.
 fn parse_image_limit(text: &str) -> Result<usize, String> {
     let pair = |pair: &str| {
@@ -127,6 +135,12 @@ mod tests {
         for wrong in ["", "example.com", "https://example.com/app", "https://*.example.com"] {
             assert!(parse_origin(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn only_the_values_that_vllm_takes_open_a_route() {
+        assert_eq!(["1", "true", " True\n"].map(parse_vllm_switch), [Ok(true); 3]);
+        assert_eq!(["", "0", "\"false\"", "\"1\"", "yes", "disabled"].map(parse_vllm_switch), [Ok(false); 6]);
     }
 
     #[test]

@@ -84,8 +84,16 @@ pub fn client_for(url: &str) -> Result<ClientBuilder> {
     let Ok(url) = Url::parse(url) else { return Ok(Client::builder()) };
     match servers::all().iter().find(|server| server.api.is_https_at(&url)) {
         Some(server) => server.api.client(),
+        // A proxy would get the API key, and could not reach this machine's loopback address.
+        None if is_loopback(&url) => Ok(Client::builder().no_proxy()),
         None => Ok(Client::builder()),
     }
+}
+
+fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).trim_end_matches('.');
+    let is_own = |ip: IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
+    host == "localhost" || host.ends_with(".localhost") || host.parse().is_ok_and(is_own)
 }
 
 /// Only a visit over loopback needs no admin key.

@@ -34,6 +34,7 @@ mod download;
 pub mod exit;
 mod gpu_check;
 mod host;
+mod init;
 mod local;
 mod lora;
 mod members;
@@ -212,6 +213,7 @@ pub fn main(cli: Cli) -> ExitCode {
 }
 
 fn run(cli: Cli) -> Result<()> {
+    init::exit_at_signals()?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().context("starting the runtime")?;
     let result = runtime.block_on(async {

@@ -53,6 +53,8 @@ struct Job {
     open: JoinSet<(Result<Row>, usize)>,
     open_bytes: usize,
     failed: u64,
+    /// Those of the failed lines whose `model` the server lacks.
+    unknown_models: u64,
     bar: ProgressBar,
     reports: Interval,
 }
@@ -62,7 +64,7 @@ pub async fn run(args: &RunBatchArgs) -> Result<()> {
     let mut input = Input::open(&args.input_file, args.api.model_name.clone())?;
     let server = Arc::new(Server::with_timeout(&args.api, READ_TIMEOUT)?);
     // A wrong address or key fails here, before the output changes.
-    server.models().await?;
+    let models = server.models().await?;
 
     let mut job = Job::new(Output::open(&args.output_file, &args.input_file)?, total)?;
     let open_max = connections_max(args.max_concurrency);
@@ -88,10 +90,23 @@ pub async fn run(args: &RunBatchArgs) -> Result<()> {
     job.bar.finish_and_clear();
     job.report();
     if job.failed > 0 {
-        let hint = format!("their rows in {} have an `error`; the same command tries them again", args.output_file.display());
+        let cure = match job.unknown_models {
+            0 => "the same command tries them again".to_owned(),
+            lines => format!(
+                "{lines} name a model that this server lacks, and `--model {}` replaces it in every line",
+                served_name(&models)
+            ),
+        };
+        let hint = format!("their rows in {} have an `error`; {cure}", args.output_file.display());
         return Err(Exit::Failed.hinted(format!("{} of {} lines failed", job.failed, job.bar.position()), hint));
     }
     Ok(())
+}
+
+/// The first entry of `/v1/models`.
+fn served_name(models: &[serde_json::Value]) -> String {
+    let name = models.first().and_then(|model| model["id"].as_str()).unwrap_or("NAME");
+    millrace_files::escape::terminal(name).to_string()
 }
 
 impl Job {
@@ -100,7 +115,7 @@ impl Job {
         let bar = total.map_or_else(ProgressBar::no_length, ProgressBar::new).with_style(style);
         bar.tick();
         let reports = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
-        Ok(Self { output, open: JoinSet::new(), open_bytes: 0, failed: 0, bar, reports })
+        Ok(Self { output, open: JoinSet::new(), open_bytes: 0, failed: 0, unknown_models: 0, bar, reports })
     }
 
     /// Waits until a request has ended, or progress is due.
@@ -124,6 +139,7 @@ impl Job {
                 self.bar.suspend(|| eprintln!("first failure: {}", millrace_files::escape::terminal(&error.message)));
             }
             self.failed += 1;
+            self.unknown_models += u64::from(error.code == "model_not_found");
             self.bar.set_message(format!("({} failed)", self.failed));
         }
         Ok(())

@@ -4,6 +4,7 @@
 //! that it holds in that folder, which the system lets go of whatever ends it. A second cluster does not hide the first for good.
 
 use std::fs;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -30,9 +31,24 @@ pub fn user_dir(variable: &str, usual: &str) -> Option<PathBuf> {
     absolute(variable).or_else(|| absolute("HOME").map(|home| home.join(usual)))
 }
 
-/// Where notes are kept.
-pub fn state_dir() -> Option<PathBuf> {
-    own_dir("clusters")
+/// Where notes are kept: in the user's state folder, or in the temporary one if that cannot be written, as on OpenShift.
+fn note_dirs() -> impl Iterator<Item = PathBuf> {
+    let user = rustix::process::geteuid().as_raw();
+    let temporary = std::env::temp_dir().join(format!("millrace-clusters-{user}"));
+    // Anybody can make a folder of that name first, and could then send this user's commands and keys to another server.
+    let is_foreign =
+        temporary.symlink_metadata().is_ok_and(|data| !data.is_dir() || data.uid() != user || data.mode() & 0o022 != 0);
+    own_dir("clusters").into_iter().chain((!is_foreign).then_some(temporary))
+}
+
+/// Notes that the cluster in `dir` runs, in the first place that can be written.
+pub fn announce(dir: &Path) -> Option<Note> {
+    note_dirs().find_map(|state| note(&state, dir).ok())
+}
+
+/// The folders of this user's clusters that run on this machine, newest first.
+pub fn clusters() -> Vec<PathBuf> {
+    all(&note_dirs().collect::<Vec<_>>())
 }
 
 /// A directory for state that outlives a process.
@@ -49,8 +65,8 @@ pub fn own_dirs() -> Vec<PathBuf> {
 }
 
 /// Notes that the cluster in `dir` runs.
-pub fn note(state: &Path, dir: &Path) -> Result<Note> {
-    fs::create_dir_all(state).with_context(|| state.display().to_string())?;
+fn note(state: &Path, dir: &Path) -> Result<Note> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(state).with_context(|| state.display().to_string())?;
     // Machines that share a home directory may have equal process ids.
     let path = state.join(format!("{}-{:08x}", std::process::id(), rand::random::<u32>()));
     fs::write(&path, dir.as_os_str().as_encoded_bytes()).with_context(|| path.display().to_string())?;
@@ -63,8 +79,8 @@ pub fn runs(dir: &Path) -> bool {
 }
 
 /// The folders of the clusters that run on this machine, newest first. Notes of clusters that run nowhere are removed.
-pub fn all(state: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(state).into_iter().flatten();
+fn all(states: &[PathBuf]) -> Vec<PathBuf> {
+    let entries = states.iter().filter_map(|state| fs::read_dir(state).ok()).flatten();
     let mut found: Vec<(SystemTime, PathBuf)> = Vec::new();
     for entry in entries.filter_map(|entry| entry.ok()).take(NOTES_MAX) {
         let (note, written) = (entry.path(), entry.metadata().and_then(|data| data.modified()));
@@ -97,13 +113,13 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let (state, dir) = (scratch.path().join("state"), scratch.path().join("c"));
         fs::create_dir(&dir).unwrap();
-        assert!(all(&state).is_empty());
+        assert!(all(std::slice::from_ref(&state)).is_empty());
         let held = DirLock::take(&dir).unwrap();
         assert_eq!(Exit::of(&DirLock::take(&dir).unwrap_err()), Exit::Conflict);
         let noted = note(&state, &dir).unwrap();
-        assert_eq!(all(&state), std::slice::from_ref(&dir));
+        assert_eq!(all(std::slice::from_ref(&state)), std::slice::from_ref(&dir));
         drop(held);
-        assert!(all(&state).is_empty(), "it stopped without a word");
+        assert!(all(std::slice::from_ref(&state)).is_empty(), "it stopped without a word");
         assert!(!noted.0.exists(), "and its note is removed");
         DirLock::take(&dir).unwrap();
     }

@@ -55,7 +55,7 @@ impl Server {
 
 /// The servers that run on this machine, newest first.
 pub fn all() -> Vec<Server> {
-    let dirs = running::state_dir().map(|state| running::all(&state)).unwrap_or_default();
+    let dirs = running::clusters();
     let load = |dir: PathBuf| {
         let file = ClusterFile::load(&dir).ok()?;
         Some(Server { api: ApiAddress::of(&dir, &file)?, dir, model: file.model })

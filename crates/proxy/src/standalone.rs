@@ -38,6 +38,9 @@ impl Proxy {
         let probe = move |headers: HeaderMap| std::future::ready(self.answer_probe(&headers));
         let ready = get(probe.clone());
         let router = front.router().route("/livez", get(|| async { "ok" })).route("/health", ready.clone()).route("/readyz", ready);
+        if let Some(warning) = listen::file_limit_warning() {
+            tracing::warn!("{warning}");
+        }
         listen::serve_as(server, listener, router.route("/ping", get(probe.clone()).post(probe)), stop).await;
     }
 

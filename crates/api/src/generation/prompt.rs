@@ -12,11 +12,10 @@ use serde_json::Value;
 
 use super::images::Images;
 use super::rendered::Rendered;
-use super::{Context, breakpoints, caching, outline};
+use super::{CHOICE_BYTES, Context, breakpoints, caching, outline};
 use crate::chat::{Chat, Parser};
 use crate::error::ApiError;
 use crate::fields::{Fields, integer};
-use crate::request::PROMPTS_MAX;
 
 /// Tokens that can be counted however small the context is.
 pub(super) const COUNTED_TOKENS_MAX: usize = 1 << 16;
@@ -243,9 +242,7 @@ pub(crate) fn items(prompt: &Value) -> Result<&[Value], ApiError> {
         Value::Array(items) if items.iter().any(|item| item.is_string() || item.is_array()) => items,
         one => std::slice::from_ref(one),
     };
-    if items.len() > PROMPTS_MAX {
-        return Err(ApiError::invalid("prompt", format!("{} prompts in one request, the limit is {PROMPTS_MAX}", items.len())));
-    }
+    millrace_memory::check((items.len() * CHOICE_BYTES) as u64)?;
     Ok(items)
 }
 

@@ -8,7 +8,7 @@ use millrace_core::sampling::Sampling;
 use serde_json::Value;
 
 use super::prompt::{Prompts, codec, token_ids};
-use super::{CHOICES_MAX, Context, Decoding, Generation, RESPONSE_SCORES_MAX, caching};
+use super::{CHOICE_BYTES, Context, Decoding, Generation, RESPONSE_SCORES_MAX, caching};
 use crate::chat::Constraint;
 use crate::error::ApiError;
 use crate::fields::{Fields, strings};
@@ -19,8 +19,8 @@ use crate::transcript::Finish;
 const LIST_MAX: usize = 1024;
 /// Bytes of all `bad_words`. Each word is tokenized twice.
 const BAD_WORDS_BYTES_MAX: usize = 32 << 10;
-/// Choices times [`Generation::option_bytes`]. A prefill node may pass all of them on at once, over a link that tenants share.
-const OPTION_BYTES_MAX: usize = 40 << 20;
+/// The largest `n`, as in vLLM.
+const SAMPLES_MAX: i64 = 16_384;
 /// Prompt tokens times two more than the alternatives asked for: the scores travel in one frame.
 const PROMPT_SCORES_MAX: usize = 1 << 20;
 /// Fields of vLLM that change the answer and are not implemented.
@@ -92,7 +92,7 @@ impl Generation {
             stream: fields.flag("stream")?,
             timings: fields.flag("millrace_timings")?,
         };
-        check_totals(&generation)?;
+        check_prompt_scores(&generation)?;
         Ok(generation)
     }
 }
@@ -188,19 +188,15 @@ fn stop_tokens(checkpoint: &Checkpoint, fields: Fields, stops: &[String]) -> Res
 }
 
 fn samples(fields: Fields, prompts: usize, has_choices: bool) -> Result<usize, ApiError> {
-    let n = fields.integer_in("n", 1..=CHOICES_MAX as i64)?.unwrap_or(1);
+    let n = fields.integer_in("n", 1..=SAMPLES_MAX)?.unwrap_or(1);
     if n > 1 && !has_choices {
         return Err(fields.unsupported("n", "above 1 in this API"));
     }
     if fields.integer("best_of")?.is_some_and(|best_of| best_of != 1 && best_of != n) {
         return Err(ApiError::unsupported("best_of"));
     }
-    match n as usize * prompts {
-        choices if choices > CHOICES_MAX => {
-            Err(fields.invalid("n", format!("makes {choices} choices, the limit is {CHOICES_MAX}")))
-        }
-        _ => Ok(n as usize),
-    }
+    millrace_memory::check(n as u64 * (prompts * CHOICE_BYTES) as u64)?;
+    Ok(n as usize)
 }
 
 fn prompt_logprobs(top: Option<u8>, prompt_tokens: usize) -> Result<Option<u8>, ApiError> {
@@ -223,15 +219,8 @@ fn cache_salt(fields: Fields) -> Result<Vec<u8>, ApiError> {
     }
 }
 
-/// Bounds what the number of choices multiplies.
-fn check_totals(generation: &Generation) -> Result<(), ApiError> {
-    let (choices, bytes) = (generation.choices(), generation.option_bytes());
-    if choices * bytes > OPTION_BYTES_MAX {
-        let message = format!(
-            "{choices} choices with {bytes} bytes of grammar and token lists each are over the limit of {OPTION_BYTES_MAX} bytes in all"
-        );
-        return Err(ApiError::invalid("n", message));
-    }
+/// Bounds the log probabilities of the prompts, which each sample repeats.
+fn check_prompt_scores(generation: &Generation) -> Result<(), ApiError> {
     let Some(top) = generation.extras.options.logits.prompt_logprobs else { return Ok(()) };
     let tokens = generation.n * generation.prompts.iter().map(Vec::len).sum::<usize>();
     let tokens_max = RESPONSE_SCORES_MAX / (usize::from(top) + 2);

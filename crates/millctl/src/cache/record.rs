@@ -79,7 +79,7 @@ async fn record(args: &Record, line: &mut Line) -> Result<Written> {
         return Err(Exit::Conflict.error(format!("{} exists already", path())));
     }
     let shutdown = Shutdown::new();
-    shutdown.on_signals().context("signal handlers")?;
+    crate::init::shut_down_at_signals(&shutdown)?;
     let mut query = args.model.select(json!({"q": "trace", "recorder": rand::random::<u32>(), "tenant": args.tenant}));
     let start_ms = line.ask(&query).await?["now_ms"].as_u64().unwrap_or(0);
     let end = args.duration.map(|duration| Instant::now() + duration);

@@ -59,7 +59,7 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     let model =
         super::local::HubArgs::default().fetch("--model", &args.model, &millrace_checkpoint::hub::Requirements::default())?;
     let shutdown = Shutdown::new();
-    shutdown.on_signals().context("signal handlers")?;
+    crate::init::shut_down_at_signals(&shutdown)?;
     let screen = Screen::new();
     let began = Instant::now();
     screen.title(&args.model, args.dtype);

@@ -48,7 +48,7 @@ const COLUMNS: &[Column] = &[
 
 /// Lists the local clusters that run, newest first.
 pub fn status(args: StatusArgs) -> Result<()> {
-    let dirs = running::state_dir().map(|state| running::all(&state)).unwrap_or_default();
+    let dirs = running::clusters();
     let running = |dir: PathBuf| {
         let file = ClusterFile::load(&dir).ok()?;
         let http = ApiAddress::of(&dir, &file).map(|api| api.to_string());

@@ -220,15 +220,33 @@ async fn enroll(args: &JoinArgs, dir: &Path) -> Result<Membership> {
         }
         (Err(error), _) => return Err(error),
     };
-    let is_only_name = |model: &Path| !model.exists() && model == Path::new(membership.welcome.settings.name());
-    if args.model.as_deref().is_some_and(is_only_name) {
-        membership.own_model = None;
-    } else if let Some(model) = &args.model {
-        membership.own_model = Some(args.nodes.hub.fetch("--model", model, &requirements(args, &membership.welcome))?);
+    if let Some(model) = &args.model {
+        membership.own_model = own_model(args, model, &membership.welcome)?;
     }
     membership.zone = zone;
     save(&path, &membership)?;
     Ok(membership)
+}
+
+/// The files that `--model` names. `None` if it only chooses a model by its served name, which then comes from the cluster's source.
+fn own_model(args: &JoinArgs, model: &Path, welcome: &Welcome) -> Result<Option<PathBuf>> {
+    let fetch = || args.nodes.hub.fetch("--model", model, &requirements(args, welcome));
+    if model.exists() || model != Path::new(welcome.settings.name()) {
+        return fetch().map(Some);
+    }
+
+    // A served name is often the Hugging Face id of the files that the first machine has at a path.
+    let lacks_source = !welcome.model.exists() && ModelId::of_missing_path(&welcome.model).is_none();
+    if !lacks_source || ModelId::of_missing_path(model).is_none() {
+        return Ok(None);
+    }
+    match fetch() {
+        Err(error) if args.nodes.uses_peer_weights() => {
+            tell(&format!("note: {error:#}; asking the cluster's nodes for the model"));
+            Ok(None)
+        }
+        fetched => fetched.map(Some),
+    }
 }
 
 fn request(args: &JoinArgs, former: Option<&Welcome>, token: Option<Token>, csr: String) -> Request {

@@ -135,6 +135,9 @@ async fn check_before_download(args: &UpArgs) -> Result<()> {
     more_models::check(args)?;
     binaries()?;
     if !args.hosts.is_follower() {
+        if let Some(warning) = millrace_api::listen::file_limit_warning() {
+            tell(&format!("warning: {warning}"));
+        }
         Server::new(&args.tls(), true).await?;
         // It is not kept: during a download, clients should be refused and not left waiting.
         bind_api(args).await?;
@@ -169,7 +172,7 @@ async fn bind_joins(args: &UpArgs) -> Result<Option<TcpListener>> {
 
 fn watch_for_stop(args: &NodeArgs) -> Result<Shutdown> {
     let shutdown = Shutdown::new();
-    shutdown.on_signals().context("signal handlers")?;
+    crate::init::shut_down_at_signals(&shutdown)?;
     if args.exit_with_parent {
         shutdown.on_stdin_end().context("watching standard input")?;
     }

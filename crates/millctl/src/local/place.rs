@@ -106,7 +106,7 @@ impl Place {
             tell(&format!("note: {} was last used on the host {}", dir.display(), last.name));
         }
         host.record_in(&dir)?;
-        let note = running::state_dir().and_then(|state| running::note(&state, &dir).ok());
+        let note = running::announce(&dir);
         let ip = args.listen.map(|listen| listen.ip());
         let place = Self { dir, file, temporary, former_model, guard, ip, lock, _note: note };
         for entry in place.file.coordinators.iter().filter(|entry| !entry.removed) {

@@ -32,6 +32,7 @@ impl Specs {
             flag("route", Some(&args.route)),
             args.serve_late.then(|| "--serve-late".into()),
             args.api.allow_runtime_lora_updating.then(|| "--allow-runtime-lora-updating".into()),
+            args.api.allow_prefix_cache_reset.then(|| "--allow-prefix-cache-reset".into()),
             flag("max-cross-zone-gbps", args.cross_zone_bytes_per_s.map(|bytes| bytes as f64 * 8.0 / 1e9)),
             flag("model-name", args.model_name.as_ref()),
             flag("chat-template", template.transpose()?),

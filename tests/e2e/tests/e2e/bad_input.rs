@@ -46,7 +46,6 @@ fn spoiled(
 #[rustfmt::skip]
 fn cases(model: &str) -> Vec<Case> {
     let long: Vec<u32> = (0..CONTEXT as u32 + 88).map(|i| 3 + i % 200).collect();
-    let many: Vec<[u32; 1]> = vec![[5]; 1025];
     let case = |change, status, param, words| spoiled(model, COMPLETIONS, change, status, param, words);
     vec![
         case(json!({"model": "gpt-9"}), 404, Some("model"), &["gpt-9"]),
@@ -60,7 +59,7 @@ fn cases(model: &str) -> Vec<Case> {
         case(json!({"prompt": [5.5]}), 400, Some("prompt"), &["5.5"]),
         case(json!({"prompt": {"a": 1}}), 400, Some("prompt"), &["list of token ids"]),
         case(json!({"prompt": true}), 400, Some("prompt"), &["list of token ids"]),
-        case(json!({"prompt": many}), 400, Some("prompt"), &["1024"]),
+        case(json!({"n": 16_385}), 400, Some("n"), &["16384"]),
         case(json!({"prompt": "text"}), 400, Some("prompt"), &["no tokenizer", "token ids"]),
         case(json!({"prompt": ["text"]}), 400, Some("prompt"), &["no tokenizer", "token ids"]),
         case(json!({"max_tokens": -1}), 400, Some("max_tokens"), &["-1"]),
@@ -83,8 +82,7 @@ fn cases(model: &str) -> Vec<Case> {
         case(json!({"stop": 7}), 400, Some("stop"), &["body"]),
         case(json!({"stream": "yes"}), 400, Some("stream"), &["body"]),
         case(json!({"stream_options": {"include_usage": true}}), 400, Some("stream_options"), &["stream"]),
-        case(json!({"n": 0}), 400, Some("n"), &["1", "1024"]),
-        case(json!({"n": 1000, "prompt": [[5], [6]]}), 400, Some("n"), &["2000", "1024"]),
+        case(json!({"n": 0}), 400, Some("n"), &["1", "16384"]),
         case(json!({"best_of": 3}), 400, Some("best_of"), &["not supported"]),
         case(json!({"suffix": "x"}), 400, Some("suffix"), &["not supported"]),
         case(json!({"logprobs": 21}), 400, Some("logprobs"), &["20"]),

@@ -403,7 +403,8 @@ fn files_say_what_they_are_and_finish_what_they_begin() {
 
 #[test]
 fn code_that_the_compiler_does_not_check_is_in_the_kernels_in_c10d_and_where_memory_is_managed() {
-    let allowed = ["crates/checkpoint/src/mapping.rs", "crates/memory/src/allocator.rs"].map(Path::new);
+    let allowed =
+        ["crates/checkpoint/src/mapping.rs", "crates/memory/src/allocator.rs", "crates/api/src/listen/liveness.rs"].map(Path::new);
     let mut found = Vec::new();
     for (path, text) in sources().into_iter().filter(|(path, _)| !path.starts_with("kernels") && !path.starts_with("crates/c10d")) {
         let lines = text.lines().enumerate().filter(|(_, line)| is_unsafe(line));
@@ -411,5 +412,5 @@ fn code_that_the_compiler_does_not_check_is_in_the_kernels_in_c10d_and_where_mem
     }
     let elsewhere: Vec<_> = found.iter().filter(|(path, _)| !allowed.contains(&path.as_path())).collect();
     assert!(elsewhere.is_empty(), "{elsewhere:#?}");
-    assert_eq!(found.len(), 3, "to map a file, to give its pages back, and to trim the heap: {found:#?}");
+    assert_eq!(found.len(), 4, "to map a file, to give its pages back, to trim the heap, and to read TCP_INFO: {found:#?}");
 }

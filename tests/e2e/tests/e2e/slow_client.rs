@@ -13,7 +13,7 @@ use tokio::net::{TcpSocket, TcpStream};
 /// Far more than the buffers between a node and a client hold.
 const ANSWER_TOKENS: usize = 30_000;
 const RECEIVE_BUFFER_BYTES: usize = 32 << 10;
-/// The gateway's kernel closes a connection that takes no byte for 30 s.
+/// Too seldom to keep up with the answer.
 const SIP_INTERVAL: Duration = Duration::from_secs(4);
 
 fn body(cluster: &Cluster, number: usize, max_tokens: usize) -> Value {
@@ -58,8 +58,7 @@ async fn ci_a_client_that_does_not_read_loses_its_request_and_is_told_why() {
     let pid = coordinator.pid.unwrap();
     let heap_before_kib = heap_kib(pid);
 
-    // One client, behind the failover proxy, never reads. The other takes just enough to keep its connection, so that it can read
-    // the reason later.
+    // One client, behind the failover proxy, never reads. The other takes a little now and then, and reads the reason later.
     let _silent = send(cluster.http, &body(&cluster, 1, ANSWER_TOKENS)).await;
     let mut sipping = send(direct, &body(&cluster, 2, ANSWER_TOKENS)).await;
     let both_run = async || if running(direct).await == 2.0 { Ok(()) } else { Err("fewer run".into()) };

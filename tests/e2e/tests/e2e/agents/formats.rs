@@ -74,7 +74,7 @@ async fn refusals(cluster: &Cluster) {
         (RESPONSES, with(&input, json!({"tools": [{"type": "web_search"}]})), "tools"),
         (RESPONSES, with(&input, json!({"n": 2})), "n"),
         (RESPONSES, json!({"input": image}), "input"),
-        (CHAT, with(&chat, json!({"n": 1025})), "n"),
+        (CHAT, with(&chat, json!({"n": 16_385})), "n"),
         (CHAT, with(&chat, json!({"use_beam_search": true})), "use_beam_search"),
         (CHAT, with(&chat, json!({"chat_template": "x"})), "chat_template"),
         (CHAT, with(&chat, json!({"top_logprobs": 2})), "top_logprobs"),
