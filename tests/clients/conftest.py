@@ -36,9 +36,10 @@ def url():
     yield from cluster_of(MODEL)
 
 
-def cluster_of(name: str) -> Iterator[str]:
-    """Yields the address of a cluster that serves one of the models that `make setup-test` fetches."""
+def cluster_of(name: str, flags: str = "") -> Iterator[str]:
+    """Yields the address of a cluster that serves one of the models that `make test-clients` fetches."""
     model = Path.home() / ".cache/millrace/models" / name
-    assert model.exists(), f"{model} is missing; `make setup-test` fetches it"
-    with local_cluster(BIN, model, "--dtype f32 --coordinators 1 --prefill 1 --decode 1 --route split") as cluster:
+    assert model.exists(), f"{model} is missing; `make test-clients` fetches it"
+    layout = "--dtype f32 --coordinators 1 --prefill 1 --decode 1 --route split"
+    with local_cluster(BIN, model, f"{layout} {flags}") as cluster:
         yield cluster.url
