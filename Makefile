@@ -155,7 +155,7 @@ test: test-programs ## run the quick tests and a few real clusters
 test-long: test-programs ## run the slow tests and the other clusters (SLICE=, TESTS=)
 	$(pool) --tier long $(selected) '$(unittest) discover -s tests/agents -p test_cases.py' $(ALSO)
 
-test-marked: test-programs #- run the part of test-long that CI runs: a test of each cluster module, fixed seeds and released files (TESTS=)
+test-marked: test-programs #- run the part of test-long that CI runs: all without a cluster, one of each cluster module, and released files (TESTS=)
 	$(pool) --tier marked $(selected) $(ALSO)
 
 test-affected: test-marked
@@ -263,8 +263,9 @@ test-cuda: setup-cuda tested-programs #- run the CUDA engine on a mock driver an
 	cargo build --profile $(PROFILE) --workspace --example steps
 	MILLRACE_BIN="$(tested)" MILLRACE_STEPS="$(built)/examples/steps" LARGE=$(LARGE) $(unittest) discover -v -s tests/cuda $(selected)
 
-test-clients: setup tested-programs #- run real API clients and schemathesis against a cluster (installs 1.4 GB once; PYTEST_ARGS=)
+test-clients: setup tested-programs #- run real API clients and schemathesis against a cluster (installs 2.1 GB once; PYTEST_ARGS=)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
+	"$(tested)/millctl" model pull '$(hub_granite-4.0-350m)' --dir '$(cache)/models/granite-4.0-350m'
 	MILLRACE_BIN="$(tested)" tests/clients/run $(PYTEST_ARGS)
 
 test-agents: tested-programs #- run real coding agents through long sessions, and SDKs against responses in S3 (installs 1.5 GB once; TESTS=)

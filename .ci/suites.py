@@ -5,7 +5,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 RELEASES = sorted(path.name for path in (ROOT / "tests/data/released").iterdir())
 OLDEST_RELEASE = "f7d2599"
-NEWEST_RELEASE = "aff6652"
+NEWEST_RELEASE = "e070c7a"
 
 LIBTORCH = "python3 deploy/fetch.py --models"
 BUILD = "make build-tests"
@@ -20,6 +20,11 @@ INSTALL = {
 
 # A Python suite takes the programs of BUILD.
 MAKE = 'make BIN="$CARGO_TARGET_DIR/local"'
+REAL_MODEL_CASE = "test_real_model.py::test_agents_sdk_with_granite[responses-typed]"
+PRESSURE_CASES = (
+    "test_3000_chats_through_serve test_stops_admit_no_held_session "
+    "Containers Fields test_a_reset test_a_step_may_have_more"
+)
 # The stages run one after the other, and the steps of a stage two at a time.
 STAGES = (
     {"quick": "make test"},
@@ -29,10 +34,10 @@ STAGES = (
         "python": "make check-python",
         "docs": "make test-docs",
         "chart": "make test-chart",
-        "clients": f"{MAKE} test-clients PYTEST_ARGS=test_sdks.py",
+        "clients": f"{MAKE} test-clients PYTEST_ARGS='test_sdks.py {REAL_MODEL_CASE}'",
         "packages": f"{MAKE} test-packages TESTS=test_an_install_can_be_repeated_and_serves",
         "fine-tunes": f"{MAKE} test-fine-tunes TESTS='test_a_restart_moves test_three_models test_after_a_load'",
-        "pressure": f"{MAKE} test-pressure TESTS='test_3000_chats_through_serve test_stops_admit_no_held_session'",
+        "pressure": f"{MAKE} test-pressure TESTS='{PRESSURE_CASES}'",
     },
     {"cuda": f"{MAKE} test-cuda TESTS='to_two_ranks_and_from_host_and_disk test_a_step_is_seven_host_calls'"},
     {"hosts": f"{MAKE} test-hosts TESTS=test_a_short_stream_of_a_killed_node_resumes"},

@@ -47,8 +47,8 @@ CLUSTERS = "clusters"
 SLOW = "slow::"
 QUICK = "::quick::"
 CLUSTER_TEST = "e2e::"
-# The slow tests that CI runs, by their executable and name: those named `ci_*`, the simulator's and the releases'.
-MARKED = re.compile(r"::ci_|^tests/sim | e2e::upgrade::")
+# CI runs every in-process test, and of the slow cluster tests those named `ci_*` and the releases'.
+MARKED_CLUSTER_TEST = re.compile(r"::ci_|^e2e::upgrade::")
 # Prints a test executable's command, folder and environment as Cargo would run it.
 DESCRIBE = "import json, os, sys; print(json.dumps([sys.argv[1], os.getcwd(), dict(os.environ)]))"
 # What Rust's harness and unittest print.
@@ -60,6 +60,7 @@ TEST_TIME = re.compile(
 )
 # Shorter tests get no line of their own in the record of times.
 RECORDED_TEST_MIN_S = 1.0
+SLOWEST_SHOWN = 10
 
 printing = threading.Lock()
 
@@ -97,11 +98,13 @@ def executables(profile: str) -> list[Job]:
     return jobs
 
 
-def is_in_tier(tier: str, executable: str, test: str) -> bool:
-    is_quick = QUICK in test if test.startswith(CLUSTER_TEST) else SLOW not in test
+def is_in_tier(tier: str, test: str) -> bool:
+    is_cluster_test = test.startswith(CLUSTER_TEST)
+    is_quick = QUICK in test if is_cluster_test else SLOW not in test
     if is_quick:
         return tier == "quick"
-    return tier == "long" or tier == "marked" and bool(MARKED.search(f"{executable} {test}"))
+    is_marked = not is_cluster_test or bool(MARKED_CLUSTER_TEST.search(test))
+    return tier == "long" or tier == "marked" and is_marked
 
 
 def is_selected(name: str, words: list[str]) -> bool:
@@ -112,7 +115,7 @@ def jobs_of(executable: Job, tier: str, words: list[str]) -> list[Job]:
     """A job for the executable's in-process tests of a tier, and one for its cluster tests, if it has any."""
     listing = subprocess.check_output([*executable.command, "--list"], env=executable.env, timeout=LISTING_TIMEOUT_S)
     tests = re.findall(r"^(\S+): test$", listing.decode(), re.MULTILINE)
-    tests = [test for test in tests if is_in_tier(tier, executable.name, test)]
+    tests = [test for test in tests if is_in_tier(tier, test)]
     tests = [test for test in tests if is_selected(f"{executable.name} {test}", words)]
 
     jobs = []
@@ -187,16 +190,28 @@ def run_pool(jobs: list[Job]) -> list[Result]:
         return [*results, *clusters]
 
 
+def test_times(result: Result) -> list[tuple[float, str]]:
+    """The seconds and the name of each of a job's tests."""
+    matches = TEST_TIME.finditer(result.output)
+    return [(float(match[2] or match[4]), f"{result.name}: {match[1] or match[3]}") for match in matches]
+
+
 def record_times(results: list[Result], path: Path) -> None:
     """Appends a row for each job and each long test: the name, seconds and, for a job, CPU seconds."""
     with path.open("a") as record:
         for result in results:
             print(result.name, f"{result.seconds:.1f}", f"{result.cpu_seconds:.1f}", sep="\t", file=record)
-            for match in TEST_TIME.finditer(result.output):
-                test = match[1] or match[3]
-                seconds = float(match[2] or match[4])
+            for seconds, test in test_times(result):
                 if seconds >= RECORDED_TEST_MIN_S:
-                    print(f"{result.name}: {test}", f"{seconds:.1f}", "", sep="\t", file=record)
+                    print(test, f"{seconds:.1f}", "", sep="\t", file=record)
+
+
+def costs(results: list[Result]) -> str:
+    """The slowest tests, whose seconds include their waits for a core, and the CPU time of all jobs."""
+    slowest = sorted((timed for result in results for timed in test_times(result)), reverse=True)[:SLOWEST_SHOWN]
+    lines = [f"{seconds:6.1f} s  {test}" for seconds, test in slowest]
+    cpu_seconds = sum(result.cpu_seconds for result in results)
+    return "\n".join(["slowest tests:", *lines, f"all jobs took {cpu_seconds:.0f} s of CPU"])
 
 
 def summary(results: list[Result]) -> str:
@@ -233,6 +248,7 @@ def main() -> int:
     results = run_pool(jobs)
     if times := os.environ.get("MILLRACE_TIMES"):
         record_times(results, Path(times))
+    print(costs(results))
     print(summary(results))
     return 0 if all(result.has_passed for result in results) else 1
 

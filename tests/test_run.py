@@ -42,18 +42,24 @@ class Pool(unittest.TestCase):
     def test_a_filter_that_matches_no_test_fails(self):
         self.assertFalse(run.execute(shell("python", r"printf '\nRan 0 tests in 0.0s\n\nOK\n'")).has_passed)
 
-    def test_every_test_is_quick_or_long_and_some_long_ones_are_marked(self):
-        for executable, test, expected in [
-            ("crates/core core", "route::a", ["quick"]),
-            ("crates/core core", "route::slow::a", ["long"]),
-            ("tests/sim sim", "slow::a", ["marked", "long"]),
-            ("tests/e2e e2e", "e2e::upgrade::quick::a", ["quick"]),
-            ("tests/e2e e2e", "e2e::upgrade::a", ["marked", "long"]),
-            ("tests/e2e e2e", "e2e::lora::ci_a", ["marked", "long"]),
-            ("tests/e2e e2e", "e2e::lora::a", ["long"]),
+    def test_ci_runs_every_test_that_needs_no_cluster_and_some_that_do(self):
+        for test, expected in [
+            ("route::a", ["quick"]),
+            ("route::slow::a", ["marked", "long"]),
+            ("slow::a", ["marked", "long"]),
+            ("e2e::upgrade::quick::a", ["quick"]),
+            ("e2e::upgrade::a", ["marked", "long"]),
+            ("e2e::lora::ci_a", ["marked", "long"]),
+            ("e2e::lora::a", ["long"]),
         ]:
-            tiers = [tier for tier in ("quick", "marked", "long") if run.is_in_tier(tier, executable, test)]
+            tiers = [tier for tier in ("quick", "marked", "long") if run.is_in_tier(tier, test)]
             self.assertEqual(tiers, expected, test)
+
+    def test_a_run_ends_with_its_slowest_tests(self):
+        output = "".join(f"test a::t{number} ... ok <{number}.0s>\n" for number in range(12))
+        lines = run.costs([run.Result("job", True, 20.0, 31.0, output)]).splitlines()
+        self.assertEqual([lines[1], lines[-2]], ["  11.0 s  job: a::t11", "   2.0 s  job: a::t2"])
+        self.assertEqual(lines[-1], "all jobs took 31 s of CPU")
 
     def test_an_orphan_in_another_session_ends_with_its_job(self):
         for ending in ("true", "kill $PPID; sleep 600"):

@@ -57,80 +57,84 @@ fn vectors(count: usize) -> Vec<f32> {
     (0..count * SHAPE.head_dim).map(|i| (i / SHAPE.head_dim + 1) as f32).collect()
 }
 
-#[test]
-fn cells_go_to_the_device_and_back_and_are_attended() {
-    let folder = tempfile::tempdir().unwrap();
-    open_driver(folder.path());
-    assert_eq!(device_name(0).unwrap(), "mock driver (not a GPU)");
-    assert_eq!((driver_version(), device_memory(0).unwrap()), (Some(13_000), (23 << 30, 24 << 30)));
-    assert_eq!(device_capability(0).unwrap(), (9, 0));
-    let slab = KvSlab::new(SHAPE.cell_bytes(), LAYERS, SLOTS).unwrap();
-    // Vectors of 16 bytes are loaded, so memory begins at such a boundary.
-    let mut memory = vec![0u128; LAYERS * SLOTS * SHAPE.cell_bytes() / 16];
-    let pool = Pool { cells: room(&mut memory), layers: LAYERS, slots: SLOTS };
-    let gpu = Gpu::open(0, SHAPE, pool, &slab).unwrap();
-    let dim = SHAPE.head_dim;
+mod slow {
+    use super::*;
 
-    // What another node wrote.
-    for layer in 0..LAYERS {
-        slab.write(2, layer).iter_mut().enumerate().for_each(|(i, byte)| *byte = (i * 7 + layer) as u8);
+    #[test]
+    fn cells_go_to_the_device_and_back_and_are_attended() {
+        let folder = tempfile::tempdir().unwrap();
+        open_driver(folder.path());
+        assert_eq!(device_name(0).unwrap(), "mock driver (not a GPU)");
+        assert_eq!((driver_version(), device_memory(0).unwrap()), (Some(13_000), (23 << 30, 24 << 30)));
+        assert_eq!(device_capability(0).unwrap(), (9, 0));
+        let slab = KvSlab::new(SHAPE.cell_bytes(), LAYERS, SLOTS).unwrap();
+        // Vectors of 16 bytes are loaded, so memory begins at such a boundary.
+        let mut memory = vec![0u128; LAYERS * SLOTS * SHAPE.cell_bytes() / 16];
+        let pool = Pool { cells: room(&mut memory), layers: LAYERS, slots: SLOTS };
+        let gpu = Gpu::open(0, SHAPE, pool, &slab).unwrap();
+        let dim = SHAPE.head_dim;
+
+        // What another node wrote.
+        for layer in 0..LAYERS {
+            slab.write(2, layer).iter_mut().enumerate().for_each(|(i, byte)| *byte = (i * 7 + layer) as u8);
+        }
+        gpu.load(2, (0..LAYERS).map(|layer| slab.share(2, layer)).collect()).unwrap().wait().unwrap();
+        let gathered = |layer: usize, slot: i32| {
+            let mut dense = vec![0u128; SHAPE.cell_bytes() / 16];
+            gpu.gather(layer, on(&[slot]), SHAPE.block_tokens, room(&mut dense)).unwrap();
+            dense.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>()
+        };
+        assert!((0..LAYERS).all(|layer| gathered(layer, 2) == *slab.read(2, layer)));
+
+        // Three new tokens of slot 1, from its fifth on.
+        let (product, mut queries, places) = (vectors(3 * 8), vec![0f32; 3 * 4 * dim], [20, 21, 22]);
+        let split =
+            Split { tokens: 3, product: on(&product), norms: None, angles: None, places: on(&places), queries: room(&mut queries) };
+        gpu.split(1, &split).unwrap();
+        let firsts = |numbers: &[f32]| numbers.iter().copied().step_by(dim).collect::<Vec<f32>>();
+        assert_eq!(firsts(&queries), [1.0, 2.0, 3.0, 4.0, 9.0, 10.0, 11.0, 12.0, 17.0, 18.0, 19.0, 20.0]);
+        let landing = gpu.spill(1, on(&[1, 4, 3]), 1, vec![slab.seize(1, 1)]).unwrap();
+        assert!(landing.done() && slab.try_seize(1, 1).is_none());
+        drop(landing);
+        let cell = floats(&slab.read(1, 1));
+        let run = |run: usize| firsts(&cell[run * 16 * dim..][3 * dim..8 * dim]);
+        assert_eq!([run(0), run(3)], [[0.0, 5.0, 13.0, 21.0, 0.0], [0.0, 8.0, 16.0, 24.0, 0.0]]);
+        assert!(slab.read(1, 0).iter().all(|byte| *byte == 0));
+
+        // A token that sees one position has its values.
+        let (mut out, mut parts) = (vec![0f32; 4 * dim], vec![0f32; 4 * (dim + 2)]);
+        let singles = Singles {
+            count: 1,
+            queries: on(&queries[..4 * dim]),
+            tables: on(&[1]),
+            table_len: 1,
+            contexts: on(&[5, 6, 128]),
+            parts_max: 1,
+            parts: room(&mut parts),
+            out: room(&mut out),
+        };
+        gpu.attend(1, &singles).unwrap();
+        assert_eq!(firsts(&out), [15.0, 15.0, 16.0, 16.0]);
+
+        // Normed to ones, times the weights, turned by a right angle.
+        let (norms, cosines, sines) = ([[2f32; 8], [5f32; 8]].concat(), [0f32; 3 * 4], [1f32; 3 * 4]);
+        gpu.split(0, &Split { norms: Some((on(&norms), 0.0)), angles: Some([on(&cosines), on(&sines)]), ..split }).unwrap();
+        let keys = floats(&gathered(0, 1))[4 * dim..5 * dim].to_vec();
+        let near =
+            |got: &[f32], want: f32| got.iter().zip([-want, want].iter().flat_map(|x| [x; 4])).all(|(a, b)| (a - b).abs() < 1e-5);
+        assert!(near(&queries[..dim], 2.0) && near(&keys, 5.0), "{queries:?} {keys:?}");
+
+        // Rows that are longer than what is cached.
+        let rows = vectors(2 * 5);
+        gpu.scatter(0, on(&rows), 5 * dim * 4, on(&[48, 63]), 2).unwrap();
+        let cell = floats(&gathered(0, 3));
+        assert_eq!([cell[0], cell[15 * dim], cell[3 * 16 * dim], cell[dim]], [1.0, 6.0, 4.0, 0.0]);
+
+        gpu.wait().unwrap();
+        let short = gpu.split(0, &Split { places: on(&places[..2]), ..split });
+        assert!(matches!(short, Err(GpuError::Shape { what: "places", got: 2, expected: 3 })));
+
+        uploads::check();
+        shard::check();
     }
-    gpu.load(2, (0..LAYERS).map(|layer| slab.share(2, layer)).collect()).unwrap().wait().unwrap();
-    let gathered = |layer: usize, slot: i32| {
-        let mut dense = vec![0u128; SHAPE.cell_bytes() / 16];
-        gpu.gather(layer, on(&[slot]), SHAPE.block_tokens, room(&mut dense)).unwrap();
-        dense.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>()
-    };
-    assert!((0..LAYERS).all(|layer| gathered(layer, 2) == *slab.read(2, layer)));
-
-    // Three new tokens of slot 1, from its fifth on.
-    let (product, mut queries, places) = (vectors(3 * 8), vec![0f32; 3 * 4 * dim], [20, 21, 22]);
-    let split =
-        Split { tokens: 3, product: on(&product), norms: None, angles: None, places: on(&places), queries: room(&mut queries) };
-    gpu.split(1, &split).unwrap();
-    let firsts = |numbers: &[f32]| numbers.iter().copied().step_by(dim).collect::<Vec<f32>>();
-    assert_eq!(firsts(&queries), [1.0, 2.0, 3.0, 4.0, 9.0, 10.0, 11.0, 12.0, 17.0, 18.0, 19.0, 20.0]);
-    let landing = gpu.spill(1, on(&[1, 4, 3]), 1, vec![slab.seize(1, 1)]).unwrap();
-    assert!(landing.done() && slab.try_seize(1, 1).is_none());
-    drop(landing);
-    let cell = floats(&slab.read(1, 1));
-    let run = |run: usize| firsts(&cell[run * 16 * dim..][3 * dim..8 * dim]);
-    assert_eq!([run(0), run(3)], [[0.0, 5.0, 13.0, 21.0, 0.0], [0.0, 8.0, 16.0, 24.0, 0.0]]);
-    assert!(slab.read(1, 0).iter().all(|byte| *byte == 0));
-
-    // A token that sees one position has its values.
-    let (mut out, mut parts) = (vec![0f32; 4 * dim], vec![0f32; 4 * (dim + 2)]);
-    let singles = Singles {
-        count: 1,
-        queries: on(&queries[..4 * dim]),
-        tables: on(&[1]),
-        table_len: 1,
-        contexts: on(&[5, 6, 128]),
-        parts_max: 1,
-        parts: room(&mut parts),
-        out: room(&mut out),
-    };
-    gpu.attend(1, &singles).unwrap();
-    assert_eq!(firsts(&out), [15.0, 15.0, 16.0, 16.0]);
-
-    // Normed to ones, times the weights, turned by a right angle.
-    let (norms, cosines, sines) = ([[2f32; 8], [5f32; 8]].concat(), [0f32; 3 * 4], [1f32; 3 * 4]);
-    gpu.split(0, &Split { norms: Some((on(&norms), 0.0)), angles: Some([on(&cosines), on(&sines)]), ..split }).unwrap();
-    let keys = floats(&gathered(0, 1))[4 * dim..5 * dim].to_vec();
-    let near =
-        |got: &[f32], want: f32| got.iter().zip([-want, want].iter().flat_map(|x| [x; 4])).all(|(a, b)| (a - b).abs() < 1e-5);
-    assert!(near(&queries[..dim], 2.0) && near(&keys, 5.0), "{queries:?} {keys:?}");
-
-    // Rows that are longer than what is cached.
-    let rows = vectors(2 * 5);
-    gpu.scatter(0, on(&rows), 5 * dim * 4, on(&[48, 63]), 2).unwrap();
-    let cell = floats(&gathered(0, 3));
-    assert_eq!([cell[0], cell[15 * dim], cell[3 * 16 * dim], cell[dim]], [1.0, 6.0, 4.0, 0.0]);
-
-    gpu.wait().unwrap();
-    let short = gpu.split(0, &Split { places: on(&places[..2]), ..split });
-    assert!(matches!(short, Err(GpuError::Shape { what: "places", got: 2, expected: 3 })));
-
-    uploads::check();
-    shard::check();
 }

@@ -197,31 +197,35 @@ fn with_offloading_every_step_fits_beside_its_staging_area_and_every_answer_is_r
     assert!(streamed_steps > 1000, "only {streamed_steps} steps streamed");
 }
 
-/// Uploads take 10 ms a step, and the rest of a step 1 ms.
-#[test]
-fn a_streamed_sequence_waits_for_the_slack_of_others_and_the_tokens_that_it_makes_late_are_counted() {
-    for (tpot_slo_us, is_late) in [(0, false), (4_000, false), (1_100, true)] {
-        let (mut rig, offload) = (Rig::new(BatchConfig { context_max: 4000, ..config(2000) }), KvOffload::new(400, 64, 50_000));
-        let mut report = report(400, vec![attempt(1), attempt(2)]);
-        report.offload = Some(offload);
-        rig.batch.device_reported(report.clone());
-        let add = |rig: &mut Rig, number, prompt, tokens| {
-            let mut assignment = Assignment::new(steady(number, vec![number as u32; prompt], tokens));
-            assignment.tpot_slo_us = tpot_slo_us;
-            rig.batch.feed(rig.now, SchedulerInput::Add { assignment, keep_windows: false });
-        };
-        add(&mut rig, 2, 594 * BLOCK, 8);
-        while rig.step().unwrap().0.rows[0].tokens.len() > 1 {}
-        add(&mut rig, 1, 3, 900);
-        let mut streamed = Vec::new();
-        while let Some((step, _)) = rig.step() {
-            let blocks = step.rows.iter().map(|row| (row.start as usize).div_ceil(BLOCK)).sum();
-            rig.now = rig.now.after(900 + offload.upload_us(blocks, 400));
+mod slow {
+    use super::*;
+
+    /// Uploads take 10 ms a step, and the rest of a step 1 ms.
+    #[test]
+    fn a_streamed_sequence_waits_for_the_slack_of_others_and_the_tokens_that_it_makes_late_are_counted() {
+        for (tpot_slo_us, is_late) in [(0, false), (4_000, false), (1_100, true)] {
+            let (mut rig, offload) = (Rig::new(BatchConfig { context_max: 4000, ..config(2000) }), KvOffload::new(400, 64, 50_000));
+            let mut report = report(400, vec![attempt(1), attempt(2)]);
+            report.offload = Some(offload);
             rig.batch.device_reported(report.clone());
-            streamed.push(attempts(&step).contains(&2));
+            let add = |rig: &mut Rig, number, prompt, tokens| {
+                let mut assignment = Assignment::new(steady(number, vec![number as u32; prompt], tokens));
+                assignment.tpot_slo_us = tpot_slo_us;
+                rig.batch.feed(rig.now, SchedulerInput::Add { assignment, keep_windows: false });
+            };
+            add(&mut rig, 2, 594 * BLOCK, 8);
+            while rig.step().unwrap().0.rows[0].tokens.len() > 1 {}
+            add(&mut rig, 1, 3, 900);
+            let mut streamed = Vec::new();
+            while let Some((step, _)) = rig.step() {
+                let blocks = step.rows.iter().map(|row| (row.start as usize).div_ceil(BLOCK)).sum();
+                rig.now = rig.now.after(900 + offload.upload_us(blocks, 400));
+                rig.batch.device_reported(report.clone());
+                streamed.push(attempts(&step).contains(&2));
+            }
+            assert!(streamed.contains(&true));
+            let waits = streamed.windows(2).filter(|pair| pair == &[false, true]).count();
+            assert_eq!((waits > 1, rig.batch.tokens_late_by_offload() > 0), (tpot_slo_us > 0, is_late), "at {tpot_slo_us} us");
         }
-        assert!(streamed.contains(&true));
-        let waits = streamed.windows(2).filter(|pair| pair == &[false, true]).count();
-        assert_eq!((waits > 1, rig.batch.tokens_late_by_offload() > 0), (tpot_slo_us > 0, is_late), "at {tpot_slo_us} us");
     }
 }

@@ -270,11 +270,6 @@ fn every_live_request_gets_the_undisturbed_answer() {
     walk(1, false);
 }
 
-#[test]
-fn so_it_does_with_priorities_and_with_several_steps_in_flight() {
-    [(1, true), (2, false), (2, true), (3, true)].into_iter().for_each(|(depth, has_priorities)| walk(depth, has_priorities));
-}
-
 fn walk(depth: usize, has_priorities: bool) {
     let (mut finished, mut preemptions, requests) = (0, 0, 60);
     for seed in 0..120 {
@@ -293,4 +288,13 @@ fn walk(depth: usize, has_priorities: bool) {
     }
     println!("{finished} finished, {preemptions} preemptions");
     assert!(finished > 2000 && preemptions > 200, "{finished} finished, {preemptions} preemptions: the walk is too tame");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn so_it_does_with_priorities_and_with_several_steps_in_flight() {
+        [(1, true), (2, false), (2, true), (3, true)].into_iter().for_each(|(depth, has_priorities)| walk(depth, has_priorities));
+    }
 }

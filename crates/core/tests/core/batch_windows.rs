@@ -396,43 +396,47 @@ fn random_request(rig: &mut Rig, dice: &mut Dice, tokens_max: usize) {
     rig.drain();
 }
 
-#[test]
-fn random_histories_read_only_right_kv_and_end() {
-    let (mut finished, mut hits, mut preemptions, mut moved, mut given_up) = (0, 0, 0, 0, 0);
-    for seed in 0..340 {
-        let mut dice = Dice(seed);
-        let window = Some([1, 3, 4, 5, 8, 13, 24][dice.roll(7) as usize]);
-        let by_layer = [&[window][..], &[None, window], &[window, Some(1), None]][dice.roll(3) as usize].to_vec();
-        let by_layer = if seed < 270 { by_layer } else { [STATE, STATE, None][..1 + seed as usize % 3].to_vec() };
-        let (slots, step_tokens_max) = (3 + dice.roll(30) as u32, [1, 6, 16, 64][dice.roll(4) as usize]);
-        let mut rig = Rig::new(BatchConfig { step_tokens_max, context_max: 160, ..config(slots) }, &by_layer);
-        rig.batch.enable_pipeline(if (120..210).contains(&seed) { 2 + seed as usize % 2 } else { 1 });
-        if (180..300).contains(&seed) {
-            rig.on_device(2 + dice.roll(u64::from(slots) - 1) as u32);
-        }
-        let tokens_max = (rig.batch.load().total_blocks as usize * BLOCK - 2).min(120);
-        for _ in 0..250 {
-            match dice.roll(40) {
-                0..3 => random_request(&mut rig, &mut dice, tokens_max),
-                3 => rig.cancel(attempt(dice.roll(rig.tokens.len() as u64 + 1).into())),
-                4..8 => rig.end_transfers(),
-                8 if seed % 4 == 0 => {
-                    rig.batch.set_pins(&rig.names[dice.roll(rig.names.len() as u64 + 1) as usize..]);
-                    rig.drain();
-                }
-                9 if dice.one_in(4) => {
-                    rig.batch.drop_cached(&Evict::All, false);
-                    rig.drain();
-                }
-                _ => _ = rig.go_on(),
+mod slow {
+    use super::*;
+
+    #[test]
+    fn random_histories_read_only_right_kv_and_end() {
+        let (mut finished, mut hits, mut preemptions, mut moved, mut given_up) = (0, 0, 0, 0, 0);
+        for seed in 0..340 {
+            let mut dice = Dice(seed);
+            let window = Some([1, 3, 4, 5, 8, 13, 24][dice.roll(7) as usize]);
+            let by_layer = [&[window][..], &[None, window], &[window, Some(1), None]][dice.roll(3) as usize].to_vec();
+            let by_layer = if seed < 270 { by_layer } else { [STATE, STATE, None][..1 + seed as usize % 3].to_vec() };
+            let (slots, step_tokens_max) = (3 + dice.roll(30) as u32, [1, 6, 16, 64][dice.roll(4) as usize]);
+            let mut rig = Rig::new(BatchConfig { step_tokens_max, context_max: 160, ..config(slots) }, &by_layer);
+            rig.batch.enable_pipeline(if (120..210).contains(&seed) { 2 + seed as usize % 2 } else { 1 });
+            if (180..300).contains(&seed) {
+                rig.on_device(2 + dice.roll(u64::from(slots) - 1) as u32);
             }
+            let tokens_max = (rig.batch.load().total_blocks as usize * BLOCK - 2).min(120);
+            for _ in 0..250 {
+                match dice.roll(40) {
+                    0..3 => random_request(&mut rig, &mut dice, tokens_max),
+                    3 => rig.cancel(attempt(dice.roll(rig.tokens.len() as u64 + 1).into())),
+                    4..8 => rig.end_transfers(),
+                    8 if seed % 4 == 0 => {
+                        rig.batch.set_pins(&rig.names[dice.roll(rig.names.len() as u64 + 1) as usize..]);
+                        rig.drain();
+                    }
+                    9 if dice.one_in(4) => {
+                        rig.batch.drop_cached(&Evict::All, false);
+                        rig.drain();
+                    }
+                    _ => _ = rig.go_on(),
+                }
+            }
+            rig.run();
+            given_up += rig.failures.iter().filter(|kind| **kind == FailKind::NoRoom && seed % 4 != 0).count();
+            hits += rig.cached_tokens.values().filter(|tokens| **tokens > 0).count();
+            (finished, preemptions, moved) =
+                (finished + rig.finished, preemptions + rig.batch.stats().preemptions, moved + rig.moved_windows);
         }
-        rig.run();
-        given_up += rig.failures.iter().filter(|kind| **kind == FailKind::NoRoom && seed % 4 != 0).count();
-        hits += rig.cached_tokens.values().filter(|tokens| **tokens > 0).count();
-        (finished, preemptions, moved) =
-            (finished + rig.finished, preemptions + rig.batch.stats().preemptions, moved + rig.moved_windows);
+        println!("{finished} answers, {hits} hits, {preemptions} preemptions, {moved} moved windows, {given_up} given up");
+        assert!(finished > 500 && hits > 100 && preemptions > 10 && moved > 10 && given_up * 100 < finished);
     }
-    println!("{finished} answers, {hits} hits, {preemptions} preemptions, {moved} moved windows, {given_up} given up");
-    assert!(finished > 500 && hits > 100 && preemptions > 10 && moved > 10 && given_up * 100 < finished);
 }

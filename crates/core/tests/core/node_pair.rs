@@ -496,24 +496,6 @@ fn a_hand_over_that_waits_for_room_ends_with_its_gateway_its_link_or_its_patienc
 }
 
 #[test]
-fn a_link_that_does_not_come_back_ends_the_hand_over() {
-    for at in 0..undisturbed() {
-        for dials in [Dials::Refused, Dials::Silent] {
-            let mut world = World::new();
-            world.run(at);
-            if dials == Dials::Silent && world.link == UPLINK {
-                continue; // the first dial always has an answer in time: it is the transport's to give one
-            }
-            world.cut();
-            world.dials = dials;
-            world.finish();
-            let whole = world.tokens.len() == ANSWER as usize;
-            assert!(whole || world.failures.contains(&FailKind::PeerLost), "cut after {at} actions: {:?}", world.failures);
-        }
-    }
-}
-
-#[test]
 fn a_node_that_is_stopped_asks_to_be_drained_finishes_what_it_has_and_leaves_only_then() {
     let mut drains = 0;
     for at in 0..undisturbed() {
@@ -596,4 +578,26 @@ fn blocks_are_cached_by_the_decode_node_only_when_all_of_them_stand() {
         assert!(whole || world.nodes[DECODE].batch().cached_names().count() == 0);
     }
     assert_eq!(world.nodes[DECODE].batch().cached_names().count(), 3, "two blocks of the prompt and one with its answer");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_link_that_does_not_come_back_ends_the_hand_over() {
+        for at in 0..undisturbed() {
+            for dials in [Dials::Refused, Dials::Silent] {
+                let mut world = World::new();
+                world.run(at);
+                if dials == Dials::Silent && world.link == UPLINK {
+                    continue; // the first dial always has an answer in time: it is the transport's to give one
+                }
+                world.cut();
+                world.dials = dials;
+                world.finish();
+                let whole = world.tokens.len() == ANSWER as usize;
+                assert!(whole || world.failures.contains(&FailKind::PeerLost), "cut after {at} actions: {:?}", world.failures);
+            }
+        }
+    }
 }

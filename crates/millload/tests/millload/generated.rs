@@ -39,18 +39,6 @@ fn assert_percentiles(mut values: Vec<u64>, recorded: &[(usize, u64)]) {
 }
 
 #[test]
-fn coding_agents_have_the_lengths_and_pauses_of_recorded_sessions() {
-    let plan = plan(&tempdir().unwrap(), "coding-agents --sessions 200");
-    let turns = Vec::from_iter(plan.requests.iter().filter(|request| Kind::of(&plan, request) == Kind::Main));
-    let each = |value: fn(&Planned) -> u64| Vec::from_iter(turns.iter().map(|turn| value(turn)));
-    assert_percentiles(each(Planned::prompt_tokens), &[(10, 41_541), (50, 100_802), (90, 200_198)]);
-    assert_percentiles(new_tokens(&turns), &[(25, 378), (50, 731), (90, 4845)]);
-    assert_percentiles(each(|turn| turn.out.into()), &[(50, 217), (90, 912), (99, 3801)]);
-    assert_percentiles(each(|turn| turn.after_ms.into()), &[(50, 10_000), (75, 34_000), (90, 162_000)]);
-    assert!(plan.requests.iter().all(|request| request.prompt_tokens() + u64::from(request.out) <= 214_000));
-}
-
-#[test]
 fn rollouts_start_together_never_pause_and_have_the_published_means() {
     let plan = plan(&tempdir().unwrap(), "rollouts --sessions 20");
     assert_eq!(plan.header.users, Some(20));
@@ -172,5 +160,21 @@ fn bad_settings_and_plans_are_named() {
     ] {
         let text = run(&dir, 2, words);
         assert!(text.contains(cause), "{words}: {text}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn coding_agents_have_the_lengths_and_pauses_of_recorded_sessions() {
+        let plan = plan(&tempdir().unwrap(), "coding-agents --sessions 200");
+        let turns = Vec::from_iter(plan.requests.iter().filter(|request| Kind::of(&plan, request) == Kind::Main));
+        let each = |value: fn(&Planned) -> u64| Vec::from_iter(turns.iter().map(|turn| value(turn)));
+        assert_percentiles(each(Planned::prompt_tokens), &[(10, 41_541), (50, 100_802), (90, 200_198)]);
+        assert_percentiles(new_tokens(&turns), &[(25, 378), (50, 731), (90, 4845)]);
+        assert_percentiles(each(|turn| turn.out.into()), &[(50, 217), (90, 912), (99, 3801)]);
+        assert_percentiles(each(|turn| turn.after_ms.into()), &[(50, 10_000), (75, 34_000), (90, 162_000)]);
+        assert!(plan.requests.iter().all(|request| request.prompt_tokens() + u64::from(request.out) <= 214_000));
     }
 }

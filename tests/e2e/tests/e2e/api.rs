@@ -289,19 +289,15 @@ async fn a_stream_says_where_the_time_to_its_first_token_went() {
     cluster.rests().await;
 }
 
-mod quick {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn streams_chats_stops_limits_and_pages_are_as_clients_expect() {
-        let cluster = Cluster::start(Plan { prefill: 1, decode: 1, ..Plan::of(real_model()) }).await;
-        chunks(&cluster).await;
-        chat(&cluster).await;
-        stops(&cluster).await;
-        end_token(&cluster).await;
-        characters(&cluster).await;
-        prompts_and_special_tokens(&cluster).await;
-        pages(&cluster).await;
-        cluster.rests().await;
-    }
+#[tokio::test(flavor = "multi_thread")]
+async fn ci_streams_chats_stops_limits_and_pages_are_as_clients_expect() {
+    let cluster = Cluster::start(Plan { prefill: 1, decode: 1, ..Plan::of(real_model()) }).await;
+    chunks(&cluster).await;
+    chat(&cluster).await;
+    stops(&cluster).await;
+    end_token(&cluster).await;
+    characters(&cluster).await;
+    prompts_and_special_tokens(&cluster).await;
+    pages(&cluster).await;
+    cluster.rests().await;
 }

@@ -220,11 +220,7 @@ async fn the_second_turn_of_a_hybrid_model_reuses_the_first() {
     }
 }
 
-mod quick {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn families_give_the_reference_ids_through_a_kv_transfer() {
-        check_all(&sliced_and_representative().1).await;
-    }
+#[tokio::test(flavor = "multi_thread")]
+async fn ci_families_give_the_reference_ids_through_a_kv_transfer() {
+    check_all(&sliced_and_representative().1).await;
 }

@@ -390,26 +390,22 @@ async fn a_drained_node_passes_on_pinned_and_retained_prefixes_from_its_disk() {
     }
 }
 
-mod quick {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn twelve_sessions_reuse_their_history_from_disk_across_a_restart() {
-        // Four pools of 36 blocks hold about a third of the 12 x 33 blocks.
-        let mut cluster = Cluster::start_with(Plan { prefill: 2, decode: 2, ..plan(36, "auto") }, &DISK).await;
-        let mut sessions = Sessions::begin(&cluster).await;
-        index_is_current(&cluster).await;
-        let before = sessions.round(&cluster).await;
-        cluster.restart().await;
-        index_is_current(&cluster).await;
-        let after = sessions.round(&cluster).await;
-        assert!(before.min(after) >= 0.95, "reused {before:.3}, and {after:.3} after the restart");
-        assert!(http::metric(cluster.http, "millrace_cache_hit_tokens_total", "tier=\"disk\"").await.unwrap() > 0.0);
-        assert_eq!(cluster.ctl("cache verify").await["clean"], true);
-        let stat = cluster.ctl("cache stat").await;
-        assert!(stat["hits"]["disk"].as_u64() > Some(0) && stat["drift"]["found"] == 0, "{stat}");
-        sessions.equal_uncached_answers(&cluster).await;
-    }
+#[tokio::test(flavor = "multi_thread")]
+async fn ci_twelve_sessions_reuse_their_history_from_disk_across_a_restart() {
+    // Four pools of 36 blocks hold about a third of the 12 x 33 blocks.
+    let mut cluster = Cluster::start_with(Plan { prefill: 2, decode: 2, ..plan(36, "auto") }, &DISK).await;
+    let mut sessions = Sessions::begin(&cluster).await;
+    index_is_current(&cluster).await;
+    let before = sessions.round(&cluster).await;
+    cluster.restart().await;
+    index_is_current(&cluster).await;
+    let after = sessions.round(&cluster).await;
+    assert!(before.min(after) >= 0.95, "reused {before:.3}, and {after:.3} after the restart");
+    assert!(http::metric(cluster.http, "millrace_cache_hit_tokens_total", "tier=\"disk\"").await.unwrap() > 0.0);
+    assert_eq!(cluster.ctl("cache verify").await["clean"], true);
+    let stat = cluster.ctl("cache stat").await;
+    assert!(stat["hits"]["disk"].as_u64() > Some(0) && stat["drift"]["found"] == 0, "{stat}");
+    sessions.equal_uncached_answers(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

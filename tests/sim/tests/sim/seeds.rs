@@ -91,19 +91,27 @@ fn printed(seed: u64) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
+fn check_repeats(seed: u64) {
+    let text = printed(seed);
+    assert_eq!(text, printed(seed));
+    let here: String = (seed..seed + 3).map(|seed| format!("{}\n", outcome(seed, 5_000))).collect();
+    assert_eq!(text, here);
+}
+
 #[test]
 fn a_seed_is_one_history_in_every_process() {
-    for seed in [3, 17, 41] {
-        let text = printed(seed);
-        assert_eq!(text, printed(seed));
-        let here: String = (seed..seed + 3).map(|seed| format!("{}\n", outcome(seed, 5_000))).collect();
-        assert_eq!(text, here);
-    }
+    check_repeats(3);
     assert_ne!(outcome(3, 1_000).trace, outcome(4, 1_000).trace);
 }
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn further_seeds_are_one_history_in_every_process() {
+        check_repeats(17);
+        check_repeats(41);
+    }
 
     #[test]
     fn over_a_hundred_worlds_hold_every_invariant() {

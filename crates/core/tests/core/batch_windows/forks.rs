@@ -204,24 +204,6 @@ fn sub_agents_that_wait_for_a_row_compute_their_prefix_once() {
 }
 
 #[test]
-fn a_parent_hits_after_its_forks() {
-    each_node(&[Role::Aggregated, Role::Prefill, Role::Decode], |mut nodes| {
-        let role = nodes.role;
-        for (parent_id, forks) in [(PARENT, 1), (PARENT, 6), (0, 1)] {
-            nodes.role = role;
-            let mut parent = nodes.parent(parent_id);
-            for fork in 0..forks {
-                assert_eq!(nodes.turns(&mut parent.with_id(10 + fork), 4), 0, "fork {fork}");
-            }
-            if role == Role::Decode {
-                nodes.role = Role::Aggregated;
-            }
-            assert_eq!(nodes.turn(&mut parent), 0, "{forks} forks of session {parent_id}");
-        }
-    });
-}
-
-#[test]
 fn a_parent_without_breakpoints_hits_after_a_fork_that_outlasts_the_rest_of_the_pool() {
     each_node(&[Role::Aggregated], |mut nodes| {
         let mut parent = Chat::default().with_id(PARENT);
@@ -325,4 +307,26 @@ fn one_tenants_forks_do_not_push_out_the_history_of_another() {
         }
         assert!(nodes.resumes(&victim));
     });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_parent_hits_after_its_forks() {
+        each_node(&[Role::Aggregated, Role::Prefill, Role::Decode], |mut nodes| {
+            let role = nodes.role;
+            for (parent_id, forks) in [(PARENT, 1), (PARENT, 6), (0, 1)] {
+                nodes.role = role;
+                let mut parent = nodes.parent(parent_id);
+                for fork in 0..forks {
+                    assert_eq!(nodes.turns(&mut parent.with_id(10 + fork), 4), 0, "fork {fork}");
+                }
+                if role == Role::Decode {
+                    nodes.role = Role::Aggregated;
+                }
+                assert_eq!(nodes.turn(&mut parent), 0, "{forks} forks of session {parent_id}");
+            }
+        });
+    }
 }

@@ -173,11 +173,7 @@ async fn operators_see_the_ranks_and_a_size_that_does_not_fit_is_refused() {
     }
 }
 
-mod quick {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn kv_stored_at_one_size_is_hit_at_another() {
-        stored_and_hit(MODEL).await;
-    }
+#[tokio::test(flavor = "multi_thread")]
+async fn ci_kv_stored_at_one_size_is_hit_at_another() {
+    stored_and_hit(MODEL).await;
 }
