@@ -8,13 +8,16 @@ Stalls are printed, not asserted. Logs are kept in target/hosts, or in the folde
 
 import contextlib
 import glob
+import http.client
 import itertools
+import json
 import signal
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from hosts import COORDINATORS, DATA_PORT, HTTP_PORT, NODES, PROXY, TIMING, Hosts, Layout
+from network import CLIENT
 from workload import ANSWER_TOKENS, Agent, Agents, Turn
 
 LOSS_MAX = 0.01
@@ -337,6 +340,23 @@ class LostNodes(HostsTest):
             self.cluster.start(node)
             self.cluster.wait_until_ready()
         print(f"\n    stalls of {', '.join(stalls)} s")
+
+    def test_the_request_of_a_client_that_vanishes_ends(self):
+        self.create(Layout())
+        self.cluster.start_all()
+        connection = http.client.HTTPConnection(self.cluster.url.partition("://")[2])
+        self.addCleanup(connection.close)
+        # It would run for much longer than any wait, as would the request of a client that has only paused.
+        body = {"prompt": [5] * 200, "max_tokens": 200_000, "ignore_eos": True, "stream": True}
+        connection.request("POST", "/v1/completions", json.dumps(body))
+        response = connection.getresponse()
+        self.assertTrue(response.readline().startswith(b"data: "))
+        self.cluster.wait("its node", self.decoding_node)
+
+        began = time.monotonic()
+        self.cluster.network.cut(CLIENT, PROXY)
+        self.cluster.wait("the request's end", lambda: not self.decoding_node())
+        print(f"\n    ended after {time.monotonic() - began:.0f} s")
 
     def decoding_node(self):
         return next((node for node in NODES if self.cluster.metric_of(node, "millrace_node_running")), None)
