@@ -29,7 +29,8 @@ SUPERVISE = [sys.executable, "-IS", str(ROOT / "tests/supervise.py")]
 # With every slice, a sweep takes many times as long.
 TIMEOUT_FACTOR = 9 if os.environ.get("MILLRACE_SLICE") == "all" or os.environ.get("MILLRACE_E2E") == "full" else 1
 JOB_TIMEOUT_S = 30 * 60 * TIMEOUT_FACTOR
-LONG_TIMEOUT_S = 4 * JOB_TIMEOUT_S
+# The job of the clusters lasts as long as its whole tier, since some of its tests wait for a quiet machine.
+TIER_TIMEOUTS_S = {"marked": 2 * JOB_TIMEOUT_S, "long": 4 * JOB_TIMEOUT_S}
 LISTING_TIMEOUT_S = 120
 POLL_S = 0.02
 # Jobs that take longest, by the start of their names. The others follow in Cargo's order.
@@ -242,8 +243,8 @@ def main() -> int:
     jobs += [job for executable in executables(args.profile) for job in jobs_of(executable, args.tier, args.words)]
     if not jobs:
         parser.error(f"no {args.tier} test's name contains {' or '.join(args.words)}")
-    if args.tier == "long":
-        jobs = [replace(job, timeout_s=LONG_TIMEOUT_S) for job in jobs]
+    if args.tier in TIER_TIMEOUTS_S:
+        jobs = [replace(job, timeout_s=TIER_TIMEOUTS_S[args.tier]) for job in jobs]
 
     results = run_pool(jobs)
     if times := os.environ.get("MILLRACE_TIMES"):
