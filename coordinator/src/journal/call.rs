@@ -11,7 +11,7 @@ use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
 use millrace_control::types::{FailureKind, NodeEvent, Output};
 use millrace_core::ids::{AttemptId, NodeId, RequestId};
-use millrace_core::message::{Finish, ScoredToken};
+use millrace_core::message::{Finish, PrefillStats, ScoredToken};
 use millrace_net::telemetry::{self, trace::Context};
 use parking_lot::Mutex;
 
@@ -254,7 +254,10 @@ impl Call {
                     self.note_recomputed(record, &recomputed);
                 }
                 if let Some(vllm) = record.vllm.as_ref().filter(|_| token.index == 0) {
-                    vllm.prefilled(request.spec().tokens.len() as u32, stats);
+                    // All before the first step is queue time, also at the gateway, so that a request's phases add up.
+                    let first_token_us = now.saturating_duration_since(record.arrived).as_micros() as u64;
+                    let stats = PrefillStats { queue_us: first_token_us.saturating_sub(stats.compute_us), ..stats.clone() };
+                    vllm.prefilled(request.spec().tokens.len() as u32, &stats);
                 }
             }
             NodeEvent::Failed(failed) => attempt.reported = attempt.name_of(from).map(|node| (telemetry::cause(failed.kind), node)),

@@ -213,7 +213,10 @@ impl Observer {
         vllm.token(token.index, gap);
         if let Some(stats) = &token.prefill {
             let tokens = attempt.tokens;
-            vllm.prefilled(tokens, stats);
+            // A later attempt computes a prompt that has been counted.
+            if token.index == 0 {
+                vllm.prefilled(tokens, stats);
+            }
             attempt.advance("prefill", (!attempt.leaves && token.finish.is_none()).then_some("decode"), |span| {
                 span.count("gen_ai.usage.input_tokens", tokens);
                 span.count("gen_ai.usage.cache_read.input_tokens", stats.cached_tokens);
