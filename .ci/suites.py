@@ -23,7 +23,7 @@ MAKE = 'make BIN="$CARGO_TARGET_DIR/local"'
 REAL_MODEL_CASE = "test_real_model.py::test_agents_sdk_with_granite[responses-typed]"
 PRESSURE_CASES = (
     "test_3000_chats_through_serve test_stops_admit_no_held_session "
-    "Containers Fields test_a_reset test_a_step_may_have_more"
+    "Containers Fields Reports test_a_reset test_a_step_may_have_more"
 )
 # The stages run one after the other, and the steps of a stage two at a time.
 STAGES = (

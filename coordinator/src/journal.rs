@@ -46,6 +46,24 @@ pub(crate) struct Journal {
     /// By served model.
     vllm: Mutex<BTreeMap<String, Arc<Vllm>>>,
     pub(crate) cache: CacheLog,
+    transfers: Mutex<TransferTotals>,
+}
+
+/// The KV transfers since the gateway's start, for `millctl top`.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
+pub(crate) struct TransferTotals {
+    count: u64,
+    bytes: u64,
+    /// The time that prefill did not hide.
+    exposed_us: u64,
+}
+
+impl TransferTotals {
+    const fn add(&mut self, stats: &HandoverStats) {
+        self.count += 1;
+        self.bytes = self.bytes.saturating_add(stats.bytes);
+        self.exposed_us = self.exposed_us.saturating_add(stats.exposed_us);
+    }
 }
 
 /// One HTTP request.
@@ -170,7 +188,7 @@ struct End {
 
 impl Journal {
     pub(crate) fn new(cache: CacheLog) -> Self {
-        Self { records: Mutex::default(), history: Mutex::default(), vllm: Mutex::default(), cache }
+        Self { records: Mutex::default(), history: Mutex::default(), vllm: Mutex::default(), cache, transfers: Mutex::default() }
     }
 
     /// Maps the newest `limit` records that `wanted` accepts, newest first.
@@ -192,8 +210,13 @@ impl Journal {
         sums.values().map(|bucket| json!(bucket)).collect()
     }
 
+    pub(crate) fn transfer_totals(&self) -> TransferTotals {
+        *self.transfers.lock()
+    }
+
     /// Adds a KV transfer to the record of its request, which may have ended. O(newer records).
     pub(crate) fn transferred(&self, now: Instant, stats: &HandoverStats) {
+        self.transfers.lock().add(stats);
         let records = self.records.lock();
         let mut newest = records.iter().rev().map(|record| record.lock());
         let Some(mut record) = newest.find(|record| record.unreported.contains(&stats.attempt)) else { return };

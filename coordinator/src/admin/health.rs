@@ -88,6 +88,7 @@ impl Admin {
             "needed": self.needed(),
             "sessions": self.own_sessions(),
             "traffic": self.dispatcher.traffic().figures(),
+            "kv_transfers": self.dispatcher.journal().transfer_totals(),
             "refusals": self.refusals.view(Instant::now()),
             "quarantined": self.quarantined(),
             "troubles": self.dispatcher.gateway().troubles(Instant::now()),

@@ -79,8 +79,7 @@ const REQUESTS: &[Column] = &[
     column("TENANT", "tenant"),
     wide("MODEL", "model"),
     wide("GATEWAY", "gateway"),
-    wide("PREFILL", "prefill"),
-    wide("DECODE", "decode"),
+    column("ROUTE", "").by(route),
     column("PROMPT", "prompt_tokens"),
     column("CACHED", "cached_tokens"),
     wide("MISS", "miss_cause"),
@@ -88,7 +87,7 @@ const REQUESTS: &[Column] = &[
     ms("TTFT MS", "ttft_us"),
     ms("ITL MS", "itl_us"),
     ms("TOTAL MS", "total_us"),
-    column("KV MOVED", "kv_bytes").by(size).wide(),
+    column("KV MOVED", "kv_bytes").by(size),
     column("RETRIES", "retries").by(warning),
     column("OUTCOME", "outcome").by(outcome),
     wide("TRACE", "trace_id"),
@@ -106,6 +105,12 @@ const PHASES: &[Column] = &[
 
 fn outcome(value: &Value) -> Cell {
     word(text(value), value == "ok" || value == "running")
+}
+
+/// The nodes of a request's last attempt.
+fn route(request: &Value) -> Cell {
+    let [prefill, decode] = ["prefill", "decode"].map(|field| text(&request[field]));
+    if prefill == decode { cell(prefill) } else { cell(format_args!("{prefill}>{decode}")) }
 }
 
 fn size(bytes: &Value) -> Cell {
@@ -177,6 +182,7 @@ fn attempt(page: Page, attempt: &Value, several_choices: bool) -> Page {
         return page;
     }
     page.line(format_args!("routing: {}", text(&routing["reason"])))
+        .line("The router predicted these costs, for its choice and then for the alternatives:")
         .table(PLANS, std::iter::once(routing).chain(list(&routing["alternatives"])))
 }
 
@@ -194,6 +200,18 @@ fn with_bar(phase: &Value, total_us: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_list_shows_each_route_and_its_transfer() {
+        let requests = json!([
+            {"prefill": "p-1", "decode": "d-2", "kv_bytes": 3 << 20},
+            {"prefill": "d-1", "decode": "d-1", "kv_bytes": 0},
+        ]);
+        let shown = listed(&json!({"requests": requests})).render(false, false);
+        let lines: Vec<&str> = shown.lines().collect();
+        assert!(lines[1].contains(" p-1>d-2 ") && lines[1].contains(" 3.0 MiB "), "{shown}");
+        assert!(lines[2].contains(" d-1 ") && !lines[2].contains('>'), "{shown}");
+    }
 
     #[test]
     fn a_bar_stays_on_its_axis_and_is_never_empty() {

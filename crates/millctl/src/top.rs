@@ -8,6 +8,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use bytesize::ByteSize;
 use clap::Args;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -19,7 +20,7 @@ use super::table::{Cell, Column, Page, Tone, cell, column, list, text, word};
 use millrace_api::traffic::Figures;
 
 /// Characters of a bar.
-const BAR: usize = 16;
+const BAR: usize = 10;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  millctl top --interval 0.5\n  millctl top --once")]
@@ -139,9 +140,7 @@ const NODES: &[Column] = &[
     column("WAITING", "waiting"),
     column("QUEUED", "queued_tokens"),
     column("POOL", "blocks").by(bar),
-    column("IN USE", "blocks.in_use"),
-    column("CACHED", "blocks.cached"),
-    column("BLOCKS", "blocks.total"),
+    column("IN USE", "blocks").by(share_in_use),
 ];
 
 /// The pool: `#` in use, `+` cached and free on demand, `.` free.
@@ -156,14 +155,43 @@ fn bar(blocks: &Value) -> Cell {
     cell(text).tone(if used == BAR { Tone::Warn } else { Tone::Plain })
 }
 
+fn share_in_use(blocks: &Value) -> Cell {
+    let counts = blocks["in_use"].as_u64().zip(blocks["total"].as_u64());
+    cell(counts.map_or("-".into(), |(in_use, total)| format!("{} %", in_use * 100 / total.max(1))))
+}
+
+/// A gateway as an earlier look saw it.
+fn earlier<'a>(before: &'a Look, member: &Value) -> Option<&'a Value> {
+    list(&before.status["members"]).iter().find(|earlier| earlier["name"] == member["name"])
+}
+
+/// The KV transfers between two looks. `None` if no gateway counts them, as those of releases up to 0.7.0 do not.
+fn transfers(before: &Look, now: &Look, seconds: f64) -> Option<String> {
+    let members = list(&now.status["members"]);
+    let total = |member: &Value, field: &str| member["kv_transfers"][field].as_u64();
+    let ever = members.iter().filter_map(|member| total(member, "count")).reduce(u64::saturating_add)?;
+    let [count, bytes, exposed_us] = ["count", "bytes", "exposed_us"].map(|field| {
+        let grown = |member: &Value| {
+            let now = total(member, field)?;
+            // A gateway that has restarted counts from 0.
+            Some(now.checked_sub(total(earlier(before, member)?, field)?).unwrap_or(now) as f64)
+        };
+        members.iter().filter_map(grown).fold(0.0, |sum, grown| sum + grown)
+    });
+
+    let a_second = |amount: f64| if seconds > 0.0 { amount / seconds } else { 0.0 };
+    let exposed_ms = if count > 0.0 { format!("{:.0}", exposed_us / count / 1e3) } else { "-".into() };
+    let rate = ByteSize(a_second(bytes) as u64);
+    Some(format!("KV transfers {:.1}/s, {ever} ever   {rate}/s   after prefill {exposed_ms} ms", a_second(count)))
+}
+
 fn page(before: &Look, now: &Look) -> Page {
     let seconds = now.at.saturating_duration_since(before.at).as_secs_f64();
     let (status, members) = (&now.status, list(&now.status["members"]));
     let traffic = |member: &Value| Figures::deserialize(&member["traffic"]).ok();
     // One that did not answer before has done nothing that we saw.
     let done = |member: &Value| {
-        let earlier = list(&before.status["members"]).iter().find(|earlier| earlier["name"] == member["name"]);
-        traffic(member).zip(earlier.and_then(traffic)).map(|(now, before)| now.since(before)).unwrap_or_default()
+        traffic(member).zip(earlier(before, member).and_then(traffic)).map(|(now, before)| now.since(before)).unwrap_or_default()
     };
     let all = Rates::of(members.iter().map(done).fold(Figures::default(), Figures::plus), seconds);
     let ever = members.iter().filter_map(traffic).fold(Figures::default(), Figures::plus);
@@ -183,13 +211,12 @@ fn page(before: &Look, now: &Look) -> Page {
     let page = Page::new()
         .cells(head.into_iter().chain([quorum(status)]))
         .line(format_args!(
-            "running {running}   {:.1} requests/s   {:.1} failed/s   prompt {:.0} tokens/s   output {:.1} tokens/s",
-            all.requests_s, all.failed_s, all.prompt_tokens_s, all.output_tokens_s
+            "running {running}   {:.1} requests/s   {:.1} failed/s   ended {}   failed {}",
+            all.requests_s, all.failed_s, ever.ended, ever.failed
         ))
-        .line(format_args!(
-            "cache hit {hit} now, {hit_ever} ever   first token {ttft_ms} ms   ended {}   failed {}",
-            ever.ended, ever.failed
-        ));
+        .line(format_args!("prompt {:.0} tokens/s   output {:.1} tokens/s", all.prompt_tokens_s, all.output_tokens_s))
+        .line(format_args!("cache hit {hit} now, {hit_ever} ever   first token {ttft_ms} ms"));
+    let page = transfers(before, now, seconds).into_iter().fold(page, Page::line);
     let page = super::sessions::add_lines(page, status);
     unknown(page, status).table(GATEWAYS, &gateways).table(NODES, list(&status["nodes"]))
 }
@@ -201,8 +228,9 @@ mod tests {
     fn look(at: Instant, ended: u64, output: u64) -> Look {
         let traffic = json!({"ended": ended, "prompt_tokens": ended * 100, "cached_tokens": ended * 25, "output_tokens": output,
             "first_tokens": ended, "first_token_us": ended * 8000});
-        let node = json!({"name": "d-1", "kind": "decode", "state": "up", "usable": true, "blocks": {"total": 32, "in_use": 8, "evictable": 8, "free": 16}});
-        let members = json!([{"name": "c-1", "role": "leader", "reachable": true, "requests": 3, "traffic": traffic}, {"name": "c-2", "role": "unknown"}]);
+        let node = json!({"name": "prefill-1", "kind": "prefill", "state": "up", "usable": true, "blocks": {"total": 32, "in_use": 8, "evictable": 8, "free": 16}});
+        let members = json!([{"name": "c-1", "role": "leader", "reachable": true, "requests": 3, "traffic": traffic,
+            "kv_transfers": {"count": ended, "bytes": ended << 20, "exposed_us": ended * 3000}}, {"name": "c-2", "role": "unknown"}]);
         let status = json!({"cluster": "x", "model": "m", "quorum": true, "members": members, "nodes": [node]});
         Look { at, status }
     }
@@ -211,9 +239,16 @@ mod tests {
     fn two_looks_make_rates() {
         let now = Instant::now();
         let text = page(&look(now, 10, 1000), &look(now + Duration::from_secs(2), 14, 1300)).render(false, false);
-        assert!(text.contains("running 3   2.0 requests/s   0.0 failed/s   prompt 200 tokens/s   output 150.0 tokens/s"), "{text}");
-        assert!(text.contains("cache hit 25.0 % now, 25.0 % ever   first token 8 ms   ended 14"), "{text}");
-        assert!(text.contains("####++++........"), "{text}");
+        for line in [
+            "running 3   2.0 requests/s   0.0 failed/s   ended 14   failed 0",
+            "prompt 200 tokens/s   output 150.0 tokens/s",
+            "cache hit 25.0 % now, 25.0 % ever   first token 8 ms",
+            "KV transfers 2.0/s, 14 ever   2.0 MiB/s   after prefill 3 ms",
+        ] {
+            assert!(text.lines().any(|shown| shown == line), "{text}");
+        }
+        assert!(text.contains("###++.....") && text.ends_with("25 %\n"), "{text}");
+        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
         let silent: Vec<&str> = text.lines().find(|line| line.starts_with("c-2")).unwrap().split_whitespace().collect();
         assert_eq!(silent, ["c-2", "unknown", "-", "0.0", "0.0", "-", "-", "-"]);
     }

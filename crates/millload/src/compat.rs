@@ -55,14 +55,14 @@ impl Results {
     /// # Errors
     /// What the system says.
     pub fn save(&self, dir: &Path) -> Result<()> {
-        Report { results: self, served: None, sessions: None }.save(dir)
+        Report { results: self, served: None, sessions: None, transfers: None }.save(dir)
     }
 }
 
 /// The page of a run, without the figures that need the plan.
 #[must_use]
 pub fn page(results: &Results) -> String {
-    html::render(&Report { results, served: None, sessions: None })
+    html::render(&Report { results, served: None, sessions: None, transfers: None })
 }
 
 /// The first model that a server names.

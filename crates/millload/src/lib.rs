@@ -47,6 +47,7 @@ pub mod sessions;
 pub mod summary;
 mod time_unit;
 pub mod trace;
+mod transfers;
 mod usage;
 pub mod verify;
 pub mod workload;

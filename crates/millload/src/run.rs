@@ -1,9 +1,9 @@
 //! Executes a plan. Each thread has a part of it, a runtime and connections of its own; what a request waits for is decided by the plan, never
 //! by how many are under way. Above [`Options::in_flight_max`] a request is not sent and counts as a failure.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Barrier, OnceLock};
+use std::sync::{Arc, Barrier, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Request;
 use hyper::header::HeaderValue;
+use millrace_files::escape::terminal;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -85,6 +86,8 @@ struct Shared {
     keep_gaps: bool,
     pool: Pool,
     behavior: Behavior,
+    /// For each kind of failed request, the server's first message.
+    messages: Arc<Mutex<BTreeMap<Outcome, String>>>,
 }
 
 /// What a run gave.
@@ -114,6 +117,7 @@ pub(crate) fn replay(
     let parts: Vec<Vec<Vec<u32>>> = (0..threads).map(|thread| plan.part(index + of * thread, of * threads)).collect();
     live.planned.store(parts.iter().flatten().map(|unit| unit.len() as u64).sum(), Relaxed);
     let output: u64 = plan.requests.iter().map(|request| u64::from(request.out)).sum();
+    let messages = Arc::new(Mutex::new(BTreeMap::new()));
     let mut records = std::thread::scope(|scope| {
         let start = |(number, units): (u32, Vec<Vec<u32>>)| {
             let users = users.map(|users| (users - index - of * number).div_ceil(of * threads));
@@ -126,6 +130,7 @@ pub(crate) fn replay(
                 keep_gaps: output <= GAPS_MAX,
                 pool: Pool::new(&options.writer.target, options.idle_max).with_tls(client.tls.as_ref()),
                 behavior: client.behavior,
+                messages: messages.clone(),
             };
             let barrier = barrier.clone();
             scope.spawn(move || thread(Arc::new(shared), units, users, &barrier))
@@ -135,6 +140,10 @@ pub(crate) fn replay(
             running.into_iter().map(|thread| thread.join().unwrap_or_else(|_| anyhow::bail!("a generator thread panicked")));
         ended.collect::<Result<Vec<_>>>().map(|parts| parts.concat())
     })?;
+    for (outcome, message) in messages.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        eprintln!("first {}: {:.300}", outcome.word(), terminal(message));
+    }
+
     records.sort_by_key(|record| record.i);
     let started = *started.get().context("the run never began")?;
     Ok(Ran { started, records })
@@ -317,10 +326,15 @@ impl Shared {
     async fn retried(&self, request: &Planned, body: Bytes, record: &mut Record, answer: &mut Answer) -> Outcome {
         let mut retries = 0;
         loop {
-            let Ended { outcome, refusal } = self.answered(request, body.clone(), record, answer).await;
+            let Ended { outcome, refusal, message } = self.answered(request, body.clone(), record, answer).await;
             match refusal.and_then(|refusal| self.behavior.retries.wait_after(request, refusal, retries)) {
                 Some(wait) if self.wait_until(self.now_ns() + wait.as_nanos() as u64).await => retries += 1,
-                _ => return outcome,
+                _ => {
+                    if let Some(message) = message {
+                        self.messages.lock().unwrap_or_else(PoisonError::into_inner).entry(outcome.clone()).or_insert(message);
+                    }
+                    return outcome;
+                }
             }
         }
     }

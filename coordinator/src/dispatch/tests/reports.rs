@@ -69,6 +69,8 @@ impl Split {
         let dispatcher = &self.world.dispatcher;
         assert_eq!(self.counted.load(Relaxed), BYTES);
         assert_eq!(dispatcher.decisions().list(0, 9, None)[0].observed.exposed_us, Some(7));
+        let totals = serde_json::json!({"count": 1, "bytes": BYTES, "exposed_us": 7});
+        assert_eq!(serde_json::to_value(dispatcher.journal().transfer_totals()).unwrap(), totals);
         let journal = dispatcher.journal().newest(1, |_| true, |record| (record.summary(), record.attempts(|_| Value::Null)));
         assert_eq!((journal[0].0["kv_bytes"].as_u64(), journal[0].1[0]["transfer"]["bytes"].as_u64()), (Some(BYTES), Some(BYTES)));
     }

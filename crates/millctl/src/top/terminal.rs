@@ -6,9 +6,9 @@ use anyhow::{Context, Result};
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::sync::mpsc;
 
-/// To the other buffer, without a cursor.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l";
-const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+/// To the other buffer, without a cursor. Long lines are cut, because wrapped ones would scroll the page.
+const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Keys that wait; more are dropped.
 const KEYS_MAX: usize = 16;
 /// Control-C and Control-D, as a terminal without signals sends them.

@@ -5,11 +5,12 @@ pub mod pool;
 pub mod sse;
 pub(crate) mod tls;
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 
 use self::body::{Api, Writer};
@@ -20,6 +21,10 @@ use super::retry::Refusal;
 
 #[allow(deprecated)]
 pub use crate::compat::first_model;
+
+/// Limits on reading the body of an error.
+const ERROR_BYTES_MAX: usize = 16 << 10;
+const ERROR_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// What a session needs of an answer, and its digest.
 #[derive(Debug, Default)]
@@ -35,11 +40,13 @@ pub(crate) struct Ended {
     pub outcome: Outcome,
     /// Present if another try may succeed.
     pub refusal: Option<Refusal>,
+    /// What the server said with an error status.
+    pub message: Option<String>,
 }
 
 impl From<Outcome> for Ended {
     fn from(outcome: Outcome) -> Self {
-        Self { outcome, refusal: None }
+        Self { outcome, refusal: None, message: None }
     }
 }
 
@@ -97,6 +104,15 @@ pub async fn exchange(
     attempt(pool, request, how, record, answer).await.outcome
 }
 
+/// OpenAI's `error.message`, or else the whole body.
+async fn error_message(response: Response<Incoming>) -> Option<String> {
+    let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect();
+    let body = tokio::time::timeout(ERROR_WAIT_MAX, body).await.ok()?.ok()?.to_bytes();
+    let json: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    let message = json["error"]["message"].as_str().map_or_else(|| String::from_utf8_lossy(&body).trim().to_owned(), str::to_owned);
+    (!message.is_empty()).then_some(message)
+}
+
 /// An [`exchange`] for a client that retries.
 pub(crate) async fn attempt(
     pool: &Pool,
@@ -128,7 +144,8 @@ pub(crate) async fn attempt(
     if response.status() != StatusCode::OK {
         let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS;
         let refusal = if is_refused { Refusal::of_headers(response.headers()) } else { None };
-        return Ended { outcome: Outcome::Status(response.status().as_u16()), refusal };
+        let outcome = Outcome::Status(response.status().as_u16());
+        return Ended { outcome, refusal, message: error_message(response).await };
     }
     let mut listener = Listener { how, record, answer, digest: Digest::default(), error: None, done: false, counted: 0 };
     let result = listener.listen(response).await;
@@ -137,7 +154,7 @@ pub(crate) async fn attempt(
         pool.give(sender);
     }
     let refusal = if record.chunks == 0 { Refusal::of_stream(&outcome) } else { None };
-    Ended { outcome, refusal }
+    Ended { outcome, refusal, message: None }
 }
 
 struct Listener<'a> {
@@ -151,7 +168,7 @@ struct Listener<'a> {
 }
 
 impl Listener<'_> {
-    async fn listen(&mut self, response: Response<hyper::body::Incoming>) -> Result<(), Outcome> {
+    async fn listen(&mut self, response: Response<Incoming>) -> Result<(), Outcome> {
         let (mut body, mut events) = (response.into_body(), Events::default());
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|_| Outcome::Closed)?;

@@ -7,6 +7,7 @@ use super::super::record::{Outcome, Record};
 use super::super::served::Served;
 use super::super::sessions::Sessions;
 use super::super::summary::{Phases, Summary, Validity, good};
+use super::super::transfers::Transfers;
 use super::svg::{Plot, Scale, Series, bars, escape};
 use super::text::{TIMES, cells, ms, percent, verdict};
 use super::{Report, Results};
@@ -35,7 +36,7 @@ svg polyline{fill:none;stroke-width:1.8}.line0{stroke:var(--c0)}.line1{stroke:va
 ";
 
 /// The page.
-pub(crate) fn render(Report { results, served, sessions }: &Report<'_>) -> String {
+pub(crate) fn render(Report { results, served, sessions, transfers }: &Report<'_>) -> String {
     let (summary, records) = (&results.summary, counted(results));
     let about = &summary.about;
     let workload = crate::describe::workload(&about.workload);
@@ -59,7 +60,7 @@ pub(crate) fn render(Report { results, served, sessions }: &Report<'_>) -> Strin
         about.plan
     );
     let _ = write!(out, "<div class=\"verdict {class}\">{}</div>", escape(&verdict(summary)));
-    tiles(&mut out, summary);
+    tiles(&mut out, summary, transfers.as_ref());
     out.push_str("<div class=\"grid\">");
     card(&mut out, "Time to first token", "Of each request, from its scheduled send time.", &scatter(summary, &records));
     card(
@@ -86,6 +87,7 @@ pub(crate) fn render(Report { results, served, sessions }: &Report<'_>) -> Strin
             &reuse(summary),
         );
     }
+    out.extend(transfers.as_ref().map(Transfers::html));
     out.extend(sessions.as_ref().map(Sessions::html));
     out.extend(served.as_ref().map(Served::html));
     tables(&mut out, summary);
@@ -111,7 +113,7 @@ fn counted(results: &Results) -> Vec<&Record> {
     results.records.iter().filter(|record| results.summary.about.counts(record)).collect()
 }
 
-fn tiles(out: &mut String, summary: &Summary) {
+fn tiles(out: &mut String, summary: &Summary, transfers: Option<&Transfers>) {
     let time = |name: &str| {
         let dist = summary.times.get(name)?;
         Some(dist.p50().map_or((dist.mean, "mean"), |p50| (p50, "median")))
@@ -129,6 +131,7 @@ fn tiles(out: &mut String, summary: &Summary) {
     if let Some(reuse) = &summary.reuse {
         tiles.push((percent(reuse.measured), format!("cache hit rate; {} possible", percent(reuse.infinite))));
     }
+    tiles.extend(transfers.map(Transfers::tile));
     let failed = summary.counted - summary.ok;
     let unfinished = summary.errors.get(&Outcome::Unfinished.word());
     let unfinished = unfinished.map(|n| format!("; {n} more interrupted")).unwrap_or_default();
@@ -248,7 +251,12 @@ fn tables(out: &mut String, summary: &Summary) {
         row.extend(cells(summary.times.get(*name)?));
         Some(row)
     });
-    table(out, "Latency; a percentile is omitted if fewer than ten samples lie above it", &head, &times.collect::<Vec<_>>());
+    table(
+        out,
+        "Latency; a percentile beyond p50 is omitted if fewer than ten samples lie above it",
+        &head,
+        &times.collect::<Vec<_>>(),
+    );
     let goodput = summary.goodput.iter().map(|g| {
         let limits = [("ttft", g.slo.ttft_ms), ("tpot", g.slo.tpot_ms), ("e2e", g.slo.e2e_ms), ("gap", g.slo.gap_ms)];
         let limits =

@@ -18,6 +18,7 @@ use super::record::Record;
 use super::served::Served;
 use super::sessions::Sessions;
 use super::summary::{Summary, VERSION, good};
+use super::transfers::Transfers;
 
 /// Figures and requests of a run.
 #[derive(Clone, Debug)]
@@ -34,6 +35,7 @@ pub struct Report<'a> {
     pub(crate) results: &'a Results,
     pub(crate) served: Option<Served>,
     pub(crate) sessions: Option<Sessions>,
+    pub(crate) transfers: Option<Transfers>,
 }
 
 /// `result.json`.
@@ -45,9 +47,11 @@ struct Figures<'a> {
     served: Option<&'a Served>,
     #[serde(skip_serializing_if = "Option::is_none")]
     sessions: Option<&'a Sessions>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kv_transfers: Option<&'a Transfers>,
 }
 
-const CSV_HEAD: &str = "request,class,due_s,sent_s,ttft_ms,ttft_sent_ms,tpot_ms,gap_max_ms,e2e_ms,prompt_tokens,output_tokens,cached_tokens,outcome,good,connect_ms,front_us,gateway_us,queue_us,compute_us,prefill,decode,attempts";
+const CSV_HEAD: &str = "request,class,due_s,sent_s,ttft_ms,ttft_sent_ms,tpot_ms,gap_max_ms,e2e_ms,prompt_tokens,output_tokens,cached_tokens,outcome,good,connect_ms,front_us,gateway_us,queue_us,compute_us,prefill,decode,attempts,kv_bytes,transfer_us,exposed_us";
 
 impl<'a> Report<'a> {
     /// `plan` must be the one that was run.
@@ -55,13 +59,15 @@ impl<'a> Report<'a> {
     pub fn new(results: &'a Results, plan: &Plan) -> Self {
         let about = &results.summary.about;
         let served = Some(Served::new(about, plan, &results.records));
-        Self { results, served, sessions: Sessions::new(about, plan, &results.records) }
+        let transfers = Transfers::new(about, &results.records);
+        Self { results, served, sessions: Sessions::new(about, plan, &results.records), transfers }
     }
 
     /// For the terminal.
     #[must_use]
     pub fn text(&self) -> String {
         let mut parts = vec![text::report(&self.results.summary)];
+        parts.extend(self.transfers.as_ref().map(Transfers::text));
         parts.extend(self.served.as_ref().map(Served::text));
         parts.extend(self.sessions.as_ref().map(Sessions::text));
         parts.join("\n")
@@ -82,8 +88,12 @@ impl<'a> Report<'a> {
             lines.flush()?;
             fs::write(dir.join("requests.csv"), self.results.csv())?;
             fs::write(dir.join("report.html"), html::render(self))?;
-            let figures =
-                Figures { summary: &self.results.summary, served: self.served.as_ref(), sessions: self.sessions.as_ref() };
+            let figures = Figures {
+                summary: &self.results.summary,
+                served: self.served.as_ref(),
+                sessions: self.sessions.as_ref(),
+                kv_transfers: self.transfers.as_ref(),
+            };
             // Last: where it is, the rest is.
             fs::write(dir.join("result.json"), serde_json::to_string_pretty(&figures)? + "\n")?;
             Ok(())
@@ -137,6 +147,9 @@ impl Results {
                 csv_field(&server.prefill),
                 csv_field(&server.decode),
                 server.attempts.to_string(),
+                server.moved_bytes.to_string(),
+                server.transfer_us.to_string(),
+                server.exposed_us.to_string(),
             ];
             out.push_str(&fields.join(","));
             out.push('\n');

@@ -208,6 +208,16 @@ fn millload(args: &[&str]) -> (i32, String) {
 }
 
 #[test]
+fn a_run_quotes_the_first_message_of_each_error_status() {
+    let (_, url) = serve(Script { refuse_every: Some(2), ..Script::default() });
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    plan("random --requests 6 --output 2 --rate 400").save(&dir.path().join("plan")).unwrap();
+    let (_, text) = millload(&["run", &path("plan"), "-o", &path("out"), "--url", &url, "--quiet", "--allow-lag"]);
+    assert_eq!(text.lines().filter(|line| line.starts_with("first ")).collect::<Vec<_>>(), ["first http 429: full"], "{text}");
+}
+
+#[test]
 fn an_interrupted_run_leaves_a_valid_partial_report() {
     let (server, url) = serve(Script { ttft_ms: 1.0, itl_ms: 600_000.0, ..Script::default() });
     let dir = tempfile::tempdir().unwrap();
