@@ -238,7 +238,7 @@ fn surrogate_pairs(ranges: &[(u32, u32)]) -> Vec<String> {
     const LOW: u32 = 0xdc00;
 
     // For each run of high surrogates, the low ones that may follow.
-    let mut runs: Vec<((u32, u32), Vec<(u32, u32)>)> = Vec::new();
+    let mut runs: Vec<(_, Vec<_>)> = Vec::new();
     let mut add = |highs: (u32, u32), lows: (u32, u32)| match runs.last_mut() {
         Some((last, known)) if *last == highs => known.push(lows),
         _ => runs.push((highs, vec![lows])),

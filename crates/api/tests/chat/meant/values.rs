@@ -107,7 +107,8 @@ fn a_number_is_compared_with_its_bounds_in_every_spelling() {
         1e-7 1e-07 1.0e-5 0.00001 0.000011 9.9e-6 1e10 1e99 1e100 1e-100 2e300 12345678901234567890";
     let spellings: Vec<String> = spellings.split(' ').flat_map(|text| [text.to_owned(), format!("-{text}")]).collect();
     for bound in [0.0, 1.0, 0.55, 10.5, 100.0, 1e-5, 1e100, f64::MAX, -0.5, -10.0, -1e-100] {
-        let comparisons: [(&str, fn(&f64, &f64) -> bool); 4] =
+        type Comparison = fn(&f64, &f64) -> bool;
+        let comparisons: [(&str, Comparison); 4] =
             [("minimum", f64::ge), ("exclusiveMinimum", f64::gt), ("maximum", f64::le), ("exclusiveMaximum", f64::lt)];
         for (keyword, holds) in comparisons {
             let grammar = answering(&model, &json!({"type": "number", keyword: bound}), true);
