@@ -66,7 +66,8 @@ async fn ci_a_client_that_does_not_read_loses_its_request_and_is_told_why() {
 
     let mut received = Vec::new();
     let mut last_sip = Instant::now();
-    eventually("both requests end", WAIT_MAX, async || {
+    // The node first fills the sockets' buffers and 4 MiB in the gateway for each, which takes most of their tokens.
+    eventually("both requests end", 4 * WAIT_MAX, async || {
         if last_sip.elapsed() > SIP_INTERVAL {
             let mut sip = vec![0; 2 * RECEIVE_BUFFER_BYTES];
             let count = sipping.read(&mut sip).await.unwrap();
