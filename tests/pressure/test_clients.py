@@ -4,7 +4,7 @@ import http.client
 import json
 import time
 
-from common import ClusterTest, client, pressure
+from common import ClusterTest, client, pressure, write_model
 
 # isort: split
 from cluster import DATA
@@ -28,10 +28,16 @@ class Trainer(ClusterTest):
 
 
 class Pause(ClusterTest):
+    def generated(self):
+        return client.metric(self.cluster.url, "vllm:generation_tokens_total")
+
     def test_a_client_that_pauses_for_a_minute_keeps_its_answer(self):
         # Only the longest outgrows the sockets' buffers, and then the gateway's first 1,024 events.
         lengths = [1000, 2000, 30_000]
-        pressure.serve(self.cluster, self.model, f"{MOCK} --kv-blocks 4096")
+        # The mock engine reads all KV in every step, so a long answer needs a model with little of it.
+        model = self.cluster.folder / "narrow"
+        write_model(model, context=32_768, layers=1)
+        pressure.serve(self.cluster, model, f"{MOCK} --kv-blocks 4096")
         streams = []
         for tokens in lengths:
             connection = http.client.HTTPConnection(self.cluster.url.partition("://")[2], timeout=client.TIMEOUT_S)
@@ -42,6 +48,8 @@ class Pause(ClusterTest):
 
         # The requests end, and free their node, while nobody reads.
         began = time.monotonic()
+        for tokens in range(1000, sum(lengths) + 1, 1000):
+            self.cluster.wait(f"{tokens} tokens", lambda tokens=tokens: self.generated() >= tokens)
         self.cluster.wait("no request", lambda: client.metric(self.cluster.url, "millrace_requests_running") == 0)
         time.sleep(max(0, began + 60 - time.monotonic()))
         replies = [pressure.Reply(stream.status, stream.read().decode()) for stream in streams]
