@@ -1,5 +1,4 @@
-//! From records to figures. Percentiles are exact (nearest rank over every value) and, except for the median,
-//! absent where fewer than ten values lie beyond them.
+//! From records to figures. Percentiles are exact (nearest rank over every value) and absent where fewer than ten values lie beyond them.
 
 use serde::{Deserialize, Serialize};
 
@@ -30,19 +29,17 @@ impl Dist {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);
         let (min, max) = (*values.first()?, *values.last()?);
-        let mut percentiles = PERCENTILES.map(|(_, thousandths)| percentile(&values, thousandths));
-        // The median says something of a small trial too.
-        percentiles[0] = Some(values[(values.len() - 1) / 2]);
+        let percentiles = PERCENTILES.map(|(_, thousandths)| percentile(&values, thousandths));
         Some(Self { n: values.len() as u64, mean: values.iter().sum::<f64>() / values.len() as f64, min, max, percentiles })
     }
 
-    /// The median. Results of earlier releases lack it for fewer than 20 values.
+    /// The median, if there are enough values.
     #[must_use]
     pub fn p50(&self) -> Option<f64> {
         self.percentiles[0]
     }
 
-    /// The median, or else the mean.
+    /// The median; of too few values the mean.
     #[must_use]
     pub fn middle(&self) -> f64 {
         self.p50().unwrap_or(self.mean)
@@ -101,7 +98,7 @@ mod tests {
         assert_eq!((dist.n, dist.mean, dist.min, dist.max), (1000, 500.5, 1.0, 1000.0));
         assert_eq!(Dist::of((1..=999).map(f64::from)).unwrap().p99(), None, "999 values have 9.99 beyond");
         assert_eq!(Dist::of((1..=20).map(f64::from)).unwrap().p50(), Some(10.0));
-        assert_eq!(Dist::of((1..=19).map(f64::from)).unwrap().percentiles, [Some(10.0), None, None, None]);
+        assert_eq!(Dist::of((1..=19).map(f64::from)).unwrap().p50(), None);
         assert_eq!(Dist::of([]), None);
     }
 

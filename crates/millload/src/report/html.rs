@@ -253,7 +253,7 @@ fn tables(out: &mut String, summary: &Summary) {
     });
     table(
         out,
-        "Latency; a percentile beyond p50 is omitted if fewer than ten samples lie above it",
+        "Latency; a percentile is omitted if fewer than ten samples lie above it",
         &head,
         &times.collect::<Vec<_>>(),
     );
