@@ -23,8 +23,20 @@ const FORMATS: [&str; 10] = [
 const MARKERS: &str = "<think> </think> <tool_call> </tool_call> <arg_key> </arg_key> <arg_value> </arg_value> [TOOL_CALLS] [ARGS] \
     <｜tool▁calls▁begin｜> <｜tool▁call▁begin｜> <｜tool▁sep｜> <｜tool▁call▁end｜> <｜tool▁calls▁end｜> <|start|> <|channel|> <|constrain|> \
     <|message|> <|end|> <|tool_call|> <|/tool_call|> <|tool_call_begin|> <|tool_call_argument_begin|> <|tool_call_end|>";
-const EXITS: [&str; 11] =
-    ["\"", "}", "]", ",", "\n</parameter>", "</arg_value>", "</think>", "<|end|>", "</｜DSML｜parameter>", "<|\"|>", "<channel|>"];
+const EXITS: [&str; 12] = [
+    "\"",
+    "'",
+    "}",
+    "]",
+    ",",
+    "\n</parameter>",
+    "</arg_value>",
+    "</think>",
+    "<|end|>",
+    "</｜DSML｜parameter>",
+    "<|\"|>",
+    "<channel|>",
+];
 /// The formats that a template chooses: the parser's name, the signs in the template, and the tokens that may be special.
 const VARIANTS: [(&str, &str, &str); 10] = [
     ("minimax_m2", "<minimax:tool_call>", "<minimax:tool_call> </minimax:tool_call>"),
@@ -88,7 +100,9 @@ fn walk(model: &Checkpoint, plan: &Plan, random: &mut StdRng) -> Answer {
         }
         tokens.push(token);
     }
-    panic!("no end: {:?}", text.decode(&tokens, false));
+    // By token, since one cut character would make all byte tokens unreadable.
+    let written: String = tokens.iter().map(|token| text.decode(&[*token], false).unwrap()).collect();
+    panic!("no end: {written:?}");
 }
 
 /// A validator for the keywords that these tests use.

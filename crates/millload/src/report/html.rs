@@ -251,12 +251,7 @@ fn tables(out: &mut String, summary: &Summary) {
         row.extend(cells(summary.times.get(*name)?));
         Some(row)
     });
-    table(
-        out,
-        "Latency; a percentile is omitted if fewer than ten samples lie above it",
-        &head,
-        &times.collect::<Vec<_>>(),
-    );
+    table(out, "Latency; a percentile is omitted if fewer than ten samples lie above it", &head, &times.collect::<Vec<_>>());
     let goodput = summary.goodput.iter().map(|g| {
         let limits = [("ttft", g.slo.ttft_ms), ("tpot", g.slo.tpot_ms), ("e2e", g.slo.e2e_ms), ("gap", g.slo.gap_ms)];
         let limits =
