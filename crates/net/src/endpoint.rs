@@ -172,7 +172,7 @@ impl Connection {
     /// Closes it at once; what is not sent yet is lost.
     pub fn close(&self, code: CloseCode, reason: &str) {
         let reason = &reason.as_bytes()[..reason.len().min(512)];
-        self.quic.close(VarInt::from_u32(code as u32), reason);
+        crate::closing::close(&self.quic, VarInt::from_u32(code as u32), reason);
     }
 }
 

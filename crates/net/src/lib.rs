@@ -12,6 +12,7 @@ pub mod address;
 pub mod args;
 pub mod cells;
 mod clock;
+mod closing;
 mod congestion;
 pub mod dial;
 pub mod endpoint;

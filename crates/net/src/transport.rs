@@ -110,7 +110,7 @@ pub(crate) fn transport(config: &EndpointConfig, traffic: Traffic, near: bool) -
         .keep_alive_interval(Some(config.keep_alive))
         .max_idle_timeout(config.idle_timeout.try_into().ok())
         .initial_rtt(Duration::from_millis(5))
-        .congestion_controller_factory(Arc::new(cubic));
+        .congestion_controller_factory(Arc::new(crate::closing::Factory(Arc::new(cubic))));
     // Streams of a kind that nobody reads would hold memory for ever.
     let (send_window, two_way_streams, one_way_streams) = match traffic {
         Traffic::Control => (CONTROL_SEND_WINDOW, 1u32, 0),

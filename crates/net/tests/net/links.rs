@@ -217,6 +217,44 @@ async fn a_peer_that_does_not_read_is_dropped() {
 }
 
 #[test]
+fn the_reason_is_sent_although_the_congestion_window_is_full() {
+    let world = World::new();
+    let ours = tokio::runtime::Runtime::new().unwrap();
+    let replica = ours.block_on(async { world.endpoint(Role::Coordinator, "c1") });
+    let accepted = ours.spawn({
+        let replica = replica.clone();
+        async move { Link::accept(replica.accept().await.unwrap().finish().await.unwrap(), &hello(&replica)).await.unwrap() }
+    });
+    // The peer acknowledges nothing once this thread has stopped driving it.
+    let theirs = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let _held = theirs.block_on(async {
+        let node = world.endpoint(Role::Decode, "d1");
+        Link::dial(&node, &target(&replica), &hello(&node)).await.unwrap()
+    });
+
+    ours.block_on(async {
+        let (down, _down_in) = accepted.await.unwrap();
+        let sent = || down.quic().stats().udp_tx;
+        down.send(&Message::Raft(vec![0; 4 << 20])).unwrap();
+        let full = async {
+            while sent().bytes + 16_000 < down.quic().stats().path.cwnd {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), full).await.expect("the window never filled");
+
+        let before = sent().datagrams;
+        down.close("enough");
+        let told = async {
+            while sent().datagrams == before {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(10), told).await.expect("the close was never sent");
+    });
+}
+
+#[test]
 fn a_killed_peer_is_noticed() {
     let world = World::new();
     let config = EndpointConfig { idle_timeout: Duration::from_millis(1500), ..Default::default() };
