@@ -11,9 +11,10 @@ use millrace_timing::{DraftHead, Shape, Work};
 use self::device_cache::DeviceCache;
 use crate::drafts::token_at;
 use crate::node::Host;
-use crate::{NodeStats, Setup};
+use crate::{NodeStats, Pool, Setup};
 
 pub(crate) struct Engine {
+    pool: Pool,
     shape: Shape,
     head: Option<DraftHead>,
     stages: u64,
@@ -36,6 +37,7 @@ impl Engine {
     pub fn new(setup: &Setup, host: &Host) -> Self {
         let parallel = host.pool.parallel;
         Self {
+            pool: host.pool,
             shape: host.shape.clone(),
             head: setup.drafts.as_ref().map(|drafts| DraftHead::new(&host.shape, drafts.vocab_size)),
             stages: parallel.pipeline as u64,
@@ -52,10 +54,11 @@ impl Engine {
         for (row, result) in step.rows.iter().zip(&mut output.rows) {
             result.token = row.sample.as_ref().map(|sampling| SampledToken::new(token_at(sampling, row.end(), vocab_size), 0.0));
         }
+        let device = setup.device_of(&self.pool);
         let head = self.head.as_ref().zip(setup.drafts.as_ref());
-        let head_us = head
-            .map_or(0.0, |(head, drafts)| head.step_us(&setup.device, &work, &drafts.answer(&step.rows, &mut output, vocab_size)));
-        let takes_us = ((self.shape.step_us(&setup.device, &work) + head_us) as u64).max(self.stages);
+        let head_us =
+            head.map_or(0.0, |(head, drafts)| head.step_us(device, &work, &drafts.answer(&step.rows, &mut output, vocab_size)));
+        let takes_us = ((self.shape.step_us(device, &work) + head_us) as u64).max(self.stages);
         let takes_us = takes_us.max(self.cache.as_mut().map_or(0, |cache| cache.stream(&step.rows)));
         let uploaded = self.cache.as_mut().map_or(now, |cache| cache.load(now, &step.rows));
         let (begins, stage_us) = (uploaded.max(self.first_free), takes_us / self.stages);

@@ -127,6 +127,9 @@ impl Simulator {
     pub fn new(setup: Setup) -> Result<Self, SetupError> {
         let mut hosts = Vec::new();
         for (role, pool) in [(Role::Prefill, &setup.prefill), (Role::Decode, &setup.decode)] {
+            if pool.device > setup.other_devices.len() {
+                return Err(SetupError(format!("the {} pool names GPU kind {}, which is not given", role.as_str(), pool.device)));
+            }
             if pool.replicas > 0 {
                 let blocks = setup.blocks(pool)?;
                 let shape = setup.shape(&Pool { step_tokens: blocks.limits.step_tokens, ..*pool });

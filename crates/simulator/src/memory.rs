@@ -99,7 +99,8 @@ impl Setup {
     pub(crate) fn blocks(&self, pool: &Pool) -> Result<Blocks, SetupError> {
         let footprint = self.footprint(pool.parallel)?;
         let target = self.target(pool);
-        let (limits, device) = match self.device_blocks {
+        let (gpu, stated_blocks) = (self.device_of(pool), self.stated_blocks(pool));
+        let (limits, device) = match stated_blocks {
             // A stated pool also stands for weights in a format that the simulator does not have, so it is not checked.
             Some(blocks) => (target.range.most, blocks.into()),
             None => {
@@ -108,23 +109,27 @@ impl Setup {
             }
         };
         if device < GpuNeeds::BLOCKS_MIN {
-            let gpus = format!("{} x {}", pool.parallel.world(), self.device.name);
+            let gpus = format!("{} x {}", pool.parallel.world(), gpu.name);
             let advice = self.memory_advice(pool, &footprint);
             return Err(SetupError(format!("{} leaves no memory for KV on {gpus}; {advice}", self.model.name)));
         }
         let device = device.min(BLOCKS_MAX);
-        let offload = self.kv_offload.then(|| self.model.kv_offload(pool.parallel, device as u32, &self.device.datasheet));
+        let offload = self.kv_offload.then(|| self.model.kv_offload(pool.parallel, device as u32, &gpu.datasheet));
         let offload = offload.transpose().map_err(setup_error)?;
         if offload.is_some() && self.drafts.is_some() {
             return Err(SetupError("--kv-offload does not support a draft head".into()));
         }
-        let stateless_factor = if self.device_blocks.is_none() { footprint.stateless_factor() } else { 1.0 };
+        let stateless_factor = if stated_blocks.is_none() { footprint.stateless_factor() } else { 1.0 };
         let streamed_blocks = if self.kv_offload { footprint.streamed_blocks(device) } else { 0 };
         let default_host = default_host_blocks(device, stateless_factor, streamed_blocks);
         let host = self.host_bytes.map_or(default_host, |bytes| bytes / self.block_bytes()).clamp(device, BLOCKS_MAX + 1);
         let slots = self.windows().map_or(host, |windows| windows.slots(host as usize) as u64).min(BLOCKS_MAX + 1);
         let tokens = footprint.tokens(device, host);
         Ok(Blocks { device: device as u32, host: host as u32, slots: slots as u32, offload, limits, tokens })
+    }
+
+    fn stated_blocks(&self, pool: &Pool) -> Option<u32> {
+        pool.device_blocks.or(self.device_blocks)
     }
 
     fn footprint(&self, parallel: Parallel) -> Result<Footprint, SetupError> {
@@ -134,15 +139,15 @@ impl Setup {
     }
 
     fn target(&self, pool: &Pool) -> Target {
-        let mut range = self.step_flags.range((pool.step_tokens, self.sequences_max).into());
+        let mut range = self.step_flags.range((pool.step_tokens, self.sequences_of(pool)).into());
         // A simulated node has a head only if the user asks for one.
         range.least.drops_head = false;
-        Target { utilization: self.gpu_memory_utilization, ..Target::new(self.device.datasheet.usable_bytes(), range) }
+        Target { utilization: self.gpu_memory_utilization, ..Target::new(self.device_of(pool).datasheet.usable_bytes(), range) }
     }
 
     /// The flags that leave memory for KV.
     fn memory_advice(&self, pool: &Pool, footprint: &Footprint) -> String {
-        if self.device_blocks.is_some() {
+        if self.stated_blocks(pool).is_some() {
             return "raise --kv-blocks".into();
         }
         let target = self.target(pool);

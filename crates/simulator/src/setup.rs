@@ -35,13 +35,17 @@ pub struct Pool {
     pub parallel: Parallel,
     /// `--step-tokens`.
     pub step_tokens: u32,
+    /// Their kind of GPU: 0 for [`Setup::device`], and from 1 on one of [`Setup::other_devices`].
+    pub device: usize,
+    /// In place of [`Setup::device_blocks`].
+    pub device_blocks: Option<u32>,
 }
 
 impl Pool {
     /// So many nodes, each with these ranks and this token budget.
     #[must_use]
     pub const fn new(replicas: u32, parallel: Parallel, step_tokens: u32) -> Self {
-        Self { replicas, parallel, step_tokens }
+        Self { replicas, parallel, step_tokens, device: 0, device_blocks: None }
     }
 
     /// Its nodes as the cluster lists them: one for each data-parallel rank.
@@ -65,8 +69,10 @@ pub struct Setup {
     pub model: Model,
     /// The model's draft head, if nodes speculate.
     pub drafts: Option<Drafts>,
-    /// Every GPU.
+    /// The GPUs of a pool that names no other kind.
     pub device: Device,
+    /// Further kinds of GPU; see [`Pool::device`].
+    pub other_devices: Vec<Device>,
     /// The prefill nodes.
     pub prefill: Pool,
     /// The decode nodes.
@@ -85,7 +91,7 @@ pub struct Setup {
     pub settings: Vec<(String, String)>,
     /// Tenants beside the default one, with their weights.
     pub tenants: Vec<(String, u32)>,
-    /// `--max-num-seqs`.
+    /// `--max-num-seqs` on [`Self::device`]. Other kinds of GPU take it from [`Self::size_steps`].
     pub sequences_max: u32,
     /// The flags that state a limit of the steps. A node may lower the others.
     pub(crate) step_flags: StepFlags,
@@ -126,6 +132,7 @@ impl Setup {
             model,
             drafts: None,
             device,
+            other_devices: Vec::new(),
             prefill: pool(0),
             decode: pool(1),
             gateways: 1,
@@ -152,11 +159,46 @@ impl Setup {
         }
     }
 
-    /// Gives both pools the step that a node with these flags has on the device.
+    /// Gives both pools the step that a node with these flags has on their GPUs.
     pub fn size_steps(&mut self, flags: StepFlags) {
-        let step = flags.on_device(default_step(&self.device));
-        (self.prefill.step_tokens, self.decode.step_tokens, self.sequences_max) = (step.tokens, step.tokens, step.sequences);
         self.step_flags = flags;
+        self.sequences_max = self.step_on(0).sequences;
+        self.prefill.step_tokens = self.step_on(self.prefill.device).tokens;
+        self.decode.step_tokens = self.step_on(self.decode.device).tokens;
+    }
+
+    /// Every kind of GPU, in the order of [`Pool::device`].
+    pub fn kinds(&self) -> impl Iterator<Item = &Device> {
+        std::iter::once(&self.device).chain(&self.other_devices)
+    }
+
+    /// The GPUs of `pool`.
+    ///
+    /// # Panics
+    /// The pool names a kind that [`Self::other_devices`] lacks.
+    #[must_use]
+    pub fn device_of(&self, pool: &Pool) -> &Device {
+        self.kind(pool.device)
+    }
+
+    /// So many nodes with these ranks on a kind of GPU, with the token budget that they have there.
+    #[must_use]
+    pub fn pool_on(&self, device: usize, replicas: u32, parallel: Parallel) -> Pool {
+        Pool { device, ..Pool::new(replicas, parallel, self.step_on(device).tokens) }
+    }
+
+    /// The `--max-num-seqs` of a node of `pool`, before it lowers that for lack of memory.
+    #[must_use]
+    pub fn sequences_of(&self, pool: &Pool) -> u32 {
+        if pool.device == 0 { self.sequences_max } else { self.step_on(pool.device).sequences }
+    }
+
+    fn kind(&self, device: usize) -> &Device {
+        device.checked_sub(1).map_or(&self.device, |other| &self.other_devices[other])
+    }
+
+    fn step_on(&self, device: usize) -> StepSize {
+        self.step_flags.on_device(default_step(self.kind(device)))
     }
 
     /// GPUs of the cluster.

@@ -115,14 +115,14 @@ pub fn main(args: &SizeArgs, goal: Goal, plan: &Plan, base: &Setup) -> Result<Ve
         host_bytes_per_gpu_max: args.agents.kv_host_max.unwrap_or(HOST_BYTES_PER_GPU).as_u64(),
     };
     if let Some(prices) = &args.prices {
-        prices.check_tiers(base, question.searches_disk())?;
+        prices.check(base, question.searches_disk())?;
     }
     if !args.quiet {
         question.show_estimates()?;
     }
     let findings = question.answer()?;
     // `simulate` cannot change the users of a plan.
-    let shared_flags = if is_plan(workload)? { None } else { commands::shared_flags() };
+    let shared_flags = if is_plan(workload)? { None } else { commands::shared_flags(!base.other_devices.is_empty()) };
     let mut report = Report::new(&question, &findings, shared_flags);
     report.warnings.extend(question.limits(findings.first())?);
     report.files().save(&args.out)?;
@@ -139,8 +139,11 @@ pub fn show_rate_estimate(search: &Search<'_>, pool: &Pool) -> Result<()> {
     let per_replica = Estimate::new(&load, &setup, &search.workload.slo)?.turns_per_s * pool.parallel.data as f64;
     let rate = search.rate() * search.workload.speed;
     let gpus = (rate / per_replica).ceil() * pool.parallel.world() as f64;
-    let ranks = describe_ranks(pool);
-    eprintln!("estimate: a {ranks} node serves {per_replica:.2} requests/s, so {rate:.2} need {gpus} x {}", setup.device.name);
+    let ranks = describe_ranks(&setup, pool);
+    eprintln!(
+        "estimate: a {ranks} node serves {per_replica:.2} requests/s, so {rate:.2} need {gpus} x {}",
+        setup.device_of(pool).name
+    );
     Ok(())
 }
 

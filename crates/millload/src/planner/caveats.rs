@@ -35,10 +35,10 @@ pub fn warnings(search: &Search<'_>, settled: &Settled, is_limit: bool) -> Resul
 
 fn of_limits(search: &Search<'_>, best: Option<&Trial>) -> Result<Vec<String>> {
     let failed = search.failed.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let Some(Trial { layout, speed, .. }) = limits::nearest(failed, best, |trial| (trial.layout, trial.speed)) else {
+    let Some(Trial { layout, speed, .. }) = limits::nearest(search.base, failed, best, |trial| (trial.layout, trial.speed)) else {
         return Ok(Vec::new());
     };
-    let success = format!("{} serves {:.2} requests/s", layout.name(), search.rate() * speed);
+    let success = format!("{} serves {:.2} requests/s", layout.name(search.base), search.rate() * speed);
     limits::warnings(&layout.setup(search.base), &success, |base| {
         Ok(Search { base, shows_progress: false, ..*search }.run(layout, speed)?.summary.is_some())
     })

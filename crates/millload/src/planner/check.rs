@@ -97,6 +97,8 @@ impl CheckArgs {
     /// The measured servers had no host tier, unless a flag says so.
     fn setup(&self, nodes: &NodeArgs, tensor: usize) -> Result<Setup> {
         let mut setup = nodes.setup(&Slo::default(), self.step)?;
+        let has_one_node = setup.other_devices.is_empty() && nodes.prefill_kv_blocks.is_none();
+        ensure!(has_one_node, "a check runs one node; give one --device, and no --prefill-device or --prefill-kv-blocks");
         setup.decode.parallel = Parallel::new(tensor, 1, false);
         setup.host_bytes.get_or_insert(0);
         Ok(setup)

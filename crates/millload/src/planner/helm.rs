@@ -19,6 +19,8 @@ const CONNECTIONS_MAX: u32 = 32;
 /// As in the chart's default for a GPU pool.
 const CPUS_PER_GPU: usize = 2;
 const GPUS_PER_HOST: usize = 8;
+/// The label that NVIDIA's GPU feature discovery gives a machine.
+const PRODUCT_LABEL: &str = "nvidia.com/gpu.product";
 /// A coordinator's memory (docs/tuning.md): the chart's default, the KV index, and the large prompts that it parses at a time.
 const COORDINATOR_BYTES: u64 = 1 << 30;
 const INDEX_BYTES_PER_BLOCK: u64 = 48;
@@ -116,7 +118,7 @@ impl<'a> Values<'a> {
             writeln!(out, "  dataParallelSize: {data}\n  enableExpertParallel: true")?;
         }
         writeln!(out, "  pinRole: {}", self.layout.mode != Mode::Elastic)?;
-        let limits = self.setup.limits(pool).unwrap_or(GpuLimits::new(pool.step_tokens, self.setup.sequences_max));
+        let limits = self.setup.limits(pool).unwrap_or(GpuLimits::new(pool.step_tokens, self.setup.sequences_of(pool)));
         let GpuLimits { step_tokens: tokens, sequences, .. } = limits;
         match limits.long_prompts {
             false => writeln!(out, "  maxNumBatchedTokens: {tokens}\n  extraArgs: [--max-num-seqs={sequences}]")?,
@@ -126,6 +128,10 @@ impl<'a> Values<'a> {
         let connections = self.data_connections();
         writeln!(out, "  dataConnections: {connections}")?;
         writeln!(out, "  resources: {{requests: {{cpu: {}}}}}", pod_nodes * (CPUS_PER_GPU * tensor + connections as usize))?;
+        if !self.setup.other_devices.is_empty() {
+            let product = json!(gpu_product(&self.setup.device_of(pool).name));
+            writeln!(out, "  nodeSelector: {{{PRODUCT_LABEL}: {product}}}  # compare with: kubectl get nodes -L {PRODUCT_LABEL}")?;
+        }
         writeln!(out, "  tolerations: [{{key: nvidia.com/gpu, operator: Exists}}]")?;
         writeln!(out, "  rollingUpdate: {{maxSurge: 0, maxUnavailable: 1}}  # no spare GPUs, so an upgrade runs one node short")
     }
@@ -133,7 +139,7 @@ impl<'a> Values<'a> {
     fn memory(&self, out: &mut Formatter<'_>, pool: &Pool) -> fmt::Result {
         writeln!(out, "  gpuMemoryUtilization: {}", self.setup.gpu_memory_utilization)?;
         writeln!(out, "  kvHostSize: {}  # the chart derives the memory limit from it", mib(self.host_bytes(pool)))?;
-        if self.nodes.kv_blocks.is_some() {
+        if pool.device_blocks.or(self.nodes.kv_blocks).is_some() {
             writeln!(out, "  kvCacheSize: {}", mib(self.device_bytes(pool)))?;
         }
         if self.setup.kv_offload {
@@ -147,7 +153,8 @@ impl<'a> Values<'a> {
 
     /// Enough for the KV that a prefill node computes at full speed, as far as its link carries it.
     fn data_connections(&self) -> u32 {
-        let (Setup { device, .. }, pool) = (&self.setup, self.layout.prefill);
+        let pool = self.layout.prefill;
+        let device = self.setup.device_of(&pool);
         let (shape, mut work) = (self.setup.shape(&pool), Work::default());
         work.prefill(&shape, 0.0, pool.step_tokens.into(), true);
         let step_bytes = self.setup.history_bytes(pool.step_tokens.into()) as f64;
@@ -170,6 +177,18 @@ impl<'a> Values<'a> {
 /// About the entries that a node with so many cached blocks has in the KV index.
 pub fn listed_blocks(setup: &Setup, cached_blocks: u64) -> u64 {
     cached_blocks.min(LISTED_BLOCKS + cached_blocks * u64::from(setup.model.layout.block_tokens) / GRID_TOKENS)
+}
+
+/// The usual value of [`PRODUCT_LABEL`] for a kind of GPU. That of a user's own device file is taken from its name.
+fn gpu_product(device: &str) -> String {
+    match device {
+        "h100" => "NVIDIA-H100-80GB-HBM3".into(),
+        "h200" => "NVIDIA-H200".into(),
+        "a100" => "NVIDIA-A100-SXM4-80GB".into(),
+        "rtx-pro-6000" => "NVIDIA-RTX-PRO-6000-Blackwell-Server-Edition".into(),
+        "rtx-4090" => "NVIDIA-GeForce-RTX-4090".into(),
+        name => name.replace(' ', "-"),
+    }
 }
 
 /// The data-parallel ranks of one pod.

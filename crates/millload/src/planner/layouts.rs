@@ -72,7 +72,7 @@ pub struct Search<'a> {
     pub workload: &'a WorkloadArgs,
     /// The share of requests that must meet the SLO.
     pub attainment: f64,
-    pub prices: Option<Prices>,
+    pub prices: Option<&'a Prices>,
     pub shows_progress: bool,
     pub runs: &'a Runs,
     /// The runs that have failed so far.
@@ -107,11 +107,17 @@ impl Family {
     }
 
     /// Such as `pinned, 2 x TP4 + 6 x TP4`.
-    pub fn name(&self) -> String {
+    pub fn name(&self, base: &Setup) -> String {
+        let [prefill, decode] = [self.prefill, self.decode].map(|pool| describe_pool(base, &pool));
         match self.prefill.replicas {
-            0 => format!("{}, {}", self.mode_name(), describe_pool(&self.decode)),
-            _ => format!("{}, {} + {}", self.mode_name(), describe_pool(&self.prefill), describe_pool(&self.decode)),
+            0 => format!("{}, {decode}", self.mode_name()),
+            _ => format!("{}, {prefill} + {decode}", self.mode_name()),
         }
+    }
+
+    /// Whether its two pools have different kinds of GPU.
+    pub const fn is_mixed(&self) -> bool {
+        self.prefill.device != self.decode.device
     }
 
     pub const fn devices(&self) -> u32 {
@@ -128,25 +134,38 @@ impl Family {
 }
 
 /// Such as `6 x TP4`.
-pub fn describe_pool(pool: &Pool) -> String {
+pub fn describe_pool(base: &Setup, pool: &Pool) -> String {
     match (pool.replicas, pool.parallel.pipeline) {
         (0, _) => "none".into(),
-        (replicas, 1) => format!("{replicas} x {}", describe_ranks(pool)),
-        (replicas, stages) => format!("{replicas} x {} PP{stages}", describe_ranks(pool)),
+        (replicas, 1) => format!("{replicas} x {}", describe_ranks(base, pool)),
+        (replicas, stages) => format!("{replicas} x {} PP{stages}", describe_ranks(base, pool)),
     }
 }
 
-/// Such as `TP4` or `DP8`.
-pub fn describe_ranks(pool: &Pool) -> String {
-    match (pool.parallel.data, pool.parallel.tensor) {
+/// Such as `TP4` or `DP8`, or `h100 TP4` where there are several kinds of GPU.
+pub fn describe_ranks(base: &Setup, pool: &Pool) -> String {
+    let ranks = match (pool.parallel.data, pool.parallel.tensor) {
         (1, tensor) => format!("TP{tensor}"),
         (data, 1) => format!("DP{data}"),
         (data, tensor) => format!("DP{data} TP{tensor}"),
-    }
+    };
+    if base.other_devices.is_empty() { ranks } else { format!("{} {ranks}", base.device_of(pool).name) }
 }
 
 pub fn describe_pools(setup: &Setup) -> String {
-    format!("prefill {}, decode {}", describe_pool(&setup.prefill), describe_pool(&setup.decode))
+    format!("prefill {}, decode {}", describe_pool(setup, &setup.prefill), describe_pool(setup, &setup.decode))
+}
+
+/// Such as `h100` or `h100 and a100`.
+pub fn describe_devices(base: &Setup) -> String {
+    base.kinds().map(|device| device.name.as_str()).collect::<Vec<_>>().join(" and ")
+}
+
+/// Whose measurements the timing models were fitted to.
+pub fn device_credits(base: &Setup) -> String {
+    let mut credits: Vec<&str> = base.kinds().map(|device| device.credit.as_str()).collect();
+    credits.dedup();
+    credits.join(" ")
 }
 
 impl Search<'_> {
@@ -170,7 +189,7 @@ impl Search<'_> {
     pub fn run(&self, layout: Family, speed: f64) -> Result<Trial> {
         let (mut simulator, about) = (Simulator::new(layout.setup(self.base))?, self.workload.about(self.plan, speed));
         let (mut missed, misses_max) = (0.0, (1.0 - self.attainment) * self.plan.requests.len() as f64 + 1e-9);
-        let name = self.shows_progress.then(|| format!("{} at {:.2} requests/s", layout.name(), self.rate() * speed));
+        let name = self.shows_progress.then(|| format!("{} at {:.2} requests/s", layout.name(self.base), self.rate() * speed));
         let mut progress = Progress::new(self.runs, name, self.plan.requests.len());
         let count = |record: &Record| {
             progress.request_ended();
@@ -196,21 +215,23 @@ impl Search<'_> {
         let decode_max = most(family.decode, devices_max);
         match family.mode {
             Mode::Aggregated => self.fewest(decode_max, |nodes| family.with(0, nodes)),
-            Mode::Elastic => self.fewest(decode_max, |nodes| family.with(nodes / 3, nodes - nodes / 3)),
-            Mode::Disaggregated | Mode::Pinned => {
+            Mode::Elastic if !family.is_mixed() => self.fewest(decode_max, |nodes| family.with(nodes / 3, nodes - nodes / 3)),
+            Mode::Elastic | Mode::Disaggregated | Mode::Pinned => {
                 self.smallest_pools(family, devices_max, (most(family.prefill, devices_max), decode_max))
             }
         }
     }
 
-    /// Finds the fewest decode nodes beside plenty of prefill nodes, and then trades one kind for the other while that saves GPUs.
+    /// Finds the fewest decode nodes beside plenty of prefill nodes, and then trades one kind for the other while that lowers the GPUs' price.
     fn smallest_pools(&self, family: Family, devices_max: u32, (prefill_max, decode_max): (u32, u32)) -> Result<Option<Trial>> {
         let Some(first) = self.fewest(decode_max, |nodes| family.with(prefill_max.max(1), nodes))? else { return Ok(None) };
         let mut best: Option<Trial> = None;
         for decode in first.layout.decode.replicas..=decode_max {
-            let limit = best.as_ref().map_or(devices_max, |best| best.layout.devices() - 1);
-            let prefill_max =
-                (limit.saturating_sub(family.with(0, decode).devices()) / family.with(1, 0).devices()).min(prefill_max);
+            let left = devices_max.saturating_sub(family.with(0, decode).devices());
+            let is_cheaper = |nodes: &u32| {
+                best.as_ref().is_none_or(|best| self.gpu_price(&family.with(*nodes, decode)) < self.gpu_price(&best.layout))
+            };
+            let prefill_max = (1..=prefill_max.min(left / family.with(1, 0).devices())).take_while(is_cheaper).last().unwrap_or(0);
             match self.fewest(prefill_max, |nodes| family.with(nodes, decode))? {
                 Some(trial) => best = Some(trial),
                 None if best.is_some() || prefill_max == 0 => break,
@@ -218,6 +239,14 @@ impl Search<'_> {
             }
         }
         Ok(best)
+    }
+
+    /// What a layout's GPUs cost. Where they are of one kind, their number says the same.
+    fn gpu_price(&self, layout: &Family) -> f64 {
+        match self.prices.filter(|_| layout.is_mixed()) {
+            Some(prices) => prices.gpus_per_hour(self.base, &layout.prefill) + prices.gpus_per_hour(self.base, &layout.decode),
+            None => layout.devices().into(),
+        }
     }
 
     /// The smallest number up to `most` whose layout meets the SLO. It counts up, because small clusters fail fast.

@@ -12,10 +12,10 @@ const SPEEDUP: f64 = 100.0;
 const LOAD_MARGIN: f64 = 1.1;
 
 /// The failed run that is worth repeating: the one with the least load for each GPU. `of` gives a run's layout and its whole load.
-pub fn nearest<T>(failed: Vec<T>, winner: Option<&T>, of: impl Fn(&T) -> (Family, f64)) -> Option<T> {
+pub fn nearest<T>(base: &Setup, failed: Vec<T>, winner: Option<&T>, of: impl Fn(&T) -> (Family, f64)) -> Option<T> {
     let key = |run: &T| {
         let (layout, load) = of(run);
-        (load / f64::from(layout.devices()), layout.mode == Mode::Aggregated, layout.name(), layout.decode.step_tokens)
+        (load / f64::from(layout.devices()), layout.mode == Mode::Aggregated, layout.name(base), layout.decode.step_tokens)
     };
     let load_min = winner.map_or(0.0, |winner| LOAD_MARGIN * key(winner).0);
     failed

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use millload::plan::Slo;
 use millload::report::svg::escape;
-use millrace_simulator::Pool;
+use millrace_simulator::{Pool, Setup};
 use serde_json::{Value, json};
 
 /// The contents of the output folder.
@@ -45,10 +45,10 @@ pub fn describe_slo(slo: &Slo) -> String {
     if limits.is_empty() { "the SLO of their class".into() } else { limits.join(", ") }
 }
 
-pub fn pool_json(pool: Pool) -> Value {
+pub fn pool_json(base: &Setup, pool: Pool) -> Value {
     json!({
         "replicas": pool.replicas, "tensor_parallel_size": pool.parallel.tensor, "pipeline_parallel_size": pool.parallel.pipeline,
-        "step_tokens": pool.step_tokens, "data_parallel_size": pool.parallel.data,
+        "step_tokens": pool.step_tokens, "data_parallel_size": pool.parallel.data, "device": base.device_of(&pool).name,
     })
 }
 

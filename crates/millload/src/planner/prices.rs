@@ -1,15 +1,21 @@
 //! `--prices`: what GPUs, host memory and storage cost, and from that what a cluster costs for each hour.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Result, ensure};
 use millrace_options::PriceList;
-use millrace_simulator::Setup;
+use millrace_simulator::{Pool, Setup};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 /// In any one currency.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Prices {
-    gpu_hour: f64,
+    /// Of every GPU that has no price of its own.
+    gpu_hour: Option<f64>,
+    /// By the GPU's name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    gpu_hour_by_device: BTreeMap<String, f64>,
     host_byte_hour: f64,
     disk_byte_hour: Option<f64>,
     shared_byte_hour: Option<f64>,
@@ -26,11 +32,26 @@ pub struct Cost {
 }
 
 impl Prices {
-    /// Reads a [`PriceList`] that has the prices of GPUs and of host memory.
+    /// Reads a [`PriceList`] that has the prices of GPUs and of host memory. An entry `gpu.NAME` prices one kind of GPU.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let PriceList { gpu_hour: gpu, host_byte_hour: host, disk_byte_hour: disk, shared_byte_hour: shared, .. } = text.parse()?;
+        let (by_device, others): (Vec<&str>, Vec<&str>) = text.split(',').map(str::trim).partition(|part| part.starts_with("gpu."));
+        let mut gpu_hour_by_device = BTreeMap::new();
+        for part in by_device {
+            let (name, price) = part["gpu.".len()..].split_once('=').ok_or_else(|| format!("{part:?}: expected gpu.NAME=PRICE"))?;
+            let list: PriceList = format!("gpu={price}").parse()?;
+            if gpu_hour_by_device.insert(name.trim().to_owned(), list.gpu_hour.unwrap_or_default()).is_some() {
+                return Err(format!("gpu.{name} has two prices"));
+            }
+        }
+
+        let list = if others.is_empty() { PriceList::default() } else { others.join(",").parse()? };
+        let PriceList { gpu_hour, host_byte_hour: host, disk_byte_hour: disk, shared_byte_hour: shared, .. } = list;
+        if gpu_hour.is_none() && gpu_hour_by_device.is_empty() {
+            return Err("no price for gpu; add one such as gpu=2.5/hour".into());
+        }
         Ok(Self {
-            gpu_hour: gpu.ok_or("no price for gpu; add one such as gpu=2.5/hour")?,
+            gpu_hour,
+            gpu_hour_by_device,
             host_byte_hour: host
                 .ok_or("no price for host; add one such as host=3/GiB/month, or host=0 if the GPU's includes it")?,
             disk_byte_hour: disk,
@@ -38,8 +59,17 @@ impl Prices {
         })
     }
 
-    /// Refuses prices that lack a tier which the layouts may have.
-    pub fn check_tiers(&self, base: &Setup, searches_disk: bool) -> Result<()> {
+    /// Refuses prices that lack a GPU or a tier which the layouts may have, or that name another GPU.
+    pub fn check(&self, base: &Setup, searches_disk: bool) -> Result<()> {
+        let names: Vec<&str> = base.kinds().map(|device| device.name.as_str()).collect();
+        for name in self.gpu_hour_by_device.keys() {
+            ensure!(names.contains(&name.as_str()), "--prices names gpu.{name}, but the GPUs are {}", names.join(", "));
+        }
+        for name in names {
+            let has_price = self.gpu_hour.is_some() || self.gpu_hour_by_device.contains_key(name);
+            ensure!(has_price, "--prices has no price for {name}; add one such as gpu.{name}=2.5/hour");
+        }
+
         let needs_disk = searches_disk || base.disk_bytes > 0;
         ensure!(
             !needs_disk || self.disk_byte_hour.is_some(),
@@ -52,6 +82,12 @@ impl Prices {
         Ok(())
     }
 
+    /// An hour of all GPUs of `pool`, which [`Self::check`] has found a price for.
+    pub fn gpus_per_hour(&self, setup: &Setup, pool: &Pool) -> f64 {
+        let own = self.gpu_hour_by_device.get(&setup.device_of(pool).name).copied();
+        own.or(self.gpu_hour).unwrap_or(f64::NAN) * f64::from(pool.devices())
+    }
+
     /// Only the memory and storage for KV count.
     pub fn cost(&self, setup: &Setup) -> Cost {
         let mut host_bytes = 0.0;
@@ -60,7 +96,7 @@ impl Prices {
             host_bytes += f64::from(pool.nodes()) * setup.pool_bytes(&pool).unwrap_or_default().host as f64;
             disk_bytes += f64::from(pool.nodes()) * setup.disk_bytes as f64;
         }
-        let gpus_per_hour = self.gpu_hour * f64::from(setup.devices());
+        let gpus_per_hour = self.gpus_per_hour(setup, &setup.prefill) + self.gpus_per_hour(setup, &setup.decode);
         let host_memory_per_hour = self.host_byte_hour * host_bytes;
         let disks_per_hour = self.disk_byte_hour.unwrap_or(0.0) * disk_bytes;
         let shared_storage_per_hour = self.shared_byte_hour.unwrap_or(0.0) * setup.shared_bytes as f64;

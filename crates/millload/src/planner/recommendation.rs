@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::control_plane::Demand;
 use super::flags::NodeArgs;
 use super::helm::Values;
-use super::layouts::{Family, Mode, Search, Trial, describe_pool, describe_ranks};
+use super::layouts::{Family, Mode, Search, Trial, describe_devices, describe_pool, describe_ranks, device_credits};
 use super::length::Settled;
 use super::output::{Files, describe_slo, gib, html_table, pool_json};
 use super::prices::money;
@@ -70,7 +70,7 @@ impl<'a> Recommendation<'a> {
     fn question(&self) -> String {
         let Search { base, plan, workload, attainment, .. } = self.search;
         let slo = describe_slo(&workload.slo);
-        let (model, device, requests) = (&base.model.name, &base.device.name, plan.requests.len());
+        let (model, device, requests) = (&base.model.name, describe_devices(base), plan.requests.len());
         format!("Simulated: {model} on {device}; {} of {requests} requests must meet {slo}", percent(*attainment))
     }
 
@@ -81,7 +81,7 @@ impl<'a> Recommendation<'a> {
                 "Recommended: {gpus} GPU{} for {:.2} requests/s: {}",
                 if gpus == 1 { "" } else { "s" },
                 self.rates(best).0,
-                best.layout.name()
+                best.layout.name(self.search.base)
             )
         })
     }
@@ -135,7 +135,8 @@ impl<'a> Recommendation<'a> {
 
     fn rows(&self) -> Vec<Vec<String>> {
         let passed = self.trials.iter().map(|trial @ Trial { layout, .. }| {
-            let (pools, (rate, per_device)) = ([layout.prefill, layout.decode].map(|pool| describe_pool(&pool)), self.rates(trial));
+            let (pools, (rate, per_device)) =
+                ([layout.prefill, layout.decode].map(|pool| describe_pool(self.search.base, &pool)), self.rates(trial));
             let counts = [layout.decode.step_tokens, layout.devices()].map(|count| count.to_string());
             let figures = [format!("{rate:.2}"), format!("{per_device:.3}"), percent(trial.attained())];
             let times = ["ttft", "tpot"].map(|time| ms(p90(trial, time)));
@@ -143,7 +144,7 @@ impl<'a> Recommendation<'a> {
             [layout.mode_name()].into_iter().chain(pools).chain(counts).chain(figures).chain(times).chain(served).collect()
         });
         let failed = self.failed.iter().map(|family| {
-            let size = |pool: Pool| describe_ranks(&pool);
+            let size = |pool: Pool| describe_ranks(self.search.base, &pool);
             let prefill = if family.mode == Mode::Aggregated { "none".into() } else { size(family.prefill) };
             let cells = [family.mode_name(), prefill, size(family.decode), family.decode.step_tokens.to_string()];
             cells.into_iter().chain(["–", "–", "–", "never", "–", "–", "–", "–"].map(String::from)).collect()
@@ -153,9 +154,11 @@ impl<'a> Recommendation<'a> {
 
     pub fn text(&self) -> String {
         let mut out = format!("{}\n\n", terminal(&self.question()));
-        for row in self.table() {
+        let table = self.table();
+        let width = |column: usize| table.iter().map(|row| row[column].chars().count() + 1).fold(WIDTHS[column], usize::max);
+        for row in &table {
             let _ = write!(out, "{:<1$}", row[0], WIDTHS[0]);
-            row.iter().zip(WIDTHS).skip(1).for_each(|(cell, width)| _ = write!(out, "{cell:>width$}"));
+            row.iter().enumerate().skip(1).for_each(|(column, cell)| _ = write!(out, "{cell:>0$}", width(column)));
             out.push('\n');
         }
         let _ = writeln!(out, "\n{}", self.answer());
@@ -195,7 +198,7 @@ impl<'a> Recommendation<'a> {
             row.insert(0, if number == 0 { "#".into() } else { number.to_string() });
         }
         out.push_str(&html_table("Simulated layouts", &rows));
-        let _ = write!(out, "</div><p>Timing model: {}</p></main></body></html>", escape(&self.search.base.device.credit));
+        let _ = write!(out, "</div><p>Timing model: {}</p></main></body></html>", escape(&device_credits(self.search.base)));
         out
     }
 
@@ -204,7 +207,7 @@ impl<'a> Recommendation<'a> {
             let values = Values::new(layout, self.search.base, self.nodes);
             let host_bytes = |pool: Pool| (pool.replicas > 0).then(|| values.host_bytes(&pool));
             let mut json = json!({
-                "mode": layout.mode, "prefill": pool_json(layout.prefill), "decode": pool_json(layout.decode), "devices": layout.devices(),
+                "mode": layout.mode, "prefill": pool_json(self.search.base, layout.prefill), "decode": pool_json(self.search.base, layout.decode), "devices": layout.devices(),
                 "speed": speed, "requests_per_s": self.rates(trial).0, "requests_per_s_per_device": self.rates(trial).1,
                 "attainment": trial.attained(), "ttft_p90_ms": p90(trial, "ttft"), "tpot_p90_ms": p90(trial, "tpot"),
                 "served": trial.served, "kv_host_bytes": {"prefill": host_bytes(layout.prefill), "decode": host_bytes(layout.decode)},
@@ -215,7 +218,7 @@ impl<'a> Recommendation<'a> {
             }
             json
         };
-        let failed = |family: &Family| json!({"mode": family.mode, "prefill": pool_json(family.prefill), "decode": pool_json(family.decode)});
+        let failed = |family: &Family| json!({"mode": family.mode, "prefill": pool_json(self.search.base, family.prefill), "decode": pool_json(self.search.base, family.decode)});
         let Search { base, plan, workload, attainment, .. } = self.search;
         json!({
             "millload_size": 1, "simulated": true, "model": base.model.name, "device": base.device.name, "plan": plan.digest,

@@ -18,10 +18,11 @@ use millrace_checkpoint::spec::Parallel;
 use millrace_core::cluster::{NodeState, TenantSetting};
 use millrace_core::route::policy::Policy;
 use millrace_options::{FromNode, StepFlags};
-use millrace_simulator::{Fault, NodeStats, Pool, Setup, Simulator};
+use millrace_simulator::{Fault, NodeStats, Setup, Simulator};
 
 use super::flags::{NodeArgs, positive};
 use super::layouts::describe_pools;
+use super::prices::{Prices, money};
 use super::replay::{Options, Replay};
 use super::workload::WorkloadArgs;
 
@@ -98,6 +99,9 @@ pub struct SimulateArgs {
     /// Faults and their times, such as 'at 30s kill decode-2; at 60s start decode-2'; also term, cordon, uncordon and drain
     #[arg(long, value_name = "TIMELINE")]
     faults: Option<String>,
+    /// Also print the cost, at prices such as gpu=2.5/hour,host=0; `gpu.a100` prices one kind of GPU
+    #[arg(long, value_name = "LIST", value_parser = Prices::parse)]
+    prices: Option<Prices>,
     #[command(flatten)]
     nodes: NodeArgs,
     #[command(flatten, next_help_heading = "Simulated nodes")]
@@ -127,14 +131,20 @@ fn weight(text: &str) -> Result<(String, u32), String> {
 impl SimulateArgs {
     fn setup(&self, plan: &Plan) -> Result<Setup> {
         let mut setup = self.nodes.for_plan(plan).setup(&self.workload.slo, self.step)?;
-        let step_tokens = setup.decode.step_tokens;
-        let pool = |replicas, tensor: Option<u8>, data: Option<u8>| {
+        let [prefill_devices, devices] = self.nodes.devices_by_role();
+        let (&[prefill_device], &[device]) = (&prefill_devices[..], &devices[..]) else {
+            bail!("--device and --prefill-device each take one GPU here; `millload size` takes lists");
+        };
+        let has_prefill_flag = prefill_device != device || self.nodes.prefill_kv_blocks.is_some();
+        ensure!(self.prefill > 0 || !has_prefill_flag, "--prefill-device and --prefill-kv-blocks need --prefill");
+
+        let pool = |device, replicas, tensor: Option<u8>, data: Option<u8>| {
             let (tensor, data) = (tensor.unwrap_or(self.tensor_parallel_size), data.unwrap_or(self.data_parallel_size));
             let parallel = Parallel::new(tensor.into(), self.pipeline_parallel_size.into(), data > 1);
-            Pool::new(replicas, parallel.with_data(data.into()), step_tokens)
+            setup.pool_on(device, replicas, parallel.with_data(data.into()))
         };
-        setup.prefill = pool(self.prefill, self.prefill_tensor_parallel_size, self.prefill_data_parallel_size);
-        setup.decode = pool(self.decode, None, None);
+        let prefill = pool(prefill_device, self.prefill, self.prefill_tensor_parallel_size, self.prefill_data_parallel_size);
+        (setup.prefill, setup.decode) = (self.nodes.as_prefill_pool(prefill), pool(device, self.decode, None, None));
         (setup.policy, setup.pins_roles) = (self.route, self.pin_roles);
         setup.has_dual_path = !self.no_dual_path;
         let zones = &mut setup.zones;
@@ -147,6 +157,9 @@ impl SimulateArgs {
 pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let plan = args.workload.plan()?;
     let mut setup = args.setup(&plan)?;
+    if let Some(prices) = &args.prices {
+        prices.check(&setup, false)?;
+    }
     let speed = args.workload.speed;
     for flex in &args.flex {
         let mut classes = (0..plan.header.classes.len()).map(|class| class_and_kind(&plan, class as u16).0);
@@ -175,8 +188,7 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let records = Replay::new(&mut simulator, &plan, &options).run(|_| ControlFlow::Continue(()));
     let (took_s, simulated_s) = (began.elapsed().as_secs_f64(), simulator.now_us() as f64 / 1e6);
 
-    let label =
-        format!("Simulated: {} on {} x {}, {}", setup.model.name, setup.devices(), setup.device.name, describe_pools(&setup));
+    let label = format!("Simulated: {} on {}, {}", setup.model.name, describe_gpus(&setup), describe_pools(&setup));
     let about = About { label, model: setup.model.name.clone(), ..args.workload.about(&plan, speed) };
     let mut summary = summarise(about, &plan, &records);
     let done =
@@ -189,15 +201,27 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     report.save(&args.out)?;
     println!("{}", millrace_files::escape::terminal(&results.summary.about.label));
     print!("{}\n{}", report.text(), devices(&results.summary, &setup, &simulator));
+    if let Some(cost) = args.prices.as_ref().map(|prices| prices.cost(&setup)) {
+        let per_million = money(cost.per_million(results.summary.output_tokens_per_s));
+        println!("{} A million output tokens cost {per_million} at this load.", cost.text());
+    }
     println!("simulated {simulated_s:.1} s in {took_s:.1} s\n\nwritten {}", args.out.join("report.html").display());
     Ok(if results.summary.faults.iter().any(|fault| fault.error.is_some()) { Verdict::Fails } else { Verdict::Holds })
 }
 
-/// A generated workload does not know the model that it will be sent to.
+/// Such as `8 x h100`, or `4 x a100 and 8 x h100`.
+fn describe_gpus(setup: &Setup) -> String {
+    let gpus = |count: u32, pool| format!("{count} x {}", setup.device_of(pool).name);
+    if setup.prefill.device == setup.decode.device {
+        return gpus(setup.devices(), &setup.decode);
+    }
+    format!("{} and {}", gpus(setup.prefill.devices(), &setup.prefill), gpus(setup.decode.devices(), &setup.decode))
+}
+
 fn warn_of_lowered_limits(setup: &Setup) -> Result<()> {
     for (role, pool) in [("prefill", setup.prefill), ("decode", setup.decode)].into_iter().filter(|(_, pool)| pool.replicas > 0) {
         let limits = setup.limits(&pool)?;
-        if limits.step_tokens < pool.step_tokens || limits.sequences < setup.sequences_max {
+        if limits.step_tokens < pool.step_tokens || limits.sequences < setup.sequences_of(&pool) {
             eprintln!(
                 "warning: to leave GPU memory for KV, {role} nodes lower their steps to {} tokens and {} sequences",
                 limits.step_tokens, limits.sequences
@@ -207,6 +231,7 @@ fn warn_of_lowered_limits(setup: &Setup) -> Result<()> {
     Ok(())
 }
 
+/// A generated workload does not know the model that it will be sent to.
 fn warn_of_context(plan: &Plan, context_tokens: u64) {
     let count = plan.requests.iter().filter(|request| request.prompt_tokens() + u64::from(request.out) > context_tokens).count();
     if count > 0 && plan.header.millload_plan == kind::VERSION {

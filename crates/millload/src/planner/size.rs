@@ -38,6 +38,7 @@ const MODES: [Mode; 3] = [Mode::Elastic, Mode::Aggregated, Mode::Disaggregated];
     mut_arg("gateways", |arg| arg.default_value("3").help("Simulated coordinators, and the fewest that the result has")),
     after_help = "Examples:\n  millload size conversation.jsonl --model llama-70b --device h100 --slo ttft=5s,tpot=30ms --speed 2\n  \
     millload size conversation.jsonl --model llama-8b --slo ttft=2s,tpot=15ms --devices 8\n  \
+    millload size conversation.jsonl --slo ttft=2s,tpot=15ms --device h100,a100 --prices gpu.h100=2.5,gpu.a100=1.3,host=0\n  \
     millload size sessions.jsonl --model llama-70b --slo ttft=10s,tpot=40ms --sessions 64\n  \
     millload size sessions.jsonl --model llama-70b --slo ttft=10s,tpot=40ms --sessions max --devices 16"
 )]
@@ -87,7 +88,7 @@ pub struct SizeArgs {
     /// Simulations that run at a time [default: one for each CPU]
     #[arg(short, long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     pub jobs: Option<u16>,
-    /// Rank the layouts by cost, at prices such as gpu=2.5/hour,host=3/GiB/month,disk=80/TB/month; `shared` prices shared storage
+    /// Rank the layouts by cost, at prices such as gpu=2.5/hour,host=3/GiB/month,disk=80/TB/month; `shared` prices shared storage, and `gpu.a100` one kind of GPU
     #[arg(long, value_name = "LIST", value_parser = Prices::parse)]
     pub prices: Option<Prices>,
     #[command(flatten)]
@@ -101,6 +102,10 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
     let base = args.nodes.for_plan(&plan).setup(&args.workload.slo, args.largest_step())?;
     let has_slo = args.workload.slo != Slo::default() || plan.header.classes.iter().any(|class| class.slo != Slo::default());
     ensure!(has_slo, "give an SLO, such as --slo ttft=2s,tpot=30ms");
+    ensure!(
+        base.other_devices.is_empty() || args.prices.is_some(),
+        "several kinds of GPU need prices, such as --prices gpu.h100=2.5/hour,gpu.a100=1.3/hour,host=0"
+    );
     if let Some(goal) = args.agents.goal(&plan)? {
         return agents::main(args, goal, &plan, &base);
     }
@@ -109,14 +114,14 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
         plan: &plan,
         workload: &args.workload,
         attainment: args.attainment,
-        prices: args.prices,
+        prices: args.prices.as_ref(),
         shows_progress: !args.quiet,
         runs: &Runs::new(),
         failed: &Mutex::default(),
     };
     ensure!(search.rate().is_finite(), "sizing needs requests that arrive over time; give --rate, or --sessions");
     if let Some(prices) = &args.prices {
-        prices.check_tiers(&base, false)?;
+        prices.check(&base, false)?;
     }
     let lengths = plan.requests.iter().map(|request| request.prompt_tokens() + u64::from(request.out));
     let pools = args.pools(&base, lengths.max().unwrap_or(0))?;
@@ -172,10 +177,18 @@ impl SizeArgs {
         self.steps().into_iter().max_by_key(|step| step.step_tokens.or(step.max_num_batched_tokens)).unwrap_or_default()
     }
 
-    /// One pool for each parallel size to try, for requests of up to `longest_tokens`.
+    /// One pool for each kind of GPU and parallel size to try, for requests of up to `longest_tokens`.
     pub fn pools(&self, base: &Setup, longest_tokens: u64) -> Result<Vec<Pool>> {
+        let mut pools = Vec::new();
+        for device in 0..base.kinds().count() {
+            pools.extend(self.pools_on(base, device, longest_tokens)?);
+        }
+        Ok(pools)
+    }
+
+    fn pools_on(&self, base: &Setup, device: usize, longest_tokens: u64) -> Result<Vec<Pool>> {
         let pool = |(tensor, stages), data| {
-            let mut pool = Pool::new(0, Parallel::new(tensor, stages, data > 1).with_data(data), base.decode.step_tokens);
+            let mut pool = base.pool_on(device, 0, Parallel::new(tensor, stages, data > 1).with_data(data));
             pool.step_tokens = base.limits(&pool).map_or(pool.step_tokens, |limits| limits.step_tokens);
             pool
         };
@@ -193,7 +206,7 @@ impl SizeArgs {
         ensure!(
             !pools.is_empty(),
             "no node of up to 64 x {} holds {} and {longest} tokens of KV",
-            base.device.name,
+            base.device_of(&pool((1, 1), 1)).name,
             base.model.name
         );
         Ok(pools)
@@ -201,13 +214,20 @@ impl SizeArgs {
 
     pub fn families(&self, default_modes: &[Mode], pools: &[Pool]) -> Vec<Family> {
         let modes = if self.modes.is_empty() { default_modes } else { &self.modes };
+        let [prefill_devices, devices] = self.nodes.devices_by_role();
+        let decodes = pools.iter().filter(|pool| devices.contains(&pool.device));
+        let prefills = pools.iter().filter(|pool| prefill_devices.contains(&pool.device));
+        let prefills: Vec<Pool> = prefills.map(|pool| self.nodes.as_prefill_pool(*pool)).collect();
+
         let mut families = Vec::new();
-        for (&mode, &decode) in modes.iter().flat_map(|mode| pools.iter().map(move |pool| (mode, pool))) {
+        for (&mode, &decode) in modes.iter().flat_map(|mode| decodes.clone().map(move |pool| (mode, pool))) {
             let family = Family { mode, prefill: decode, decode, step: self.largest_step() };
+            let paired = prefills.iter().map(|&prefill| Family { prefill, ..family });
             match mode {
-                Mode::Elastic => families.push(family),
+                // On one kind of GPU, nodes that change roles are best alike.
+                Mode::Elastic => families.extend(paired.filter(|pair| pair.is_mixed() || pair.prefill.parallel == decode.parallel)),
                 Mode::Aggregated => families.extend(self.steps().into_iter().map(|step| family.with_step(step))),
-                Mode::Disaggregated | Mode::Pinned => families.extend(pools.iter().map(|&prefill| Family { prefill, ..family })),
+                Mode::Disaggregated | Mode::Pinned => families.extend(paired),
             }
         }
         families

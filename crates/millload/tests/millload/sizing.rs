@@ -155,3 +155,57 @@ fn default_steps_shrink_to_leave_memory_for_kv_and_stated_ones_get_advice_that_w
     let flags = text.split_once("give ").and_then(|(_, rest)| rest.split_once(',')).expect(&text).0;
     run(&dir, 0, &format!("simulate plan --step-tokens 8192 {flags}"));
 }
+
+#[test]
+fn each_role_may_have_its_own_gpu_pool_and_price() {
+    let dir = with_table([(0.0, 4000, 20)]);
+    let times = |flags: &str| {
+        let text = run(&dir, 0, &format!("simulate t.csv --prefill 1 --route split {flags} --kv-blocks 400"));
+        let times = &read_json(&dir.path().join("results/result.json"))["times"];
+        (text, times["ttft"]["mean"].as_f64().unwrap(), times["itl"]["min"].as_f64().unwrap())
+    };
+
+    let (_, ttft, step) = times("--device h100");
+    let (text, mixed_ttft, mixed_step) = times("--prefill-device a100 --prices gpu=3,gpu.a100=1,host=0");
+    assert!(mixed_ttft > 2.0 * ttft && mixed_step == step, "{ttft} and {step} against {mixed_ttft} and {mixed_step}");
+    assert!(text.contains("1 x a100 and 1 x h100") && text.contains("An hour costs 4.00"), "{text}");
+
+    // The prompt has 63 blocks, so the decode node must compute it.
+    assert!(times("--prefill-kv-blocks 32").0.contains("0 of 1 requests disaggregated"));
+}
+
+#[test]
+fn the_cheapest_of_several_kinds_of_gpu_wins_and_the_values_select_it() {
+    // Only an H100 computes such a prompt in time, and either GPU decodes fast enough.
+    let dir = with_table((0..10).map(|at| (f64::from(at), 4000, 20)));
+    let best = |slo: &str, modes: &str| {
+        let flags =
+            "--device h100,a100 --prices gpu.h100=3,gpu.a100=1,host=0 --tensor-parallel-size 1 --gateways 1 --kv-blocks 400";
+        run(&dir, 0, &format!("size t.csv --slo {slo} --modes {modes} {flags} --devices-max 2 --requests-max 10 --quiet"));
+        read_json(&dir.path().join("sizing/size.json"))["layouts"][0].clone()
+    };
+
+    assert_eq!(best("ttft=10s", "aggregated,disaggregated")["decode"]["device"], "a100");
+    assert_eq!(best("ttft=150ms", "aggregated,disaggregated")["cost"]["per_hour"], 3.0);
+    let mixed = best("ttft=150ms", "disaggregated");
+    assert_eq!([&mixed["prefill"]["device"], &mixed["decode"]["device"]], ["h100", "a100"]);
+    let values = fs::read_to_string(dir.path().join("sizing/values.yaml")).unwrap();
+    let (prefill, decode) = values.split_once("\ndecode:").unwrap();
+    assert!(prefill.contains("gpu.product: \"NVIDIA-H100") && decode.contains("gpu.product: \"NVIDIA-A100"), "{values}");
+}
+
+#[test]
+fn a_flag_for_a_kind_of_gpu_is_applied_or_refused() {
+    let dir = with_table([(0.0, 100, 2), (1.0, 100, 2)]);
+    for (words, error) in [
+        ("simulate t.csv --device h100,a100", "each take one GPU"),
+        ("simulate t.csv --prefill-device a100", "need --prefill"),
+        ("simulate t.csv --prefill-kv-blocks 40", "need --prefill"),
+        ("simulate t.csv --prices gpu=1,gpu.h200=2,host=0", "names gpu.h200"),
+        ("size t.csv --slo ttft=1s --device h100,a100", "need prices"),
+        ("size t.csv --slo ttft=1s --device h100,a100 --prices gpu.h100=1,host=0", "no price for a100"),
+    ] {
+        let text = run(&dir, 2, words);
+        assert!(text.contains(error), "{words}: {text}");
+    }
+}

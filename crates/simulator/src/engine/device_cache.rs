@@ -47,7 +47,7 @@ impl DeviceCache {
         let with_kv = memories.iter().filter(|memory| memory.total_bytes > 0);
         let budget = with_kv.min_by_key(|memory| memory.total_bytes / memory.block_bytes.max(1)).copied().unwrap_or(plain);
         let bytes = RecordBytes::new(setup, setup.model.layout);
-        let bytes_per_us = setup.device.datasheet.host_gb_per_s * 1e3 * host.pool.parallel.node_ranks() as f64;
+        let bytes_per_us = setup.device_of(&host.pool).datasheet.host_gb_per_s * 1e3 * host.pool.parallel.node_ranks() as f64;
         Self {
             blocks: host.blocks.device,
             memories,

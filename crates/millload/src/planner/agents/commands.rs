@@ -7,9 +7,10 @@ use super::trial::{Cluster, Run, size};
 use crate::planner::Planner;
 use crate::planner::layouts::Mode;
 
-/// Flags of both `size` and `simulate` whose values come from the result.
-const FOUND: [&str; 11] = [
+/// Flags of both `size` and `simulate` whose values come from the result, or do not change a run.
+const FOUND: [&str; 12] = [
     "out",
+    "prices",
     "max-concurrency",
     "prefill",
     "decode",
@@ -22,8 +23,8 @@ const FOUND: [&str; 11] = [
     "gateways",
 ];
 
-/// The trace and the other flags of this process's `size` that `simulate` takes too.
-pub fn shared_flags() -> Option<String> {
+/// The trace and the other flags of this process's `size` that `simulate` takes too. With `has_kinds` of GPU, the result names those.
+pub fn shared_flags(has_kinds: bool) -> Option<String> {
     let command = Planner::augment_subcommands(Command::new("millload"));
     let matches = command.clone().try_get_matches_from(std::env::args_os()).ok()?;
     let given = matches.subcommand_matches("size")?;
@@ -33,7 +34,7 @@ pub fn shared_flags() -> Option<String> {
         let id = arg.get_id().as_str();
         let long = arg.get_long();
         let is_shared = simulate.get_arguments().any(|other| other.get_long() == long);
-        let is_found = long.is_some_and(|long| FOUND.contains(&long));
+        let is_found = long.is_some_and(|long| FOUND.contains(&long) || has_kinds && ["device", "prefill-device"].contains(&long));
         if !is_shared || is_found || given.value_source(id) != Some(ValueSource::CommandLine) {
             continue;
         }
@@ -67,16 +68,24 @@ pub fn node_flags(cluster: &Cluster) -> String {
     flags
 }
 
-/// The command that replays the trace on the cluster. `shared` is from [`shared_flags`].
-pub fn simulate(shared: &str, run: Run, gateways: u32) -> String {
+/// The command that replays the trace on the cluster. `shared` is from [`shared_flags`], and `kinds` are the GPUs as given.
+pub fn simulate(shared: &str, run: Run, gateways: u32, kinds: &[&str]) -> String {
     let layout = run.cluster.layout;
+    let mut devices = String::new();
+    if kinds.len() > 1 {
+        devices += &format!(" --device {}", quoted(kinds[layout.decode.device]));
+    }
+    if layout.is_mixed() && layout.prefill.replicas > 0 {
+        devices += &format!(" --prefill-device {}", quoted(kinds[layout.prefill.device]));
+    }
+
     let routing = match layout.mode {
         Mode::Elastic => "",
         Mode::Aggregated | Mode::Pinned => " --pin-roles",
         Mode::Disaggregated => " --pin-roles --route split",
     };
     format!(
-        "millload simulate {shared} --max-concurrency {} --gateways {gateways} --prefill {} --decode {}{routing} {}",
+        "millload simulate {shared}{devices} --max-concurrency {} --gateways {gateways} --prefill {} --decode {}{routing} {}",
         run.sessions,
         layout.prefill.replicas,
         layout.decode.replicas,

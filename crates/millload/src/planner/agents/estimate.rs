@@ -122,7 +122,7 @@ impl Steps<'_> {
     fn decode_us(&self, context_tokens: f64, sequences: f64) -> f64 {
         let mut work = Work::default();
         work.decode(&self.shape, context_tokens, sequences);
-        self.shape.step_us(&self.setup.device, &work)
+        self.shape.step_us(self.setup.device_of(&self.setup.decode), &work)
     }
 
     /// The time for the pieces of a prompt that no earlier one had. It adds them to `cached_pieces`.
@@ -135,7 +135,7 @@ impl Steps<'_> {
         }
         let mut work = Work::default();
         work.prefill(&self.shape, turn.prompt_tokens() as f64 - new_tokens, new_tokens, true);
-        self.shape.step_us(&self.setup.device, &work)
+        self.shape.step_us(self.setup.device_of(&self.setup.decode), &work)
     }
 
     /// The most agents of a node, and the share of its time in prefill. It raises the mean batch until a limit is reached. By

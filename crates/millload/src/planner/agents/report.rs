@@ -16,7 +16,7 @@ use super::{Goal, commands};
 use crate::planner::caveats;
 use crate::planner::control_plane::Demand;
 use crate::planner::helm::Values;
-use crate::planner::layouts::{describe_pool, describe_ranks};
+use crate::planner::layouts::{describe_devices, describe_pool, describe_ranks, device_credits};
 use crate::planner::output::{Files, describe_slo, gib, html_table, pool_json, text_table};
 use crate::planner::prices::money;
 
@@ -137,7 +137,7 @@ impl<'a> Report<'a> {
         format!(
             "Simulated: {} on {}; {} of the turns must meet {}, sessions must finish, and new ones must not wait",
             runner.base.model.name,
-            runner.base.device.name,
+            describe_devices(runner.base),
             percent(runner.args.attainment),
             describe_slo(&runner.args.workload.slo)
         )
@@ -154,7 +154,7 @@ impl<'a> Report<'a> {
             "Recommended: {} for {}: {}, each node with {}",
             counted(cluster.layout.devices(), "GPU"),
             counted(sessions, "agent"),
-            cluster.layout.name(),
+            cluster.layout.name(self.question.runner.base),
             cluster.memory()
         )
     }
@@ -212,9 +212,13 @@ impl<'a> Report<'a> {
             lines.push(match trials.iter().filter(is_own).max_by_key(ease) {
                 Some(trial) => {
                     let agents = counted(trial.run.sessions, "agent");
-                    format!("{}: with {agents}, {}", trial.run.cluster.layout.name(), self.cause(trial))
+                    format!("{}: with {agents}, {}", trial.run.cluster.layout.name(self.question.runner.base), self.cause(trial))
                 }
-                None => format!("{}, {}: needs more GPUs than --devices-max", family.mode_name(), describe_ranks(&family.decode)),
+                None => format!(
+                    "{}, {}: needs more GPUs than --devices-max",
+                    family.mode_name(),
+                    describe_ranks(self.question.runner.base, &family.decode)
+                ),
             });
         }
         lines
@@ -231,8 +235,12 @@ impl<'a> Report<'a> {
             let layout = cluster.layout;
             let bound = if finding.has_least_memory { "" } else { "≤ " };
             let memory = |bytes| if bytes == 0 { "none".into() } else { format!("{bound}{}", size(bytes)) };
-            let mut row =
-                vec![number.to_string(), layout.mode_name(), describe_pool(&layout.prefill), describe_pool(&layout.decode)];
+            let mut row = vec![
+                number.to_string(),
+                layout.mode_name(),
+                describe_pool(self.question.runner.base, &layout.prefill),
+                describe_pool(self.question.runner.base, &layout.decode),
+            ];
             row.extend([layout.decode.step_tokens.to_string(), layout.devices().to_string()]);
             row.extend([memory(cluster.host_bytes), memory(cluster.disk_bytes), sessions.to_string()]);
             row.extend(figure_cells(&finding.trial));
@@ -260,7 +268,8 @@ impl<'a> Report<'a> {
     }
 
     fn simulate_command(&self, run: Run) -> Option<String> {
-        Some(commands::simulate(self.shared_flags.as_ref()?, run, self.question.runner.base.gateways))
+        let runner = self.question.runner;
+        Some(commands::simulate(self.shared_flags.as_ref()?, run, runner.base.gateways, &runner.args.nodes.kinds()))
     }
 
     fn commands(&self, run: Run) -> String {
@@ -303,7 +312,7 @@ impl<'a> Report<'a> {
         let mut labels = Vec::new();
         for (number, finding) in (1..).zip(self.findings) {
             let layout = finding.trial.run.cluster.layout;
-            let name = format!("{number}. {} {}", layout.mode_name(), describe_ranks(&layout.decode));
+            let name = format!("{number}. {} {}", layout.mode_name(), describe_ranks(self.question.runner.base, &layout.decode));
             let rates = finding.curve.iter().map(Rates::of);
             let points = rates.map(|rates| (rates.user_tokens_per_s_p90, rates.output_tokens_per_s_per_gpu)).collect();
             series.push(Series { name, points, dots: false });
@@ -343,7 +352,7 @@ impl<'a> Report<'a> {
             card(&mut out, "Commands", "", &commands);
             out += &html_table("Points of the curves", &self.curve_table(usize::MAX));
         }
-        let credit = escape(&self.question.runner.base.device.credit);
+        let credit = escape(&device_credits(self.question.runner.base));
         let _ = write!(out, "</div><p>Timing model: {credit}</p></main></body></html>");
         out
     }
@@ -361,12 +370,12 @@ impl<'a> Report<'a> {
         format!("# {}\n# {}\n{values}", terminal(&self.asked()), self.answer())
     }
 
-    fn trial_json(trial: &Trial) -> Value {
+    fn trial_json(&self, trial: &Trial) -> Value {
         let Run { cluster, sessions, .. } = trial.run;
         let layout = cluster.layout;
         let rates = Rates::of(trial);
         json!({
-            "mode": layout.mode, "prefill": pool_json(layout.prefill), "decode": pool_json(layout.decode), "devices": layout.devices(),
+            "mode": layout.mode, "prefill": pool_json(self.question.runner.base, layout.prefill), "decode": pool_json(self.question.runner.base, layout.decode), "devices": layout.devices(),
             "node_kv_host_bytes": cluster.host_bytes, "node_kv_disk_bytes": cluster.disk_bytes, "sessions": sessions,
             "holds": trial.holds(), "shortfall": trial.shortfall, "attainment": trial.counts.attainment(), "counts": trial.counts,
             "output_tokens_per_s_per_device": trial.figures.as_ref().map(|_| rates.output_tokens_per_s_per_gpu),
@@ -376,11 +385,11 @@ impl<'a> Report<'a> {
 
     fn finding_json(&self, finding: &Finding) -> Value {
         let run = finding.trial.run;
-        let mut layout = Self::trial_json(&finding.trial);
+        let mut layout = self.trial_json(&finding.trial);
         layout["has_least_memory"] = json!(finding.has_least_memory);
         layout["session_kv_bytes"] = json!(self.question.candidates[finding.candidate].estimate.session_bytes);
-        layout["half_length"] = json!(finding.shorter.as_ref().map(Self::trial_json));
-        layout["curve"] = finding.curve.iter().map(Self::trial_json).collect();
+        layout["half_length"] = json!(finding.shorter.as_ref().map(|trial| self.trial_json(trial)));
+        layout["curve"] = finding.curve.iter().map(|trial| self.trial_json(trial)).collect();
         layout["node_flags"] = json!(commands::node_flags(&run.cluster));
         layout["simulate"] = json!(self.simulate_command(run));
         if let Some(cost) = self.question.cost(&run.cluster) {
@@ -402,7 +411,7 @@ impl<'a> Report<'a> {
             "device": runner.base.device.name, "plan": runner.load.trace.digest, "slo": runner.args.workload.slo,
             "attainment": runner.args.attainment, "prices": runner.args.prices, "warnings": self.warnings,
             "layouts": self.findings.iter().map(|finding| self.finding_json(finding)).collect::<Vec<_>>(),
-            "runs": runner.trials().iter().map(Self::trial_json).collect::<Vec<_>>(),
+            "runs": runner.trials().iter().map(|trial| self.trial_json(trial)).collect::<Vec<_>>(),
         })
     }
 

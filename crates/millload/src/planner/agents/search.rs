@@ -128,7 +128,7 @@ impl Question<'_> {
     }
 
     pub fn cost(&self, cluster: &Cluster) -> Option<Cost> {
-        Some(self.runner.args.prices?.cost(&cluster.setup(self.runner.base)))
+        Some(self.runner.args.prices.as_ref()?.cost(&cluster.setup(self.runner.base)))
     }
 
     /// Prints what arithmetic expects of each candidate.
@@ -141,7 +141,11 @@ impl Question<'_> {
                 }
             };
             let agents = self.expected_sessions(candidate, &cluster);
-            eprintln!("estimate: {} with {} holds about {agents:.0} agents", cluster.layout.name(), cluster.memory());
+            eprintln!(
+                "estimate: {} with {} holds about {agents:.0} agents",
+                cluster.layout.name(self.runner.base),
+                cluster.memory()
+            );
         }
         Ok(())
     }
@@ -150,13 +154,15 @@ impl Question<'_> {
     pub fn limits(&self, best: Option<&Finding>) -> Result<Vec<String>> {
         let Runner { args, base, load, .. } = *self.runner;
         let failed = self.runner.trials().iter().rev().filter(|trial| !trial.holds()).map(|trial| trial.run).collect();
-        let nearest = limits::nearest(failed, best.map(|best| &best.trial.run), |run| (run.cluster.layout, run.sessions.into()));
+        let nearest = limits::nearest(self.runner.base, failed, best.map(|best| &best.trial.run), |run| {
+            (run.cluster.layout, run.sessions.into())
+        });
         let Some(run) = nearest else { return Ok(Vec::new()) };
         let pool = run.cluster.layout.with(0, 0).decode;
         let Some(candidate) = self.candidates.iter().find(|candidate| candidate.family.decode == pool) else {
             return Ok(Vec::new());
         };
-        let success = format!("{} holds {} agents", run.cluster.layout.name(), run.sessions);
+        let success = format!("{} holds {} agents", run.cluster.layout.name(self.runner.base), run.sessions);
         limits::warnings(&run.cluster.setup(base), &success, |faster| {
             let mut runner = Runner::new(args, faster, load);
             runner.label = "with faster links or storage: ";

@@ -124,7 +124,7 @@ impl<'a> Runner<'a> {
         let mut trials = self.trials.lock().unwrap_or_else(PoisonError::into_inner).clone();
         trials.sort_by_cached_key(|Trial { run: Run { cluster, sessions, doublings }, .. }| {
             (
-                cluster.layout.name(),
+                cluster.layout.name(self.base),
                 cluster.layout.decode.step_tokens,
                 cluster.host_bytes,
                 cluster.disk_bytes,
@@ -171,7 +171,7 @@ impl<'a> Runner<'a> {
         let length = self.length(run, estimate);
         let plan = self.load.plan(sessions, length.warm_up + length.measured + sessions as usize)?;
         let about = self.args.workload.about(&plan, 1.0);
-        let name = format!("{}{} with {}, {sessions} sessions", self.label, cluster.layout.name(), cluster.memory());
+        let name = format!("{}{} with {}, {sessions} sessions", self.label, cluster.layout.name(self.base), cluster.memory());
         let mut progress = Progress::new(&self.runs, (!self.args.quiet).then_some(name), plan.requests.len());
         let mut tally = Tally::new(&plan, &about, length, self.args.attainment);
         let mut simulator = Simulator::new(cluster.setup(self.base))?;
