@@ -1,4 +1,4 @@
-"""Takes the README's picture: the live page of a real cluster, after enough load to fill its charts.
+"""Takes the pictures of a real cluster's live page, after enough load to fill its charts: the page, and the README's waterfall.
 
 Run it with the Python of `install-tools`. MILLRACE_BIN and MILLRACE_MODEL name the programs and the model.
 """
@@ -54,6 +54,15 @@ def chat_and_shoot(page: Page, url: str, out: Path) -> None:
     expect(page.locator("#waterfall .phase").last).to_contain_text("decode")
     expect(page.locator("#decode")).to_contain_text(re.compile(r"[1-9] running"))
     page.screenshot(path=out, full_page=True)
+
+    # A long prompt shows the KV transfer beside its prefill.
+    page.get_by_role("button", name="New chat").click()
+    page.get_by_label("Message").fill(f"{'The river turns the wheel, and the wheel turns the stones. ' * 40}{QUESTION}")
+    page.get_by_role("button", name="Send").click()
+    page.locator(".went").click(timeout=WAIT_MAX_S * 1000)
+    expect(page.locator("#waterfall .miss")).to_contain_text(re.compile(r"\d{3} tokens were new"))
+    expect(page.locator("#waterfall .phase").last).to_contain_text("decode")
+    page.locator("#detail").screenshot(path=out.with_name("waterfall.png"))
 
 
 def main() -> None:

@@ -79,12 +79,13 @@ def request(now, number):
 
 def details(summary):
     times = [("queue", 0, 100_000), ("prefill", 100_000, 320_000), ("decode", 420_000, 11_920_000)]
+    times.insert(2, ("kv.transfer", 150_000, 282_000))
     on = {"choice": 0, "attempt": 1}
     phases = [
         {"name": name, "node": summary["decode"], "start_us": at, "duration_us": us, **on} for name, at, us in times
     ]
     routing = {"reason": "cheapest", "cost": {"total_us": 9, "harm_us": 9_930_000, "tail_us": 12_000}}
-    attempts = [{**summary, **on, "cached": [], "routing": routing}]
+    attempts = [{**summary, **on, "cached": [], "routing": routing, "transfer": {"bytes": 2**30, "exposed_us": 12_000}}]
     return {**summary, "phases": phases, "attempts": attempts, "cache_miss": {"explanation": "731 tokens were new."}}
 
 
@@ -194,7 +195,7 @@ class Page(unittest.TestCase):
         # Each poll replaces these elements, so one call finds and measures them.
         box = "(selector) => document.querySelector(selector).getBoundingClientRect().toJSON()"
         self.assertLess(page.evaluate(box, ".node.down .state")["height"], 20)
-        self.assertGreater(page.evaluate(box, ".axis")["width"], 250)
+        self.assertGreater(page.evaluate(box, "#waterfall .axis")["width"], 250)
 
     def test_fifty_pods_fit_and_problems_come_first(self):
         page = self.open(1440, 900)
@@ -249,6 +250,7 @@ class Page(unittest.TestCase):
         page = self.open(1280, 720)
         for width, height in [(1280, 720), (390, 844)]:
             page.set_viewport_size({"width": width, "height": height})
+            expect(page.locator("#latest")).to_be_visible()
             expect(page.locator(".hit-rate")).to_contain_text("80.0 % of the prompt tokens")
             expect(page.locator(".advice li")).to_have_text(["+8.0 points. Give each node a disk tier of 4.0 TiB."])
             for part in (".hit-rate", "[data-table=causes]", ".advice"):
@@ -257,6 +259,14 @@ class Page(unittest.TestCase):
         page.get_by_label("Period").select_option(label="Last 15 minutes")
         expect(page.locator(".hit-rate")).to_contain_text("in the last 15 minutes")
         expect(page.locator("#figures h2", has_text="hit rate")).to_have_text("Prefix cache hit rate, last minute")
+
+    def test_the_page_opens_on_the_waterfall_of_a_kv_transfer(self) -> None:
+        for width, height in [(1280, 720), (390, 844)]:
+            page = self.open(width, height)
+            expect(page.locator("#latest .bar[data-phase='kv.transfer']")).to_be_in_viewport(ratio=1)
+            expect(page.locator("#latest")).to_contain_text("of KV moved")
+            page.get_by_role("link", name="Details").click()
+            expect(page.locator("#waterfall .miss")).to_be_in_viewport()
 
     def test_a_phone_needs_no_sideways_scrolling(self):
         self.check_layout(self.open(390, 844), "phone")

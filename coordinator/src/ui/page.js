@@ -5,7 +5,7 @@ import { drawCharts, loadOf } from "./charts.js";
 import { showModels } from "./chat.js";
 import { drawCluster, isDown, stateOf } from "./cluster.js";
 import { $, duration, get, html, learnNames, shortName, span, sum } from "./common.js";
-import { drawRequests, drawSelected, hasFailed } from "./requests.js";
+import { drawLatest, drawRequests, drawSelected, hasFailed } from "./requests.js";
 import { drawSessions, sessionProblems } from "./sessions.js";
 
 const POLL_MS = 1000;
@@ -57,7 +57,7 @@ async function poll() {
     drawSessions(state);
     drawCluster(state);
     drawRequests(state);
-    await drawSelected();
+    await Promise.all([drawSelected(), drawLatest(state)]);
   } catch (error) {
     showProblems([error.status ? error.message : `The cluster does not answer: ${error.message}`]);
     if (error.status === 401) $("keys").hidden = false;

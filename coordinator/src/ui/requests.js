@@ -1,4 +1,4 @@
-// The table of recent requests, and the waterfall of the selected one.
+// The table of recent requests, and the waterfalls of the latest one and of the selected one.
 
 import { $, duration, get, html, percent, shortName, size, span } from "./common.js";
 
@@ -13,7 +13,12 @@ const COST_TERMS = {
   spread_us: "replication credit",
 };
 
+// The phases that the top of the page shows, and how long it stays with one request.
+const MAIN_PHASES = ["prefill", "kv.transfer", "decode"];
+const LATEST_MS = 5000;
+
 let selected = null;
+let latest = null;
 
 export const route = ({ prefill, decode }) => (prefill == null ? "–" : [...new Set([prefill, decode])].map(shortName).join(" → "));
 const modelOf = ({ model, adapter }) => (adapter ? `${adapter} (adapter of ${model})` : (model ?? "–"));
@@ -123,3 +128,23 @@ export function select(id) {
   markSelected();
   return drawSelected();
 }
+
+// Prefers a request with a KV transfer, which is what a newcomer has come to see.
+export async function drawLatest(state) {
+  const done = state.requests.filter((request) => request.outcome === "ok").sort((a, b) => b.at_ms - a.at_ms);
+  const id = (done.find((request) => request.decode && request.decode !== request.prefill) ?? done[0])?.id;
+  if (!id || id === latest?.id || Date.now() < latest?.until) return;
+
+  // The record may be gone already. The last one then stays.
+  const [request] = await details(id).catch(() => []);
+  const attempt = request?.attempts.at(-1);
+  if (!attempt) return;
+  latest = { id, until: Date.now() + LATEST_MS };
+
+  const phases = request.phases.filter((phase) => phase.attempt === attempt.attempt && phase.choice === attempt.choice && MAIN_PHASES.includes(phase.name));
+  const { transfer } = attempt;
+  const moved = transfer ? `${size(transfer.bytes)} of KV moved, ${duration(transfer.exposed_us)} of it after prefill` : "no KV transfer";
+  $("latest-phases").replaceChildren(...phases.map((phase) => phaseRow(phase, request.total_us)), html("p", { class: "muted" }, `${route(attempt)}: ${moved}.`));
+  $("latest").hidden = false;
+}
+$("latest-more").addEventListener("click", () => select(latest.id));

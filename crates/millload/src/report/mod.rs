@@ -67,6 +67,7 @@ impl<'a> Report<'a> {
     #[must_use]
     pub fn text(&self) -> String {
         let mut parts = vec![text::report(&self.results.summary)];
+        parts.extend(self.results.small_medians());
         parts.extend(self.transfers.as_ref().map(Transfers::text));
         parts.extend(self.served.as_ref().map(Served::text));
         parts.extend(self.sessions.as_ref().map(Sessions::text));
@@ -103,6 +104,20 @@ impl<'a> Report<'a> {
 }
 
 impl Results {
+    /// A line for a trial that is too small to have percentiles in its table.
+    fn small_medians(&self) -> Option<String> {
+        let count = self.summary.times.get("e2e").filter(|times| times.p50().is_none())?.n;
+        let completed = self.records.iter().filter(|record| self.summary.about.counts(record) && record.ok());
+        let median = |time: fn(&Record) -> Option<f64>| {
+            let mut values: Vec<f64> = completed.clone().filter_map(time).collect();
+            values.sort_by(f64::total_cmp);
+            text::ms(values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or(f64::NAN))
+        };
+
+        let [ttft, tpot, e2e] = [median(Record::ttft_ms), median(Record::tpot_ms), median(|record| Some(record.e2e_ms()))];
+        Some(format!("median of only {count} requests: TTFT {ttft}, TPOT {tpot}, E2E {e2e} ms\n"))
+    }
+
     /// Reads a folder.
     ///
     /// # Errors
