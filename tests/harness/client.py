@@ -82,10 +82,10 @@ def complete(server: str, prompt: object, tokens: int, **fields: object) -> Any:
     return answer
 
 
-def metric(server: str, name: str) -> float:
-    """The sum of a metric over its labels."""
+def metric(server: str, name: str, label: str = "") -> float:
+    """The sum of a metric over its series, or over those that have a `label` such as `role="decode"`."""
     with send_ok(f"{server}/metrics") as response:
-        samples = [line.replace("{", " ").split() for line in response.read().decode().splitlines()]
+        samples = [line.replace("{", " ").split() for line in response.read().decode().splitlines() if label in line]
     return sum(float(sample[-1]) for sample in samples if sample[:1] == [name])
 
 

@@ -46,6 +46,8 @@ about.isolation = one tenant's gaps between tokens while another does the worst 
 run.isolation = $(call script,isolation,$(ISOLATION_ARGS))
 about.kv-quality = perplexity and speed in f32, in bf16 and with int8 KV (ARGS=text files, or --speed; MODEL=)
 run.kv-quality = $(call example,kv_quality,--model '$(model)')
+about.layouts = the default routing against the best fixed layout, on simulated nodes (TRACES=folder; ARGS=--mock for real ones)
+run.layouts = $(call script,layouts,--traces $(traces))
 about.load = millload's figures against known delays, and its ceiling (PEERS=1: against AIPerf, vLLM's client and hey)
 run.load = cargo build --release --bin millload && "$(release)/millload" check && "$(release)/millload" ceiling $(CEILING_ARGS) $(ARGS) \
 	$(if $(PEERS),&& python3 -B tests/load/peers/agree.py --millload "$(release)/millload" --model '$(model)' --cache '$(cache)/peers' $(PEERS_ARGS))
@@ -117,7 +119,7 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity disk dozen engines goodput isolation migration mock-cluster overload parallel): programs
-$(addprefix bench-,dualpath fleet moe-timing soak speculation tokens tracing turns wan weights): programs
+$(addprefix bench-,dualpath fleet layouts moe-timing soak speculation tokens tracing turns wan weights): programs
 $(addprefix bench-,disk draft-head fleet goodput lora matmul sparse sweep tokens turns): setup
 $(addprefix bench-,cluster kv-quality routing tracing): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda

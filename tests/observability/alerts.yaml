@@ -255,6 +255,32 @@ tests:
     input_series:
       - {series: 'millrace_node_preemptions_total{job="millrace", node="decode-1"}', values: 0+1x40}
     alert_rule_test: [{eval_time: 29m, alertname: MillracePreemptions}]
+  - name: Flex work pages nobody
+    interval: 1m
+    input_series:
+      - {series: 'millrace_model_time_to_first_token_seconds_bucket{job="millrace", model="m", service_tier="flex", le="10"}', values: 0x40}
+      - {series: 'millrace_model_time_to_first_token_seconds_bucket{job="millrace", model="m", service_tier="flex", le="30"}', values: 0+100x40}
+      - {series: 'millrace_model_time_to_first_token_seconds_bucket{job="millrace", model="m", service_tier="flex", le="+Inf"}', values: 0+100x40}
+      - {series: 'millrace_node_kv_cache_usage_ratio{job="millrace", instance="n", node="decode-1"}', values: 0.99x40}
+      - {series: 'millrace_node_flex_kv_cache_usage_ratio{job="millrace", instance="n", node="decode-1"}', values: 0.5x40}
+      - {series: 'millrace_node_preemptions_total{job="millrace", instance="n", node="decode-1"}', values: 0+30x40}
+      - {series: 'millrace_node_preemptions_total{job="millrace", instance="gateway", node="decode-1"}', values: 0+30x40}
+      - {series: 'millrace_node_flex_preemptions_total{job="millrace", instance="n", node="decode-1"}', values: 0+29x40}
+    alert_rule_test:
+      - {eval_time: 29m, alertname: MillraceSlowFirstToken}
+      - {eval_time: 29m, alertname: MillraceKvCacheFull}
+      - {eval_time: 29m, alertname: MillracePreemptions}
+  - name: MillracePreemptions fires beside flex work
+    interval: 1m
+    input_series:
+      - {series: 'millrace_node_preemptions_total{job="millrace", instance="n", node="decode-1"}', values: 0+60x40}
+      - {series: 'millrace_node_flex_preemptions_total{job="millrace", instance="n", node="decode-1"}', values: 0+30x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillracePreemptions
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, node: decode-1}
+            exp_annotations: {summary: "decode-1 keeps preempting sequences."}
   - name: MillraceKvCorruption fires
     interval: 1m
     input_series:

@@ -46,6 +46,36 @@ class Reports(ClusterTest):
         counted = sum(self.cluster.metric(role, "vllm:prompt_tokens_total") for role in ("prefill", "decode"))
         self.assertEqual(counted, 100)
 
+    def test_a_burst_beyond_the_decode_pool_is_prefilled_once(self):
+        self.start_split("prefill-1 decode-1", "--kv-blocks 128")
+        self.assert_served(pressure.burst([self.url], [pressure.chat(seed, 400, 200) for seed in range(10)]))
+
+        self.assertEqual([request["retries"] for request in self.cluster.query("requests list")["requests"]], [0] * 10)
+        self.assertGreater(client.metric(self.url, "millrace_queue_time_seconds_sum"), 1)
+
+    def test_flex_work_has_its_own_series_and_may_buy_no_nodes(self):
+        self.start_split("decode-1", "--max-num-seqs 2")
+        url = f"{self.url}/v1/completions"
+        flex = {**client.GREEDY, "prompt": [5] * 100, "max_tokens": 5000, "service_tier": "flex"}
+        streams = [client.events(url, flex) for _ in range(2)]
+        for events in streams:
+            next(events)
+
+        def recommended():
+            return client.metric(self.url, "millrace_pool_recommended_nodes", 'role="decode"')
+
+        self.cluster.wait("a recommendation of more nodes", lambda: recommended() > 1)
+        self.cluster.millctl("config set autoscaling.flex=false")
+        self.cluster.wait("a recommendation of one node", lambda: recommended() == 1)
+
+        self.assert_served(pressure.burst([self.url], [pressure.chat(1, 50, 4)]))
+        first_tokens = "millrace_model_time_to_first_token_seconds_count"
+        self.assertEqual(client.metric(self.url, first_tokens, 'service_tier="flex"'), 2)
+        self.assertEqual(client.metric(self.url, first_tokens), 3)
+        self.cluster.wait("a preemption", lambda: self.cluster.metric("decode", "millrace_node_flex_preemptions_total"))
+        for events in streams:
+            events.close()
+
     def test_a_load_report_and_top_have_the_transfers(self):
         self.start_split("prefill-1 decode-1")
         plan, out = self.cluster.folder / "plan", self.cluster.folder / "results"
@@ -53,7 +83,8 @@ class Reports(ClusterTest):
             f"plan -o {plan} random --requests 10 --rate 5 --prompt 200 --output 16",
             f"run {plan} -o {out} --url {self.url} --allow-lag --quiet",
         ):
-            subprocess.run([self.cluster.binaries / "millload", *words.split()], check=True, stdout=subprocess.DEVNULL)
+            text = subprocess.check_output([self.cluster.binaries / "millload", *words.split()], text=True)
+        self.assertRegex(text, r"median of only 10 requests: TTFT \d")
 
         transfers = json.loads((out / "result.json").read_text())["kv_transfers"]
         self.assertEqual((transfers["requests"], transfers["disaggregated"]), (10, 10))

@@ -86,7 +86,7 @@ impl Admin {
 /// Takes the settings that are not in the table out of `set`, with their values.
 fn take_newer(set: &mut BTreeMap<String, Option<String>>) -> Result<Vec<(&'static Setting, u64)>, String> {
     let mut values = Vec::new();
-    for setting in settings::ALL {
+    for setting in settings::all() {
         if let Some(text) = set.remove(setting.spec.key) {
             let value = text.map_or(Ok(setting.spec.default), |text| setting.spec.parse(&text));
             values.push((setting, value.map_err(|error| format!("usage: {error}"))?));
@@ -101,7 +101,7 @@ fn get_all(cluster: &Cluster, key: Option<&str>) -> Result<Value, String> {
         None => get(cluster.config(), key)?,
         Some(_) => json!({"version": cluster.config().version(), "settings": []}),
     };
-    for setting in settings::ALL.into_iter().filter(|setting| key.is_none_or(|key| key == setting.spec.key)) {
+    for setting in settings::all().filter(|setting| key.is_none_or(|key| key == setting.spec.key)) {
         push(&mut answer["settings"], row(&setting.spec, setting.get(cluster)));
     }
     Ok(answer)

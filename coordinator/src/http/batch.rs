@@ -138,7 +138,7 @@ impl Runner {
     ) -> Result<(T, u32), ApiError> {
         let submitted = self.places.submit(|| spec.clone()).await.map_err(ApiError::from);
         let (mut request, _place) = submitted.inspect_err(|error| self.meter.refused(error.code))?;
-        let (mut watch, mut last) = (Watch::start(&self.meter), Scores::default());
+        let (mut watch, mut last) = (Watch::start(&self.meter, spec.is_flex), Scores::default());
         let error = loop {
             match request.next().await {
                 Some(Output::Token { scores, .. }) => last = scores,

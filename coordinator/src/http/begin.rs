@@ -186,7 +186,8 @@ impl Begin {
             open.push((index, running, transcript));
         }
         count.permit.spend();
-        let choice = |(index, running, transcript)| (index, Choice::new(running, transcript, Watch::start(&count.meter)));
+        let watch = || Watch::start(&count.meter, generation.extras.is_flex);
+        let choice = |(index, running, transcript)| (index, Choice::new(running, transcript, watch()));
         let open = open.into_iter().map(choice).collect();
         let Generation { n, stream, timings, .. } = *generation;
         let call = (timings || generation.extras.compared.is_some()).then(|| call.clone());

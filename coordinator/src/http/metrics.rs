@@ -39,6 +39,7 @@ const TIME_PER_OUTPUT_TOKEN: Metric =
     ("gen_ai.server.time_per_output_token", "Mean time between the tokens of a successful request");
 const REQUEST_DURATION: Metric = ("gen_ai.server.request.duration", "From arrival to the end");
 const QUEUE_TIME: Metric = ("millrace.prefill.queue_time", "From a prompt's arrival at its node to its first step");
+const GATEWAY_TIME: Metric = ("millrace.queue.time", "From arrival until the gateway placed a successful request");
 const TOKENS: Metric = ("millrace.tokens", "Tokens: input, cached, output");
 const REQUESTS: Metric = ("millrace.requests", "Requests that ended: ok, or with an error's code");
 const RUNNING: Metric = ("millrace.requests.running", "Requests running on this gateway");
@@ -144,6 +145,7 @@ pub struct Metrics {
     next_token: Histogram<f64>,
     duration: Histogram<f64>,
     queue_time: Histogram<f64>,
+    gateway_time: Histogram<f64>,
     tokens: Counter<u64>,
     requests: Counter<u64>,
     migrations: Counter<u64>,
@@ -178,6 +180,7 @@ impl Metrics {
             next_token: seconds(TIME_PER_OUTPUT_TOKEN),
             duration: seconds(REQUEST_DURATION),
             queue_time: seconds(QUEUE_TIME),
+            gateway_time: seconds(GATEWAY_TIME),
             tokens: count(TOKENS),
             requests: count(REQUESTS),
             migrations: count(MIGRATIONS),
@@ -348,7 +351,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     gauge(QUARANTINE_REQUESTS, |app| one(app.dispatcher.gateway().routing.quarantine.list(Instant::now()).len() as u64));
     counter(QUARANTINE_ADDED, |app| one(app.dispatcher.gateway().routing.quarantine.counts().quarantined));
     counter(QUARANTINE_REFUSED, |app| one(app.dispatcher.gateway().routing.quarantine.counts().refused));
-    gauge(QUEUE_WAITING, |app| of_queues(app, QueueStats::waiting));
+    gauge(QUEUE_WAITING, waiting_by_tier);
     counter(QUEUE_WAITED, |app| of_queues(app, |queue| queue.waited));
     counter(QUEUE_WAIT, |app| of_queues(app, |queue| queue.waited_us / 1_000_000));
     counter(QUEUE_LIGHT, |app| of_queues(app, |queue| queue.light));
@@ -416,6 +419,22 @@ fn of_queues(app: &App, read: fn(&QueueStats) -> u64) -> Values {
     let (gateway, queues) = (app.dispatcher.gateway(), app.dispatcher.gateway().queue_stats(Instant::now()));
     let of_model = |name: &str| (queues.get(name).map_or(0, read), vec![KeyValue::new("model", name.to_owned())]);
     gateway.models.names().into_iter().map(of_model).collect()
+}
+
+/// Only the flex tier has the label, so that a cluster without flex work keeps its series.
+fn flex_label() -> KeyValue {
+    KeyValue::new("service_tier", "flex")
+}
+
+/// The flex tier has a series only while it has requests.
+fn waiting_by_tier(app: &App) -> Values {
+    let mut values = of_queues(app, |queue| queue.waiting() - queue.flex.waiting);
+    for (model, QueueStats { flex, .. }) in app.dispatcher.gateway().queue_stats(Instant::now()) {
+        if flex.waiting + flex.running > 0 {
+            values.push((flex.waiting, vec![KeyValue::new("model", model), flex_label()]));
+        }
+    }
+    values
 }
 
 /// A model has no series until its nodes have reported their caches, so that no ratio divides by a limit that is unknown.
@@ -602,6 +621,8 @@ pub struct Watch {
     model: KeyValue,
     metrics: Arc<Metrics>,
     tenant: Arc<Account>,
+    /// The label of its latencies, if it is of the flex tier.
+    tier: Option<KeyValue>,
     started: Instant,
     /// When the first and the last token came here, and the gaps between them.
     tokens: Option<(Instant, Instant, u32)>,
@@ -610,9 +631,14 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub fn start(meter: &TenantMeter) -> Self {
+    pub fn start(meter: &TenantMeter, is_flex: bool) -> Self {
         let TenantMeter { gen_ai, model, metrics, tenant } = meter.clone();
-        Self { gen_ai, model, metrics, tenant, started: Instant::now(), tokens: None, so_far: Usage::default(), over: false }
+        let (tier, started) = (is_flex.then(flex_label), Instant::now());
+        Self { gen_ai, model, metrics, tenant, tier, started, tokens: None, so_far: Usage::default(), over: false }
+    }
+
+    fn with_tier(&self, labels: &[KeyValue]) -> Vec<KeyValue> {
+        labels.iter().chain(&self.tier).cloned().collect()
     }
 
     /// A token came; `so_far` is what the choice has taken with it.
@@ -625,8 +651,9 @@ impl Watch {
         // The first here of an answer that another gateway began is not what its client waited for.
         if gaps == 0 && so_far.completion_tokens <= 1 {
             self.metrics.traffic(|traffic| traffic.first_token(now - self.started));
-            self.metrics.model_first_token.record((now - self.started).as_secs_f64(), std::slice::from_ref(&self.model));
-            self.metrics.first_token.record((now - self.started).as_secs_f64(), &self.gen_ai);
+            let seconds = (now - self.started).as_secs_f64();
+            self.metrics.model_first_token.record(seconds, &self.with_tier(std::slice::from_ref(&self.model)));
+            self.metrics.first_token.record(seconds, &self.with_tier(&self.gen_ai));
         }
     }
 
@@ -637,7 +664,7 @@ impl Watch {
     pub fn end(&mut self, usage: &Usage) {
         self.close("ok");
         if let Some((first, last, gaps @ 1..)) = self.tokens {
-            self.metrics.next_token.record(((last - first) / gaps).as_secs_f64(), &self.gen_ai);
+            self.metrics.next_token.record(((last - first) / gaps).as_secs_f64(), &self.with_tier(&self.gen_ai));
         }
         self.metrics.traffic(|traffic| traffic.ended(usage.prompt_tokens, usage.cached_tokens));
         self.count_tokens(usage);
@@ -646,7 +673,8 @@ impl Watch {
             self.metrics.recomputed.add(usage.timings.recomputed_tokens.into(), &[]);
         }
         if let Some(prefill) = &usage.timings.prefill {
-            self.metrics.queue_time.record(prefill.queue_us as f64 / 1e6, &[]);
+            self.metrics.queue_time.record(prefill.queue_us as f64 / 1e6, self.tier.as_slice());
+            self.metrics.gateway_time.record(usage.timings.route_us as f64 / 1e6, self.tier.as_slice());
         }
     }
 
@@ -669,7 +697,7 @@ impl Watch {
     fn close(&mut self, outcome: &'static str) {
         self.over = true;
         let error = (outcome != "ok").then(|| KeyValue::new("error.type", outcome));
-        let attributes: Vec<KeyValue> = self.gen_ai.iter().cloned().chain(error).collect();
+        let attributes: Vec<KeyValue> = self.with_tier(&self.gen_ai).into_iter().chain(error).collect();
         self.metrics.duration.record(self.started.elapsed().as_secs_f64(), &attributes);
         usage::add(&self.tenant.requests, outcome, 1);
         let outcome = KeyValue::new("outcome", outcome);

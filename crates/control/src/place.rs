@@ -6,6 +6,7 @@ pub(crate) mod filters;
 pub(crate) mod holder;
 #[cfg(test)]
 mod pressure_tests;
+mod room;
 pub(crate) mod samples;
 #[cfg(test)]
 mod tests;
@@ -34,7 +35,7 @@ use super::hash_cache;
 use super::history::{Holding, Survey};
 use super::observe::{Plan, Watch};
 use super::reads::{self, ReadPlan};
-use super::request::{Expected, RequestState};
+use super::request::{Expected, RequestState, Room};
 use super::routing::HotNow;
 use super::types::{CachedAt, PRIORITY_MAX, RequestSpec, SubmitError};
 #[allow(deprecated)]
@@ -137,8 +138,17 @@ impl Gateway {
         let question =
             Question { model: self.model.name.clone(), attempt, answer, tokens: tokens.len() as u32, max_new, hot: hot.hot };
         let ask = Ask { exclude: &avoid, ..self.ask(tokens.len(), max_new, &hot) };
-        let chosen = match self.choose(now, request, &names, ask) {
+        let chosen = self.choose(now, request, &names, ask);
+        if !matches!(chosen, Err(NotNow::NoRoom(_))) {
+            self.note_room(now, request, Room::Found);
+        }
+        let chosen = match chosen {
             Ok(chosen) => Ok(chosen),
+            Err(NotNow::NoRoom(room)) => {
+                let not_placed = self.wait_for_room(now, request, room);
+                request.keep_names(names);
+                return Err(not_placed);
+            }
             Err(NotNow::Refused(error)) => Err(self.leave_queue(now, request, error)),
             Err(NotNow::Deferred(alone)) => {
                 self.defer(now, request, alone);
@@ -236,6 +246,7 @@ impl Gateway {
         if let Some(slo) = deadline {
             Applicant::new(now, self, request, slo).judge(&outlook)?;
         }
+        self.check_room(request, &outlook)?;
 
         let Shortlist { nodes, mut holdings, split, context_max, .. } = list;
         if let Some((prefix, epoch)) = self.routing.outage.lock().longest_prefix(names)
@@ -277,8 +288,8 @@ impl Gateway {
         if list.charges_copies {
             samples::charge_copies(&mut goal, &list.nodes, &ask);
         }
-        if slo.is_some() && !spec.is_flex {
-            self.registry.leave_out_flex(&mut list.nodes);
+        if !spec.is_flex {
+            self.registry.leave_out_flex(&mut list.nodes, slo.is_some());
         }
         goal.left_us = slo.filter(|_| split_used.is_some()).map(|slo| slo.ttft_us.saturating_sub(request.elapsed_us(now)));
         let ask = Ask { seed, slo: slo.filter(|_| split_used.is_some() || !spec.is_admitted()), ..ask };
@@ -445,7 +456,7 @@ impl Gateway {
             if let Some((node, look)) = nodes.last_mut().zip(look) {
                 // A node that was silent for a moment gets no work, but its blocks are still worth asking for.
                 node.tiers = look.tiers.map(|load| TierView::new(member.node, 0, !look.seen.lost(), load.clone()));
-                (node.report, node.group, node.kv_offload) = (look.role.filter(|_| is_elastic), look.group, look.kv_offload);
+                (node.report, node.group, node.kv_offload) = (look.role, look.group, look.kv_offload);
                 node.cache = look.cache;
                 node.traffic = look.traffic;
                 (node.work, node.work_age_us) = look.work.map_or((None, 0), |(work, age)| (Some(*work), age.as_micros() as u64));
@@ -459,6 +470,13 @@ impl Gateway {
         self.routing.pairs.close_off(now, &mut nodes);
         self.registry.add_unreported(now, &mut nodes, self.model.layout.block_bytes() as u64);
         self.registry.count_own_sequences(&mut nodes);
+        for node in &mut nodes {
+            node.occupancy = self.occupancy(node);
+            // A baseline policy keeps the roles, and predicts from heartbeats alone.
+            if !is_elastic {
+                (node.report, node.work) = (None, None);
+            }
+        }
         let split = self.assign_roles(now, cluster.config(), &mut nodes);
         route::groups::link(&mut nodes);
         (nodes, split)

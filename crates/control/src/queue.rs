@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 
 use crate::gateway::Gateway;
 use crate::place::objective;
-use crate::request::RequestState;
+use crate::request::{RequestState, Room};
 pub use crate::sessions::SessionStats;
 use crate::settings::{SESSION_ADMISSION, SESSION_WAIT_MAX};
 use fair::{Arrival, FairQueue, Limit, Verdict};
@@ -165,6 +165,18 @@ impl Gateway {
         let last_try = self.routing.queues.change(self.served.name(), |queue| queue.defer(now, request.id(), alone));
         request.take_offer();
         request.wait(QUEUE_WAIT_MAX, last_try);
+    }
+
+    /// Whether requests can wait here.
+    pub(crate) fn has_queue(&self) -> bool {
+        self.routing.queues.wake.get().is_some()
+    }
+
+    /// Tells the queue whether a request waits for space on a decode node.
+    pub(crate) fn note_room(&self, now: Instant, request: &mut RequestState, room: Room) {
+        if request.note_room(room) != room {
+            self.routing.queues.change(self.served.name(), |queue| queue.note_room(now, request.id(), room));
+        }
     }
 
     /// A request that was offered its turn has a place.

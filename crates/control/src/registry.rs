@@ -172,12 +172,17 @@ impl Registry {
         self.entries.lock().with_prompt(hash).filter_map(nodes).collect()
     }
 
-    /// Takes this gateway's flex sequences out of the nodes' work, since they give way.
-    pub(crate) fn leave_out_flex(&self, nodes: &mut [Candidate]) {
+    /// Takes this gateway's flex sequences out of the nodes' occupancy, since they give way, and under an SLO out of their work too.
+    pub(crate) fn leave_out_flex(&self, nodes: &mut [Candidate], has_slo: bool) {
         let entries = self.entries.lock();
         for node in nodes {
-            let Some(work) = &mut node.work else { continue };
             let flex = entries.sums(node.view.node).flex;
+            if let Some(occupancy) = &mut node.occupancy {
+                occupancy.sequences = occupancy.sequences.saturating_sub(flex.count);
+                occupancy.used_blocks = u64::from(occupancy.used_blocks).saturating_sub(flex.blocks) as u32;
+            }
+
+            let Some(work) = node.work.as_mut().filter(|_| has_slo) else { continue };
             work.sequences = work.sequences.saturating_sub(flex.count);
             work.context_tokens = work.context_tokens.saturating_sub(flex.tokens);
             work.used_blocks = u64::from(work.used_blocks).saturating_sub(flex.blocks) as u32;

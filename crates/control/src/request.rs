@@ -31,6 +31,7 @@ pub use attempt::Running;
 #[allow(deprecated)]
 pub use compat::{Effect, Request};
 pub(crate) use deaths::Death;
+pub(crate) use queued::Room;
 pub use report::REPORT_WAIT_MAX;
 
 /// An attempt whose first token takes longer is broken, unless it was predicted to take more than a quarter of that: a long prompt may queue,
@@ -381,6 +382,11 @@ impl RequestState {
         }
         self.running =
             Some(Running { id, prefill, decode, first, placed: now, progress: now, handed_over: false, reported: false });
+    }
+
+    /// Makes the next pause the shortest, for a wait in which a try costs the nodes nothing.
+    pub(crate) fn shorten_pause(&mut self) {
+        self.pause.length = PAUSE.0;
     }
 
     /// There is no place now.

@@ -27,6 +27,7 @@ use working_set::{Caches, PoolSizes};
 use crate::gateway::Gateway;
 use crate::models::Served;
 use crate::request::RequestState;
+use crate::settings::FLEX_SCALING;
 
 /// A sequence looks for a better node once in so many tokens, and moves only if it may have twice as many left.
 const RELIEF_TOKENS: u32 = 8;
@@ -92,7 +93,14 @@ impl Gateway {
         let cluster = self.cluster.read();
         let (nodes, members): (Vec<&Node>, Vec<Member>) = self.members(now, &cluster).unzip();
         let prefill_nodes = nodes.iter().filter(|node| self.role_of(node) == Role::Prefill).count();
-        let demand = Demand::of(&members, tpot_slo_us(cluster.config())).with_queued(&members, queued);
+        let mut demand = Demand::of(&members, tpot_slo_us(cluster.config()));
+        if !FLEX_SCALING.is_on(&cluster) {
+            let running: u64 = queue.tenants.values().map(|tenant| tenant.running).sum();
+            demand = demand.share(running - queue.flex.running, running);
+            queued.requests -= queue.flex.waiting;
+            queued.tokens -= queue.flex.waiting_tokens;
+        }
+        let demand = demand.with_queued(&members, queued);
         let for_sessions = self.caches(&nodes).pools_for(&queue);
         Pools { demand, prefill_nodes, decode_nodes: nodes.len() - prefill_nodes, for_sessions, is_idle }
     }

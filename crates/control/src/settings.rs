@@ -39,12 +39,20 @@ pub const SESSION_WAIT_MAX: Setting = Setting {
         ..SETTINGS[0]
     },
 };
+pub(crate) const FLEX_SCALING: Setting =
+    Setting::switch("autoscaling.flex", TenantSetting::NO_FLEX_SCALING, "whether flex work raises the recommended pool sizes");
+/// The first three of [`all`].
 pub const ALL: [&Setting; 3] = [&PAUSE_PREFILL, &SESSION_ADMISSION, &SESSION_WAIT_MAX];
+
+/// Every one of these settings.
+pub fn all() -> impl Iterator<Item = &'static Setting> {
+    ALL.into_iter().chain([&FLEX_SCALING])
+}
 
 /// The keys of these settings and of `SETTINGS`.
 #[must_use]
 pub fn keys() -> Vec<&'static str> {
-    SETTINGS.iter().map(|spec| spec.key).chain(ALL.map(|setting| setting.spec.key)).collect()
+    SETTINGS.iter().map(|spec| spec.key).chain(all().map(|setting| setting.spec.key)).collect()
 }
 
 /// The log entry that gives settings these values.
@@ -58,7 +66,7 @@ pub fn entry(values: &[(&Setting, u64)]) -> Entry {
 impl Setting {
     #[must_use]
     pub fn of(key: &str) -> Option<&'static Self> {
-        ALL.into_iter().find(|setting| setting.spec.key == key)
+        all().find(|setting| setting.spec.key == key)
     }
 
     #[must_use]

@@ -13,6 +13,7 @@ mod background;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 mod device;
+mod flex;
 mod gaps;
 mod images;
 mod io;
@@ -56,6 +57,8 @@ pub(crate) use background::RecentSession;
 pub use background::{BackgroundEnd, BackgroundStats};
 #[allow(deprecated)]
 pub use compat::{Input, Output};
+#[doc(hidden)]
+pub use flex::FlexStats;
 pub(crate) use gaps::AfterLoad;
 pub use images::IMAGE_JOBS_MAX;
 pub use io::{SchedulerInput, SchedulerOutput};
@@ -186,6 +189,8 @@ pub struct Batch {
     planned: VecDeque<StepInput>,
     released: Released,
     preemptions: u64,
+    /// Those of them that were of the flex tier.
+    flex_preemptions: u64,
     speculator: speculate::Speculator,
     masking: masks::Masking,
     late_masks: late_masks::Awaited,
@@ -233,6 +238,7 @@ impl Batch {
             planned: VecDeque::new(),
             released: Released::default(),
             preemptions: 0,
+            flex_preemptions: 0,
             speculator: speculate::Speculator::default(),
             masking: masks::Masking::default(),
             late_masks: late_masks::Awaited::default(),

@@ -20,6 +20,8 @@ mod plans;
 pub mod policy;
 mod predict;
 pub mod reads;
+#[doc(hidden)]
+pub mod room;
 mod speed;
 pub mod split;
 pub mod zones;
@@ -142,6 +144,9 @@ pub struct Candidate {
     /// Its recent requests.
     #[doc(hidden)]
     pub traffic: Option<crate::message::NodeTraffic>,
+    /// How full it is, under every policy.
+    #[doc(hidden)]
+    pub occupancy: Option<room::Occupancy>,
 }
 
 impl Candidate {
@@ -160,6 +165,7 @@ impl Candidate {
             has_prompt: false,
             receives_prompt: false,
             traffic: None,
+            occupancy: None,
             tiers: None,
             reach: None,
             report: None,

@@ -7,6 +7,7 @@ mod placement;
 mod places;
 mod roles;
 mod sessions;
+mod unlike;
 mod windows;
 mod zones;
 

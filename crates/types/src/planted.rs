@@ -255,6 +255,8 @@ bugs! {
     HeldBesideIdleNodes,
     /// The capacity that is reserved for growth has no bound.
     ReserveUnbounded,
+    /// A request is prefilled again and again while the decode pool is full.
+    FullPoolRetried,
 }
 
 bugs! {

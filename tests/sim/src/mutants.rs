@@ -168,6 +168,7 @@ impl Mutant {
             Self::Role(_) => &["I17"],
             Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
             Self::Queue(QueueBug::HeldBesideIdleNodes | QueueBug::ReserveUnbounded) => &["I24"],
+            Self::Queue(QueueBug::FullPoolRetried) => &["I25"],
             Self::Queue(_) => &["I14"],
             Self::Schedule(ScheduleBug::StoppedWithoutTarget) => &["I21"],
             Self::Schedule(_) => &["I19"],
@@ -192,6 +193,7 @@ impl Mutant {
             }
             Self::Queue(QueueBug::HeldBesideIdleNodes) => ("idle nodes", Some(fairness::idle_nodes)),
             Self::Queue(QueueBug::ReserveUnbounded) => ("large tool results", Some(fairness::large_tool_results)),
+            Self::Queue(QueueBug::FullPoolRetried) => ("full decode pools", Some(crate::tiers::histories::full_pools::burst)),
             Self::Queue(_) => ("weights", Some(fairness::weights)),
             Self::Schedule(ScheduleBug::NobodyYields) => ("yielding", Some(deadlines::yielding)),
             Self::Schedule(ScheduleBug::RefusalForgotten) => ("long prompts", Some(deadlines::long_prompts)),

@@ -15,7 +15,6 @@ use millrace_core::ids::{Epoch, NodeId};
 use millrace_core::message::{
     CacheReport, Frame, HandoverStats, Hello, ImageRequest, LossReport, Message, Role, RoleChange, ScoredToken, Source,
 };
-use millrace_core::route::policy::Policy;
 use millrace_core::version::Version;
 use tracing::{debug, info, warn};
 
@@ -235,8 +234,7 @@ impl NodeLink {
             }
             Frame::RoleReport(report) => {
                 nodes.reported_role(name, self.id, report);
-                let is_wanted = self.shared.gateway.routing.policy() == Policy::Auto;
-                self.told.wants_work = self.told.wants_work || is_wanted && self.send(Frame::RoleChange(RoleChange::REPORT_WORK));
+                self.told.wants_work = self.told.wants_work || self.send(Frame::RoleChange(RoleChange::REPORT_WORK));
             }
             Frame::Work(work, expected) => {
                 nodes.reported_work(now, name, self.id, work);

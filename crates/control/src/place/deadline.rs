@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::holder::AbsentHolder;
 use crate::gateway::Gateway;
 use crate::queue::Offer;
-use crate::request::RequestState;
+use crate::request::{RequestState, Room};
 use crate::types::RequestStats;
 
 /// A new answer counts one in this many.
@@ -55,6 +55,8 @@ pub(super) enum NotNow {
     Deferred(Duration),
     /// It waits for the node that has its history.
     Holder(AbsentHolder),
+    /// It waits for space on a decode node.
+    NoRoom(Room),
 }
 
 impl From<NoPlace> for NotNow {

@@ -9,6 +9,7 @@ mod ends;
 mod held;
 mod offers;
 mod refusals;
+mod room;
 mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,6 +96,8 @@ impl Arrival<'_> {
 pub(crate) struct Grant {
     /// It also goes before a heavy tenant's requests on the nodes.
     pub is_light: bool,
+    /// It has passed the queue because it displaces another request on a node.
+    pub displaces: bool,
     /// How long its KV is retained for the session's next turn; 0 for not at all.
     pub keep_s: u32,
     pub rank: SessionRank,
@@ -122,6 +125,8 @@ pub struct QueueStats {
     pub light: u64,
     /// The sessions.
     pub sessions: SessionStats,
+    /// The flex tier's part of [`Self::tenants`].
+    pub flex: TenantStats,
 }
 
 impl QueueStats {
@@ -146,6 +151,19 @@ pub struct TenantStats {
     pub oldest_us: u64,
     /// Requests that were released and have not ended.
     pub running: u64,
+}
+
+impl TenantStats {
+    fn add(&mut self, now: Instant, entry: &Entry, runs: bool) {
+        if runs {
+            self.running += 1;
+            return;
+        }
+        self.waiting += 1;
+        self.held += u64::from(entry.stage == Stage::Held);
+        self.waiting_tokens += u64::from(entry.uncached);
+        self.oldest_us = self.oldest_us.max(now.saturating_duration_since(entry.arrived).as_micros() as u64);
+    }
 }
 
 /// One tier of one tenant. Flex accounts sort last.
@@ -259,6 +277,10 @@ pub(super) struct FairQueue {
     window: Window,
     /// Counts all requests.
     flex_window: Window,
+    /// Released requests that wait for space on a decode node, by arrival, with the time since when.
+    without_room: BTreeMap<u64, (RequestId, Instant)>,
+    /// When they were last woken.
+    room_tried: Option<Instant>,
     round: offers::Round,
     ends: ends::Ends,
     sessions: Sessions,
@@ -298,7 +320,8 @@ impl FairQueue {
         let (offer, keep_s) = (entry.due.and_then(|due| due.offer), entry.turn.as_ref().map_or(0, Turn::keep_s));
         let is_light = entry.stage == Stage::Released(Pass::Light);
         let rank = entry.turn.as_ref().map(|turn| turn.rank).unwrap_or_default();
-        (offer.is_some() || matches!(entry.stage, Stage::Released(_))).then_some(Grant { is_light, keep_s, rank, offer })
+        let displaces = entry.stage == Stage::Released(Pass::OwnPriority);
+        (offer.is_some() || matches!(entry.stage, Stage::Released(_))).then_some(Grant { is_light, displaces, keep_s, rank, offer })
     }
 
     /// Says which tenant has this name now. A new one does not inherit the service of a deleted one.
@@ -413,6 +436,7 @@ impl FairQueue {
             return;
         }
         self.end_turn(now, id);
+        self.end_wait_for_room(id);
         self.unlist(id);
         let entry = self.entries.remove(&id).expect("it is known");
         let account = self.account(&entry.tenant);
@@ -487,14 +511,11 @@ impl FairQueue {
         stats.tenants = self.accounts.keys().map(|tenant| (tenant.name.to_string(), TenantStats::default())).collect();
         for entry in self.entries.values() {
             let tenant = stats.tenants.get_mut(&*entry.tenant.name).expect("a tenant with requests has an account");
-            if matches!(entry.stage, Stage::Released(_)) {
-                tenant.running += 1;
-                continue;
+            let runs = matches!(entry.stage, Stage::Released(_)) && !self.without_room.contains_key(&entry.number);
+            tenant.add(now, entry, runs);
+            if entry.tenant.is_flex {
+                stats.flex.add(now, entry, runs);
             }
-            tenant.waiting += 1;
-            tenant.held += u64::from(entry.stage == Stage::Held);
-            tenant.waiting_tokens += u64::from(entry.uncached);
-            tenant.oldest_us = tenant.oldest_us.max(now.saturating_duration_since(entry.arrived).as_micros() as u64);
         }
         stats
     }
@@ -636,7 +657,8 @@ impl FairQueue {
 
     /// Once a tenant's oldest request is overdue, it takes turns with the others. Also returns whether the request is the oldest.
     fn next(&self, now: Instant) -> Option<(RequestId, bool)> {
-        let account = self.served_accounts().map(|tenant| &self.accounts[tenant]).min_by_key(|account| account.service)?;
+        let tenants = self.served_accounts().filter(|tenant| !self.saves_room(now, tenant));
+        let account = tenants.map(|tenant| &self.accounts[tenant]).min_by_key(|account| account.service)?;
         let windowed = Some(&account.windowed).filter(|windowed| windowed.len() > 0)?;
 
         let oldest = account.waiting.values().copied().find(|id| self.entries[id].due.is_none())?;

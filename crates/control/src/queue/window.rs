@@ -3,7 +3,7 @@
 //! Tokens clock the window, so it works between heartbeats and needs no node's limits. Two bounds close it: the prefill time of those
 //! requests, and their number, which halves while nodes report sequences that wait for a row or for blocks, and doubles while none do.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::RequestId;
@@ -97,6 +97,8 @@ pub(super) struct Window {
     /// Released requests that do not decode yet, with the prompt tokens that they have left to compute.
     starting: BTreeMap<RequestId, u32>,
     tokens: u64,
+    /// Released requests for which no decode node has space.
+    blocked: BTreeSet<RequestId>,
     /// When sequences last waited on the nodes.
     congested: Option<Instant>,
 }
@@ -105,12 +107,13 @@ impl Window {
     /// Takes the nodes' state. `is_wanted` says that requests wait for the window.
     pub fn update(&mut self, now: Instant, capacity: Capacity, is_wanted: bool) {
         let (least, burst) = (STARTING_MIN * capacity.nodes, STARTING_BURST * capacity.nodes);
-        if capacity.waiting_each > 0 {
+        let is_congested = capacity.waiting_each > 0 || !self.blocked.is_empty();
+        if is_congested {
             self.congested = Some(now);
         }
         if capacity.waiting_each as usize > STARTING_MIN {
             self.limit = self.limit.min(self.starting.len()) / 2;
-        } else if capacity.waiting_each == 0 && is_wanted && !capacity.is_stale && self.starting.len() >= self.limit {
+        } else if !is_congested && is_wanted && !capacity.is_stale && self.starting.len() >= self.limit {
             self.limit *= 2;
         }
         let is_quiet = self.congested.is_none_or(|then| now.saturating_duration_since(then) >= QUIET);
@@ -120,6 +123,17 @@ impl Window {
     /// Whether no request may go. Without nodes all may, so that they get the router's answer.
     pub fn is_closed(&self) -> bool {
         self.capacity.nodes > 0 && self.starting.len() >= self.limit
+    }
+
+    /// Keeps the window at its smallest until a request has found space, since the next will probably wait too.
+    pub fn block(&mut self, now: Instant, id: RequestId) {
+        self.blocked.insert(id);
+        self.congested = Some(now);
+        self.limit = STARTING_MIN * self.capacity.nodes;
+    }
+
+    pub fn unblock(&mut self, id: RequestId) {
+        self.blocked.remove(&id);
     }
 
     /// Whether a prompt with so many uncached tokens may go. O(starting) while the nodes have a backlog.

@@ -11,6 +11,17 @@ use crate::queue::{Grant, Offer};
 use crate::sessions::Turn;
 use crate::types::FailureKind;
 
+/// Whether a request's last try found space on a decode node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Room {
+    #[default]
+    Found,
+    /// The chosen node has none.
+    NodeFull,
+    /// No node has any, so the queue releases few others.
+    PoolFull,
+}
+
 /// What a request knows of the queue.
 #[derive(Debug, Default)]
 pub(super) struct Queued {
@@ -22,6 +33,8 @@ pub(super) struct Queued {
     /// How long it has waited, once it is released.
     pub waited: Option<Duration>,
     is_light: bool,
+    displaces: bool,
+    room: Room,
     is_granted: bool,
     /// It keeps its place in the queue until the router finds that it can go.
     offer: Option<Offer>,
@@ -51,6 +64,22 @@ impl RequestState {
     /// Whether it goes before a heavy tenant's requests.
     pub(crate) fn is_light(&self) -> bool {
         self.queued.is_light
+    }
+
+    /// Whether a node may preempt another request for it.
+    pub(crate) fn may_preempt(&self) -> bool {
+        self.queued.is_light || self.queued.displaces || self.spec.priority < 0
+    }
+
+    /// Notes what a try has found, and returns what the one before found.
+    pub(crate) fn note_room(&mut self, room: Room) -> Room {
+        std::mem::replace(&mut self.queued.room, room)
+    }
+
+    /// Whether it waits for space on a decode node.
+    #[doc(hidden)]
+    pub fn awaits_room(&self) -> bool {
+        self.queued.room != Room::Found
     }
 
     pub(crate) const fn offer(&self) -> Option<Offer> {
@@ -131,6 +160,7 @@ impl RequestState {
 
     pub(crate) fn granted(&mut self, grant: Grant) {
         (self.queued.is_light, self.queued.offer) = (grant.is_light, grant.offer);
+        self.queued.displaces = grant.displaces;
         self.queued.session_rank = grant.rank;
         if !std::mem::replace(&mut self.queued.is_granted, true) {
             // A length beyond the prompt tells a node that this is no client's mark, whose state it would keep for the whole time.

@@ -64,6 +64,13 @@ impl Demand {
         Self { prefill: members.iter().map(Member::prefill).sum(), decode }
     }
 
+    /// What `part` of this gateway's `all` requests cause. The nodes do not say whose work they do, so the requests of other gateways
+    /// are taken to be alike. A gateway without requests sees no demand, and the autoscaler follows the one that sees most.
+    pub(super) fn share(self, part: u64, all: u64) -> Self {
+        let share = part as f64 / all.max(1) as f64;
+        Self { prefill: self.prefill * share, decode: self.decode * share }
+    }
+
     /// With the requests that wait at the gateway, as if they ran on nodes like `members`. They add at most as much again.
     pub(super) fn with_queued(self, members: &[Member], queued: Queued) -> Self {
         let ns_per_token = members.iter().map(|member| member.load.prefill_ns_per_token).filter(|ns| *ns > 0).min().unwrap_or(0);

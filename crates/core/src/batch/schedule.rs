@@ -210,6 +210,7 @@ impl Batch {
         self.sequence(victim).waits_since = self.now;
         self.set_phase(victim, Phase::Waiting);
         self.preemptions += 1;
+        self.flex_preemptions += u64::from(self.sequences[&victim].is_flex());
     }
 
     /// The sequences that could be in the next step, by priority, with the tokens that they have left.

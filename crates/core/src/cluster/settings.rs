@@ -31,6 +31,9 @@ impl TenantSetting {
     /// 1 serves all of the tenant's requests at the flex tier.
     #[doc(hidden)]
     pub const FLEX: Self = Self(6);
+    /// Of the default tenant alone, for the whole cluster: 1 leaves the flex tier out of the recommended pool sizes.
+    #[doc(hidden)]
+    pub const NO_FLEX_SCALING: Self = Self(7);
     /// The greatest weight.
     pub const WEIGHT_MAX: u32 = 1000;
 }

@@ -56,6 +56,7 @@ impl Query<'_> {
         let is_measured = all.nodes.iter().any(|node| node.candidate.view.load.prefill_ns_per_token > 0);
         let overload = ask.slo.filter(|_| is_measured && policy == Policy::Auto).and_then(|slo| all.overload(&plans, slo));
         let alone_us = all.nodes.iter().filter(|node| all.may_prefill(node)).map(|node| node.alone_us).min().unwrap_or(0);
+        let is_full = plans.iter().all(|plan| !all.nodes[plan.decode].has_room);
         let (chosen, decision) = all.decide(plans, alone_us);
         let decode = &all.nodes[chosen.decode];
         // The fastest node may not be able to take the request. With no other work, waiting brings no better plan.
@@ -67,6 +68,8 @@ impl Query<'_> {
             fits: chosen.fits || decode.steps.sequences == 0,
             never_fits: decode.steps.lone_step_us as f64 > context.period_us,
             may_wait_for_blocks: chosen.fits_but_for_blocks && !decode.is_overcommitted(),
+            lacks_room: !chosen.is_aggregated() && !decode.has_room,
+            is_full,
             overload,
         })
     }

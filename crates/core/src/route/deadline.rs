@@ -46,6 +46,12 @@ pub struct Outlook {
     pub never_fits: bool,
     /// Its decode node lacks at most blocks, and no other request waits for blocks there.
     pub may_wait_for_blocks: bool,
+    /// It has a KV transfer, and the decode node has no row or no blocks for it now.
+    #[doc(hidden)]
+    pub lacks_room: bool,
+    /// No node that the policy allows has them.
+    #[doc(hidden)]
+    pub is_full: bool,
     /// The refusal for a request that cannot wait at its gateway, if no plan meets [`Ask::slo`](super::Ask::slo) now.
     pub overload: Option<NoPlace>,
 }

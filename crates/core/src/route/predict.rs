@@ -7,13 +7,14 @@
 //! prefill = (load - queue)+ + compute / share(p)     cached KV loads while the prompt waits
 //! tail    = the part of the KV transfer that prefill does not hide
 //! wait    = until enough sequences end to free a row on d, and blocks on p and d
-//! decode  = w_tbt * answer * step(d)
-//! harm    = w_stall * compute * sequences(p) + w_tbt * answer * growth(d) * sequences(d) + link time + copies + evictions
+//! decode  = w_tbt * answer * step(d) / free(d)       free: the share of its time that d's prompts leave
+//! harm    = w_stall * compute * sequences(p) + w_tbt * answer * growth(d) * sequences(d) / free(d) + copies + evictions
 //! slo     = w_slo * (what exceeds the SLO + the risk of a KV transfer's pause)
 //! spread  = what a copy of a hot prefix will save; it is taken off
 //! ```
 //!
 //! A node that paces its steps to a TPOT SLO lets a prompt stall its sequences for one step at most, so `harm` fades as that limit binds.
+//! There `free` is 1, and `harm` has instead the prefill time that a slow `d` loses to the sequence.
 //!
 //! On a data-parallel rank, `sequences` are those of the whole group, and `growth` is the time by which the rank is slower than most.
 //!
@@ -38,9 +39,8 @@ use crate::internal::StepCurve;
 use crate::message::{Load, Role, Work};
 use crate::planted::{ScheduleBug, planted_schedule};
 
-/// Sequences that a prompt counts as stalling, at most, on a node that sizes its chunks by time. In a data-parallel group all count,
-/// because the other ranks idle meanwhile.
-const STALLED_MAX: u64 = 8;
+/// The most of a node's time that prompts are taken to keep. Even on a node that has done nothing else, a sequence advances.
+const PROMPT_SHARE_MAX: f64 = 0.95;
 /// A stall of a full group counts this many times. That group limits the throughput, and prefill nodes queue only because of it.
 const FULL_GROUP_STALLS: u64 = 8;
 /// Under a TPOT SLO, a prompt stalls them for one step, which takes at most so many periods.
@@ -163,6 +163,8 @@ pub(super) struct Context<'a> {
     per_token: f64,
     ttft_aim_us: u64,
     has_link_rate: bool,
+    /// The least [`floor_us`] of the usable nodes.
+    floor_us: f64,
     prefill_ranks: RoleRanks,
     decode_ranks: RoleRanks,
 }
@@ -184,6 +186,13 @@ impl<'a> Context<'a> {
             ttft_aim_us: goal.left_us.or(ask.slo.map(|slo| slo.ttft_us)).unwrap_or(u64::MAX),
             prefill_ranks: RoleRanks::of(query.nodes, Role::Prefill),
             decode_ranks: RoleRanks::of(query.nodes, Role::Decode),
+            floor_us: query
+                .nodes
+                .iter()
+                .filter(|node| node.view.usable)
+                .filter_map(Candidate::timed)
+                .map(floor_us)
+                .fold(f64::MAX, f64::min),
             has_link_rate: query.nodes.iter().any(|node| node.view.load.send_bytes_per_s > 0),
         }
     }
@@ -197,6 +206,11 @@ impl<'a> Context<'a> {
     }
 }
 
+/// The step of a single short sequence.
+fn floor_us(work: &Work) -> f64 {
+    StepCurve::from(&work.times).decode_us(1.0, 0.0).max(1.0)
+}
+
 /// One node's steps, now and with this sequence.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Steps {
@@ -207,6 +221,10 @@ pub(super) struct Steps {
     growth_us: u64,
     /// The share of its prefill speed that the node has beside its sequences.
     share: f64,
+    /// The part of that speed which this sequence would take, as far as the node is slower than others.
+    lost_share: f64,
+    /// The share of its recent time that prompts took.
+    prompt_share: f64,
     backlog_us: u64,
     inbound_bytes: u64,
     /// Blocks that its sequences hold or wait for; `None` if it does not say.
@@ -220,6 +238,12 @@ impl Steps {
         let share_beside = |work: &Work| work.speed(&curve, context.period_us);
         let share = node.other_ranks.busiest.iter().map(share_beside).fold(share_beside(work), f64::min);
 
+        // Among like nodes, a sequence costs about the same prefill speed wherever it goes.
+        let slowness = (floor_us(work) / context.floor_us - 1.0).clamp(0.0, 1.0);
+        let mut with_sequence = *work;
+        with_sequence.sequences = work.sequences.saturating_add(1);
+        with_sequence.context_tokens = work.context_tokens.saturating_add(tokens);
+
         let late_us = if context.goal.is_late { work.late_backlog_us } else { 0 };
         let step_us = term(work.token_us(1, tokens));
         Self {
@@ -228,11 +252,25 @@ impl Steps {
             lone_step_us: (curve.decode_us(1.0, tokens as f64) / work.tokens_per_step()) as u64,
             growth_us: step_us.saturating_sub(work.token_us(0, 0)),
             share,
+            lost_share: slowness * (1.0 - share_beside(&with_sequence) / share_beside(work)).max(0.0),
+            prompt_share: node.report.map_or(0.0, |report| f64::from(report.prefill_permille) / 1e3).min(PROMPT_SHARE_MAX),
 
             backlog_us: work.backlog_us.saturating_sub((node.work_age_us as f64 * share) as u64).saturating_add(late_us),
             inbound_bytes: work.inbound_bytes,
             used_blocks: Some(work.used_blocks.into()),
         }
+    }
+
+    /// A time in each step, over the whole answer. Unless a TPOT SLO paces the steps, the prompts between them stretch it.
+    fn answer_us(&self, each_us: u64, context: &Context) -> u64 {
+        let decode_share = if context.goal.period_us.is_some() { 1.0 } else { 1.0 - self.prompt_share };
+        term((each_us.saturating_mul(context.steps) as f64 / decode_share) as u64)
+    }
+
+    /// The prefill time that the node loses while it paces its steps to this sequence. On a slow node that is most of its time.
+    fn lost_prefill_us(&self, context: &Context) -> u64 {
+        let answer_us = context.goal.period_us.map_or(0, |period_us| period_us.saturating_mul(context.steps));
+        term((self.lost_share * self.prompt_share * answer_us as f64) as u64)
     }
 
     /// What one more sequence costs the others in each step, in sum. A group waits only for ranks that are slower than most.
@@ -269,6 +307,8 @@ impl Steps {
             lone_step_us: 0,
             growth_us,
             share: 1.0,
+            lost_share: 0.0,
+            prompt_share: 0.0,
 
             backlog_us: speed.curve_us(tokens, pairs),
             inbound_bytes: 0,
@@ -320,6 +360,8 @@ pub(super) struct Terms<'a> {
     /// Whether it has the blocks for the prompt, and whether it has a row and the time for the sequence.
     pub has_blocks: bool,
     pub has_row_and_time: bool,
+    /// Whether it would accept the KV transfer at once; see [`super::room`].
+    pub has_room: bool,
 }
 
 /// Slots of a node's pool that a request could have if it were alone there. Which of the blocks that it finds cached are pinned is not known
@@ -381,7 +423,6 @@ impl<'a> Terms<'a> {
         // A decode node is kept free for one sequence that is not there yet, unless it has all blocks of the prompt.
         let is_kept_free = view.role == Role::Decode && memory_blocks < (tokens / block_tokens).max(1);
         let stalled = steps.sequences + candidate.other_ranks.sequences + u64::from(is_kept_free);
-        let stalled = stalled.min(if candidate.work.is_some() && candidate.group.is_none() { STALLED_MAX } else { u64::MAX });
         let stalled = stalled * if candidate.other_ranks.is_full { FULL_GROUP_STALLS } else { 1 };
         let compute = |blocks: u64| {
             let full_speed_us = speed.prompt_us(blocks * block_tokens, tokens).max(upload_us);
@@ -417,6 +458,8 @@ impl<'a> Terms<'a> {
         let recompute_us = speed.prompt_us(0, tokens).min(reread.map_or(u64::MAX, |read| read.own_us)) as f64;
         let has_all = memory_blocks == tokens / block_tokens;
         let missing_us = if has_all { 0 } else { speed.prompt_us(memory_blocks * block_tokens, tokens) };
+        let delay_us = steps.answer_us(steps.delay_us(candidate, context), context);
+        let missing_blocks = ask.blocks(1) - memory_blocks.max(shared_blocks);
         Self {
             candidate,
             recompute_us: percent(missing_us, goal.recompute_percent),
@@ -440,10 +483,11 @@ impl<'a> Terms<'a> {
             wait_us: term(one_ends_us.saturating_mul(ending.max(rows_lacking))),
             one_ends_us,
             gap_us,
-            decode_us: percent(steps.step_us.saturating_mul(context.steps), costs.tbt_percent),
-            join_us: percent(steps.delay_us(candidate, context).saturating_mul(context.steps), costs.tbt_percent),
+            decode_us: percent(steps.answer_us(steps.step_us, context), costs.tbt_percent),
+            join_us: term(percent(delay_us, costs.tbt_percent) + steps.lost_prefill_us(context)),
             move_us: context.move_us(candidate, memory_blocks, &speed),
-            missing_bytes: (ask.blocks(1) - memory_blocks.max(shared_blocks)).saturating_mul(ask.block_bytes),
+            missing_bytes: missing_blocks.saturating_mul(ask.block_bytes),
+            has_room: candidate.occupancy.is_none_or(|own| own.has_room(pool_blocks(candidate, missing_blocks), pool)),
             has_blocks,
             has_row_and_time: rows_lacking == 0 && is_fast,
         }
@@ -540,7 +584,9 @@ pub(super) fn predict(prefill: &Terms, decode: &Terms, context: &Context, spread
     let (Context { ask, costs, .. }, is_aggregated) = (context, prefill.node == decode.node);
     let (speed, queue_us) = (prefill.speed_to(decode), prefill.queue_us);
     let send_us = if is_aggregated { 0 } else { speed.transfer_us(decode.missing_bytes) };
-    let inbound_us = decode.speed.transfer_us(decode.steps.inbound_bytes).saturating_sub(queue_us);
+    // Only senders measure their links. A faster node has more GPUs, and by default as many more data connections.
+    let link_share = (decode.speed.prefill_ns_per_token as f64 / speed.prefill_ns_per_token.max(1) as f64).min(1.0);
+    let inbound_us = ((decode.speed.transfer_us(decode.steps.inbound_bytes) as f64 * link_share) as u64).saturating_sub(queue_us);
     let link_us = send_us + inbound_us + prefill.zone().backlog_us(decode.zone(), queue_us);
 
     let tail_us = |compute: &Compute| if is_aggregated { 0 } else { speed.tail_us(link_us, compute.paced_us, ask.layers) };
@@ -567,7 +613,7 @@ pub(super) fn predict(prefill: &Terms, decode: &Terms, context: &Context, spread
         tail_us: tail_us(own),
         wait_us: decode.wait_us.max(decode.block_wait_us()).max(prefill.block_wait_us()),
         decode_us: decode.decode_us,
-        harm_us: own.stall_us + decode.join_us + prefill.copy_us + evict_us + duplicate_us + if is_paused { send_us } else { 0 },
+        harm_us: own.stall_us + decode.join_us + prefill.copy_us + evict_us + duplicate_us,
         slo_us: percent(ttft_us.saturating_sub(context.ttft_aim_us) + term(slow_us) + term(risk_us), costs.slo_percent),
         spread_us: side.worth_us(saved_us),
         ttft_us,

@@ -9,6 +9,8 @@
 //! such that     the k nodes hold the running sequences, and can receive the KV that the others compute
 //! ```
 //!
+//! Nodes may differ. Their step times count by their speeds, and slow nodes join fast ones only if those cannot hold the load.
+//!
 //! [`Splitter`] follows a moving mean of that count. Without a TPOT SLO all nodes decode, unless the load is light: the
 //! certificates then hold, and steps aim at the shortest time that leaves prompts enough speed.
 //!
@@ -55,6 +57,8 @@ const TARGET_GROWTH: f64 = 1.15;
 const TARGETS: usize = 16;
 /// Differences between step times below this factor are noise.
 const SLOWER_MAX: f64 = 1.03;
+/// Further nodes are slow at decoding if they raise the mean of the shortest steps by this factor.
+const SLOW_FLOOR: f64 = 1.1;
 /// A group that changes its role moves all its histories. So the throughput of the count in use is taken times this, and likewise
 /// that of the certificates' count.
 const IN_USE_FAVOUR: f64 = 1.05;
@@ -92,6 +96,7 @@ type Unit<'a> = &'a [&'a Candidate];
 #[derive(Clone, Copy, Default)]
 struct Group {
     nodes: f64,
+    /// Each node's curve times its rate, since sequences go to the nodes in proportion to their speed.
     curve: StepCurve,
     tokens_per_step: f64,
     rows: f64,
@@ -101,6 +106,8 @@ struct Group {
     session_blocks: f64,
     /// Prompt tokens a microsecond.
     rate: f64,
+    /// The sum of the squares of their rates.
+    rate_squared: f64,
 }
 
 /// All nodes, and the first `k` of them for each count `k` that is compared.
@@ -308,8 +315,11 @@ impl Group {
     fn add(&mut self, node: &Candidate) {
         let Some(work) = &node.work else { return };
         let curve = StepCurve::from(&work.times);
-        self.curve.0.iter_mut().zip(curve.0).for_each(|(sum, term)| *sum += term);
-        (self.nodes, self.rate) = (self.nodes + 1.0, self.rate + 1.0 / curve.token_us());
+        let rate = 1.0 / curve.token_us();
+        self.curve.0.iter_mut().zip(curve.0).for_each(|(sum, term)| *sum += rate * term);
+        self.nodes += 1.0;
+        self.rate += rate;
+        self.rate_squared += rate * rate;
         self.tokens_per_step += work.tokens_per_step();
         self.rows += f64::from(node.report.map_or(u32::MAX, |report| report.sequences_max));
         self.blocks += f64::from(node.view.load.total_blocks);
@@ -321,7 +331,18 @@ impl Group {
     }
 
     fn mean_curve(&self) -> StepCurve {
-        StepCurve(self.curve.0.map(|sum| sum / self.nodes))
+        StepCurve(self.curve.0.map(|sum| sum / self.rate))
+    }
+
+    /// The step of a single short sequence.
+    fn floor_us(&self) -> f64 {
+        self.mean_curve().decode_us(1.0, 0.0)
+    }
+
+    /// The step of the node that a typical sequence is on, if they all decode `load`. A small node beside a large one adds little.
+    fn share_of(&self, load: &StepShape) -> StepShape {
+        let nodes = self.rate * self.rate / self.rate_squared;
+        StepShape::decoding((load.sequences / nodes).max(1.0), load.context / nodes)
     }
 }
 
@@ -366,22 +387,35 @@ impl Pool {
     fn spare(&self, first: &Group, period_us: f64) -> Option<f64> {
         let (curve, period_us, others) =
             (first.mean_curve(), period_us * first.tokens_per_step / first.nodes, self.all.rate - first.rate);
-        let each = StepShape::decoding((self.load.sequences / first.nodes).max(1.0), self.load.context / first.nodes);
+        let each = first.share_of(&self.load);
         let holds = self.load.sequences <= FILL * first.rows
             && self.used_blocks <= FILL * first.blocks
             && curve.decode_us(each.sequences / FILL, each.context / FILL) <= period_us
-            && LINK_HEADROOM * self.send_us * others <= first.nodes;
+            && self.can_receive(first);
         holds.then(|| FREE_WORTH * others + first.rate * curve.speed(each, period_us))
+    }
+
+    /// Whether the links of `first` take the KV of the prompts that the other nodes compute.
+    fn can_receive(&self, first: &Group) -> bool {
+        let (senders, sender_rate) = (self.all.nodes - first.nodes, self.all.rate - first.rate);
+        if senders == 0.0 {
+            return true;
+        }
+
+        // Only senders measure their links. A faster node has more GPUs, and by default as many more data connections.
+        let links = first.nodes.max(senders * first.rate / sender_rate);
+        LINK_HEADROOM * self.send_us * sender_rate.min(UTILIZATION * self.demand) <= links
     }
 
     /// A step without prompts, if `first` decode.
     fn step_us(&self, first: &Group) -> f64 {
-        first.mean_curve().decode_us((self.load.sequences / first.nodes).max(1.0), self.load.context / first.nodes)
+        let each = first.share_of(&self.load);
+        first.mean_curve().decode_us(each.sequences, each.context)
     }
 
     /// The share of its capacity that the busier phase uses if `first` decode. `None` if they do not hold the load.
     fn busy(&self, first: &Group, period_us: f64) -> Option<f64> {
-        let (spare, floor_us) = (self.spare(first, period_us)?, first.mean_curve().decode_us(1.0, 0.0));
+        let (spare, floor_us) = (self.spare(first, period_us)?, first.floor_us());
         let time = (self.step_us(first) - floor_us) / (period_us * first.tokens_per_step / first.nodes - floor_us).max(1.0);
         let decode = time.max(self.load.sequences / first.rows).max(self.used_blocks / first.blocks.max(1.0));
         let prefill = (UTILIZATION * self.demand + (self.offered[1] - 1.0) * self.admitted) / spare;
@@ -390,8 +424,17 @@ impl Pool {
 
     /// The count whose busier phase is least busy. Of equals the largest, which moves the least KV.
     fn balanced(&self, period_us: f64) -> Option<usize> {
-        let busy = self.firsts.iter().rev().filter_map(|first| Some((first.nodes as usize, self.busy(first, period_us)?)));
-        busy.min_by(|a, b| a.1.total_cmp(&b.1)).map(|(count, _)| count)
+        let mut best: Option<(&Group, f64)> = None;
+        for first in &self.firsts {
+            // A sequence costs a slow node most of its prefill speed, so such nodes decode only if the others cannot hold the load.
+            if best.is_some_and(|(fewer, _)| first.floor_us() > SLOW_FLOOR * fewer.floor_us()) {
+                break;
+            }
+            if let Some(busy) = self.busy(first, period_us).filter(|busy| best.is_none_or(|(_, least)| *busy <= least)) {
+                best = Some((first, busy));
+            }
+        }
+        best.map(|(first, _)| first.nodes as usize)
     }
 
     /// The shortest period at which `count` decoding nodes leave prompts enough speed. `None` unless the load is light for them.

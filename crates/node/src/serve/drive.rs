@@ -209,6 +209,7 @@ impl Drive {
             device: self.node.batch().device_stats().map(|(report, active_blocks)| (report.clone(), active_blocks)),
             speculation: self.node.batch().speculation_stats(),
             background: self.node.batch().background_stats(),
+            flex: self.node.batch().flex_stats(),
             tokens_late_by_offload: self.node.batch().tokens_late_by_offload(),
             tokens_slowed_by_offload: self.warnings.slowed_tokens(),
         });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytesize::ByteSize;
 use millrace_api::probes::Probe;
-use millrace_core::batch::{BackgroundEnd, BackgroundStats};
+use millrace_core::batch::{BackgroundEnd, BackgroundStats, FlexStats};
 use millrace_core::device::DeviceReport;
 use millrace_core::message::{Load, TierLoad};
 use millrace_core::pool::PoolStats;
@@ -72,6 +72,7 @@ pub(super) struct Status {
     pub(super) pool: PoolStats,
     pub(super) speculation: SpeculationStats,
     pub(super) background: BackgroundStats,
+    pub(super) flex: FlexStats,
 }
 
 impl Status {
@@ -155,6 +156,7 @@ impl NodeProbe {
         }
         registry.register(Box::new(blocks))?;
         register_background(&registry, &self.status.borrow().background)?;
+        register_flex(&registry, &self.status.borrow().flex, f64::from(in_use) / f64::from(load.total_blocks.max(1)))?;
         let tiers = self.status.borrow().tiers.clone();
         super::storage::metrics::register(&registry, &tiers)?;
         Ok(registry.gather())
@@ -182,6 +184,17 @@ fn counters(load: &Load, speculation: SpeculationStats) -> [(&'static str, &'sta
         ("handovers_resumed_total", "KV transfers resumed after a lost connection", load.resumes),
         ("stale_frames_total", "Frames ignored because their KV transfer had ended", load.stale_frames),
     ]
+}
+
+/// `in_use` is the share of the pool that all sequences hold.
+fn register_flex(registry: &Registry, stats: &FlexStats, in_use: f64) -> prometheus::Result<()> {
+    let preemptions = IntCounter::new("flex_preemptions_total", "The flex tier's part of the preemptions")?;
+    preemptions.inc_by(stats.preemptions);
+    registry.register(Box::new(preemptions))?;
+
+    let usage = Gauge::new("flex_kv_cache_usage_ratio", "Share of the KV pool that the flex tier uses")?;
+    usage.set(in_use * f64::from(stats.blocks_permille) / 1e3);
+    registry.register(Box::new(usage))
 }
 
 fn register_background(registry: &Registry, stats: &BackgroundStats) -> prometheus::Result<()> {

@@ -85,19 +85,28 @@ groups:
         annotations:
           summary: "Model {{ $labels.model }} keeps refusing sessions, or their clients give up waiting."
       - alert: MillraceSlowFirstToken
-        expr: histogram_quantile(0.95, sum by (job, model, le) (rate(millrace_model_time_to_first_token_seconds_bucket{job="millrace"}[5m]))) > 10
+        expr: histogram_quantile(0.95, sum by (job, model, le) (rate(millrace_model_time_to_first_token_seconds_bucket{job="millrace", service_tier!="flex"}[5m]))) > 10
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The p95 TTFT of model {{ $labels.model }} is over 10 s."
       - alert: MillraceKvCacheFull
-        expr: max by (job, node) (millrace_node_kv_cache_usage_ratio{job="millrace"}) > 0.95
+        expr: |-
+          max by (job, node) (
+            millrace_node_kv_cache_usage_ratio{job="millrace"} - millrace_node_flex_kv_cache_usage_ratio{job="millrace"}
+            or millrace_node_kv_cache_usage_ratio{job="millrace"} unless on (job, node) millrace_node_flex_kv_cache_usage_ratio{job="millrace"}
+          ) > 0.95
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Running and pinned sequences fill the KV pool of {{ $labels.node }}."
       - alert: MillracePreemptions
-        expr: max by (job, node) (rate(millrace_node_preemptions_total{job="millrace"}[5m])) > 0.1
+        # Gateways repeat the first counter, and nodes before 0.8.0 lack the second.
+        expr: |-
+          max by (job, node) (
+            rate(millrace_node_preemptions_total{job="millrace"}[5m]) - rate(millrace_node_flex_preemptions_total{job="millrace"}[5m])
+            or rate(millrace_node_preemptions_total{job="millrace"}[5m]) unless on (job, node) millrace_node_flex_preemptions_total{job="millrace"}
+          ) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:

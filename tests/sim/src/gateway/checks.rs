@@ -51,7 +51,7 @@ impl Observer for Checks<'_> {
             client.was_queued = true;
             return;
         }
-        if request.awaits_holder() {
+        if request.awaits_holder() || request.awaits_room() {
             return;
         }
         placements.check(self.desk, request, &avoided);

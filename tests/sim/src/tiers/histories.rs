@@ -14,6 +14,8 @@ mod clients;
 #[doc(hidden)]
 pub mod drains;
 mod explanations;
+#[doc(hidden)]
+pub mod full_pools;
 mod incidents;
 mod ledger;
 mod script;

@@ -4,6 +4,7 @@ mod breakpoints;
 mod causes;
 mod damage;
 mod drains;
+mod full_pools;
 mod network;
 mod roles;
 mod sessions;

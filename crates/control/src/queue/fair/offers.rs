@@ -18,7 +18,7 @@ use super::{AccountId, Entry, FairQueue, Grant, LIGHT_CREDIT, Pass, SCALE, Stage
 const TENANT_DEFERRALS_MAX: usize = 4;
 const DEFERRALS_MAX: usize = 16;
 /// The least time between two rounds. An arrival begins one sooner, while at most `FEW` requests of its tenant wait.
-const ROUND_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 const FEW: usize = 64;
 
 /// A request's SLO.
@@ -124,6 +124,7 @@ impl FairQueue {
 
     /// Begins a round, unless the last one has just begun.
     pub fn retry(&mut self, now: Instant) {
+        self.retry_without_room(now);
         if !self.backlogged.is_empty() && self.round.began.is_none_or(|began| now >= began + ROUND_INTERVAL) {
             self.round.is_stale = true;
             self.offer_next(now);
