@@ -1,9 +1,10 @@
 """The default routing against the best fixed layout on the same simulated H100s, with an SLO and without.
 
-A cell is a model, a trace, like or unlike nodes, and a load. The load is a share of the most that any fixed layout serves. The
-SLO is a multiple of the best layout's latency under a light load. Half of the cells are held out from tuning the router.
+A cell is a model, a trace, like or unlike nodes, and a load. The load is a share of the most that a fixed layout
+serves. The SLO is a multiple of the fixed split's latency under the light load. Half of the cells are held out from
+tuning the router.
 
-With --mock, two cells with unlike nodes run on real processes instead, whose mock engines sleep for the same step times.
+With --mock, two cells with unlike nodes run on real processes, whose mock engines sleep for the same step times.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Takes the pictures of a real cluster's live page, after enough load to fill its charts: the page, and the README's waterfall.
+"""Takes pictures of a real cluster's live page, after enough load to fill its charts, and of one waterfall.
 
 Run it with the Python of `install-tools`. MILLRACE_BIN and MILLRACE_MODEL name the programs and the model.
 """
