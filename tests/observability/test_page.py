@@ -261,8 +261,10 @@ class Page(unittest.TestCase):
         expect(page.locator("#figures h2", has_text="hit rate")).to_have_text("Prefix cache hit rate, last minute")
 
     def test_the_page_opens_on_the_waterfall_of_a_kv_transfer(self) -> None:
+        page = self.open(1280, 720)
         for width, height in [(1280, 720), (390, 844)]:
-            page = self.open(width, height)
+            page.set_viewport_size({"width": width, "height": height})
+            page.evaluate("scrollTo(0, 0)")
             expect(page.locator("#latest .bar[data-phase='kv.transfer']")).to_be_in_viewport(ratio=1)
             expect(page.locator("#latest")).to_contain_text("of KV moved")
             page.get_by_role("link", name="Details").click()
