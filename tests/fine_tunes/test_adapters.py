@@ -42,7 +42,8 @@ class Adapters(ClusterTest):
             late = 1 + number % 2
             with ThreadPoolExecutor(1) as pool:
                 pool.submit(pressure.stall, [self.cluster.named("coordinator")[late].pid], 0.4)
-                self.assertEqual(self.load(DATA / "lora" / name, load_inplace=True)[0], 200)
+                status, text = self.load(DATA / "lora" / name, load_inplace=True)
+                self.assertEqual(status, 200, text)
                 self.assertEqual(self.tokens("policy", self.gateways[late]), self.tokens(name))
 
         status, text = self.load(DATA / "lora/plain")

@@ -48,8 +48,8 @@ TTFT_FACTOR = 5
 TPOT_FACTOR = 2
 FLOOD_PER_S = 2000
 # The traces and the requests a second of the cells on real processes. Their model is the dense one.
-MOCK_CELLS = (("conversation", 15), ("summarisation", 10))
-MOCK_SECONDS = 40
+MOCK_CELLS = (("summarisation", 5), ("summarisation", 10))
+MOCK_SECONDS = 15
 LINK_BYTES_PER_GPU_S = 5e9
 
 

@@ -156,11 +156,23 @@ impl Admin {
     }
 
     async fn change_adapters(&self, change: AdapterChange) -> Result<(), String> {
+        const TRIES_MAX: usize = 3;
+        // An election leaves unknown whether an entry was committed. A replacement does no harm if it is applied twice.
+        let mut tries_left = if matches!(change, AdapterChange::Replace(_)) { TRIES_MAX } else { 1 };
         let entry = Entry::Adapters(change);
         self.proposer
             .encode(&entry)
             .map_err(|error| format!("conflict: adapters need every coordinator reachable and upgraded: {error}"))?;
-        self.change_everywhere(&entry).await
+
+        loop {
+            let term = self.proposer.raft.status().term;
+            let outcome = self.change_everywhere(&entry).await;
+            tries_left -= 1;
+            let is_unknown = outcome.as_ref().is_err_and(|refusal| refusal.starts_with("unavailable"));
+            if !is_unknown || tries_left == 0 || self.proposer.raft.status().term == term {
+                return outcome;
+            }
+        }
     }
 
     /// The adapters that a node has failed to load, unless they have been removed or replaced since.
