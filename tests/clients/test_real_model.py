@@ -209,7 +209,9 @@ def test_pydantic_ai_with_granite(url, compared, api, task):
     if api == "messages":
         provider = AnthropicProvider(base_url=url, api_key="EMPTY", http_client=run.client())
         # It sends `strict` and a schema only to models that it knows.
-        model = AnthropicModel(MODEL, provider=provider, profile=provider.model_profile("claude-sonnet-5-5"))
+        # For this one it would leave the temperature out, and the oracle needs greedy answers.
+        profile = {**provider.model_profile("claude-sonnet-5-5"), "anthropic_disallows_sampling_settings": False}
+        model = AnthropicModel(MODEL, provider=provider, profile=profile)
     else:
         kind = OpenAIChatModel if api == "chat" else OpenAIResponsesModel
         model = kind(MODEL, provider=OpenAIProvider(base_url=f"{url}/v1", http_client=run.client()))
