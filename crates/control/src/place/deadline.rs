@@ -138,7 +138,7 @@ impl Applicant {
         let claims_blocks = outlook.may_wait_for_blocks && self.offer.is_some_and(|offer| offer.is_protected || offer.is_overdue);
         let fits = outlook.fits || claims_blocks || self.serves_late && outlook.never_fits;
         let refusal = || {
-            // A plan that reads by a second path can be sooner than any node alone, and the latter is then the cause.
+            // A request is also refused for the time on an idle node, which can exceed the plan's. The refusal names the longer.
             let planned_us = planned_us.max(soonest_us);
             let retry_after_us = planned_us.saturating_sub(ttft_us);
             NotNow::Refused(NoPlace::Overloaded { ttft_us: planned_us, tpot_us: cost.tpot_us, retry_after_us })
