@@ -163,6 +163,7 @@ def check(run, task, compared):
     """Holds each answer of a run against the model's free one."""
     for request, response in run.exchanges:
         body = json.loads(request.content)
+        assert body.get("temperature") == 0, "the framework did not ask for a greedy answer"
         free_body, schema = without_grammar(request.url.path, body)
         headers = {"anthropic-version": "2023-06-01"}
         free = read_answer(httpx2.post(request.url, json=free_body, headers=headers, timeout=600).json())
@@ -209,8 +210,12 @@ def test_pydantic_ai_with_granite(url, compared, api, task):
     if api == "messages":
         provider = AnthropicProvider(base_url=url, api_key="EMPTY", http_client=run.client())
         # It sends `strict` and a schema only to models that it knows.
-        # For this one it would leave the temperature out, and the oracle needs greedy answers.
-        profile = {**provider.model_profile("claude-sonnet-5-5"), "anthropic_disallows_sampling_settings": False}
+        # It has two reasons to leave the temperature out for this one, and the oracle needs greedy answers.
+        profile = {
+            **provider.model_profile("claude-sonnet-5-5"),
+            "anthropic_disallows_sampling_settings": False,
+            "anthropic_restricts_sampling_with_thinking": False,
+        }
         model = AnthropicModel(MODEL, provider=provider, profile=profile)
     else:
         kind = OpenAIChatModel if api == "chat" else OpenAIResponsesModel
