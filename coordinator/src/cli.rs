@@ -82,8 +82,12 @@ pub struct Flags {
     #[arg(long, env = "MILLRACE_SCALE_TO_ZERO_AFTER", value_name = "SECONDS", help_heading = "Cluster")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub scale_to_zero_after: Option<u64>,
-    /// Switch a model to standby weights once the serving ones have had no node for this many seconds; requests wait meanwhile
-    /// [default: 60, or 600 after `millctl model switch`]
+    /// Replace a Raft leader that is silent for one to two times this many milliseconds; give all coordinators the same [default: 320]
+    #[arg(long, env = "MILLRACE_ELECTION_TIMEOUT", value_name = "MS", help_heading = "Cluster")]
+    #[arg(value_parser = clap::value_parser!(u32).range(160..=2000))]
+    pub election_timeout: Option<u32>,
+    /// Fall back to standby weights once the chosen ones have had no node for this many seconds; with 0, coordinators without weights
+    /// also follow a rollout [default: 60, or 600 after `millctl model switch`]
     #[arg(long, env = "MILLRACE_WEIGHTS_TIMEOUT", value_name = "SECONDS", help_heading = "Cluster")]
     pub weights_timeout: Option<u32>,
     /// Cap on the mean rate of KV from one zone to another, in gigabits a second; 0 keeps KV in its zone [default: no cap]

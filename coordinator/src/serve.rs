@@ -239,7 +239,10 @@ type RaftFrames = mpsc::Receiver<(u64, Vec<u8>)>;
 
 fn start_raft(config: &ReplicaConfig, state: Replicated) -> Result<(RaftHandle, RaftFrames)> {
     let dir = config.flags.dir.clone();
-    let raft_config = RaftConfig::new(config.me.0, config.founders(), dir.clone(), config.flags.cluster.as_str());
+    let mut raft_config = RaftConfig::new(config.me.0, config.founders(), dir.clone(), config.flags.cluster.as_str());
+    if let Some(timeout_ms) = config.flags.election_timeout {
+        raft_config.tick = Duration::from_millis(timeout_ms.into()) / raft_config.election_ticks as u32;
+    }
     let (outgoing, frames) = mpsc::channel(RAFT_FRAMES_MAX);
     let raft = raft::start(raft_config, state, outgoing).with_context(|| format!("--dir {}", dir.display()))?;
     Ok((raft, frames))

@@ -192,6 +192,7 @@ fn flags(Cli { args, peers, options }: Cli) -> Flags {
         require_api_key: false,
         scale_from_zero_timeout: 0,
         scale_to_zero_after: None,
+        election_timeout: None,
         weights_timeout: None,
         cross_zone_bytes_per_s: None,
         id,

@@ -18,14 +18,25 @@ pub(super) struct Reply<T> {
     pub _slot: OwnedSemaphorePermit,
 }
 
+/// A read that the quorum has confirmed waits so many times as long for its entries, which may be behind slow syncs.
+const APPLY_TIMEOUTS: u64 = 12;
+
+/// What a read waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Until {
+    Confirmed,
+    Applied,
+}
+
 /// Reads that share one round trip to the quorum.
 struct ReadBatch {
     seq: u64,
-    /// Tick at which it is given up.
-    expires: u64,
+    /// The tick at which it began, and the ticks that it waits for the quorum.
+    began: u64,
+    timeout: u64,
     /// Known when the leader's quorum has confirmed it.
     index: Option<u64>,
-    replies: Vec<Reply<u64>>,
+    replies: Vec<(Reply<u64>, Until)>,
 }
 
 enum Answer {
@@ -39,7 +50,7 @@ pub(super) struct Clients {
     incarnation: u64,
     next_seq: u64,
     proposals: HashMap<u64, Reply<Vec<u8>>>,
-    fresh_reads: Vec<Reply<u64>>,
+    fresh_reads: Vec<(Reply<u64>, Until)>,
     reads: VecDeque<ReadBatch>,
     answers: Vec<Answer>,
 }
@@ -99,24 +110,24 @@ impl Clients {
     }
 
     /// A read that wants the next read index.
-    pub fn wait_for_read(&mut self, reply: Reply<u64>) {
-        self.fresh_reads.push(reply);
+    pub fn wait_for_read(&mut self, reply: Reply<u64>, until: Until) {
+        self.fresh_reads.push((reply, until));
     }
 
     /// Starts one round trip for all reads that came since the last; its context, if there are any.
-    pub fn begin_reads(&mut self, expires: u64) -> Option<Vec<u8>> {
+    pub fn begin_reads(&mut self, began: u64, timeout: u64) -> Option<Vec<u8>> {
         if self.fresh_reads.is_empty() {
             return None;
         }
         let (seq, context) = self.next_context();
         let replies = std::mem::take(&mut self.fresh_reads);
-        self.reads.push_back(ReadBatch { seq, expires, index: None, replies });
+        self.reads.push_back(ReadBatch { seq, began, timeout, index: None, replies });
         Some(context)
     }
 
     /// Refuses the reads that have not begun.
     pub fn refuse_reads(&mut self, error: &ProposeError) {
-        let refused = self.fresh_reads.drain(..).map(|reply| Answer::Read(reply, Err(error.clone())));
+        let refused = self.fresh_reads.drain(..).map(|(reply, _)| Answer::Read(reply, Err(error.clone())));
         self.answers.extend(refused);
     }
 
@@ -133,12 +144,18 @@ impl Clients {
     pub fn settle_reads(&mut self, applied: u64, tick: u64) {
         let answers = &mut self.answers;
         self.reads.retain_mut(|batch| {
+            if let Some(index) = batch.index {
+                let confirmed = batch.replies.extract_if(.., |(_, until)| *until == Until::Confirmed);
+                answers.extend(confirmed.map(|(reply, _)| Answer::Read(reply, Ok(index))));
+            }
+
+            let timeout = batch.timeout * if batch.index.is_some() { APPLY_TIMEOUTS } else { 1 };
             let answer = match batch.index {
                 Some(index) if index <= applied => Ok(applied),
-                _ if batch.expires <= tick => Err(ProposeError::Dropped),
-                _ => return true,
+                _ if batch.began + timeout <= tick => Err(ProposeError::Dropped),
+                _ => return !batch.replies.is_empty(),
             };
-            answers.extend(batch.replies.drain(..).map(|reply| Answer::Read(reply, answer.clone())));
+            answers.extend(batch.replies.drain(..).map(|(reply, _)| Answer::Read(reply, answer.clone())));
             false
         });
     }

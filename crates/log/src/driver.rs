@@ -1,8 +1,8 @@
 //! The replica's thread: waits, steps raft, and carries out each `Ready` in the order raft-rs documents.
 //!
 //! Order within a round: all waiting input up to a bound (so one sync serves many proposals), at most one tick, then
-//! per `Ready`: a leader's messages (they may overtake the local write), a snapshot, committed entries, one synced
-//! write, and only then the messages that promise something (votes, acknowledgements). Then `advance`. A leader's word that
+//! per `Ready`: a leader's messages (they may overtake the local write), a snapshot, committed entries, one write, its
+//! sync (`syncing`), and only then the messages that promise something (votes, acknowledgements). A leader's word that
 //! this replica is to lead comes last. The status is published before any waiter is answered.
 
 use std::any::Any;
@@ -27,6 +27,7 @@ use super::room::{FULL_PAUSE, Room};
 use super::ship::ShipInput;
 use super::snapshot::Meta;
 use super::storage::Store;
+use super::syncing::{Syncer, Syncing};
 use super::{DiskError, ProposeError, RaftConfig, RaftFailure, RaftStartError, RaftStatus, Role, StateMachine};
 use super::{admit, message};
 
@@ -86,6 +87,14 @@ pub enum Planted {
     StaleRead,
     /// Appends are acknowledged before they are synced.
     EarlyAck,
+    /// Nothing is sent during a sync.
+    HeartbeatsAwaitSync,
+    /// A hung sync counts as a slow one.
+    HungLeaderStays,
+    /// A late tick sends no heartbeat.
+    HeartbeatsByTicks,
+    /// A follower that cannot campaign keeps its leader.
+    SilentLeaderKept,
 }
 
 /// One replica; see the module.
@@ -97,6 +106,14 @@ pub(super) struct Driver<M: StateMachine> {
     pub disk: Arc<dyn Disk>,
     pub room: Room,
     pub background: Background<M::State>,
+    pub syncer: Syncer,
+    pub syncing: Option<Syncing>,
+    /// The term that a crash would leave.
+    pub durable_term: u64,
+    /// A candidate's election timeout begins only then.
+    pub votes_due: Instant,
+    /// The tick at which a leader was last heard.
+    leader_heard: u64,
     pub inputs: Receiver<Input>,
     outgoing: mpsc::Sender<(u64, Vec<u8>)>,
     ship: SyncSender<ShipInput>,
@@ -147,6 +164,11 @@ impl<M: StateMachine> Driver<M> {
         let (status, watched) = watch::channel(RaftStatus::default());
         let clients = Clients::new(config.id, disk.random());
         let mut driver = Self {
+            syncer: Syncer::Delayed(Duration::ZERO),
+            syncing: None,
+            durable_term: node.raft.term,
+            votes_due: now,
+            leader_heard: 0,
             node,
             machine,
             disk,
@@ -227,14 +249,27 @@ impl<M: StateMachine> Driver<M> {
         #[cfg(any(test, millrace_planted))]
         self.sync_late()?;
         self.now = now;
-        self.collect_done()?;
+        let term = self.node.raft.term;
+        self.finish_sync()?;
+        // Compaction and snapshots replace the file that a sync is at.
+        if self.syncing.is_none() {
+            self.collect_done()?;
+        }
+
         self.take_inputs(first);
         self.tick_if_due(now)?;
         self.begin_reads();
         self.handle_readies()?;
-        if let Some((peer, message)) = self.called.take() {
+        if let Some((peer, message)) = self.called.take_if(|_| self.syncing.is_none()) {
             self.step(peer, message);
             self.handle_readies()?;
+        }
+        if self.syncing.is_some() {
+            self.serve_during_sync();
+        }
+
+        if self.node.raft.term != term {
+            self.shared.delays().note_election(now);
         }
         self.watch_leadership();
         self.clients.settle_reads(self.applied, self.ticks);
@@ -260,12 +295,16 @@ impl<M: StateMachine> Driver<M> {
 
     /// Carries out whatever raft wants done.
     pub fn handle_readies(&mut self) -> Result<(), Stop> {
-        while self.node.has_ready() && !self.halted() {
+        while self.syncing.is_none() && self.node.has_ready() && !self.halted() {
             let ready = self.node.ready();
             self.handle(ready)?;
             self.report_failed_sends();
         }
         Ok(())
+    }
+
+    pub fn election_timeout(&self) -> Duration {
+        self.config.tick * self.config.election_ticks as u32
     }
 
     pub fn halted(&self) -> bool {
@@ -292,7 +331,8 @@ impl<M: StateMachine> Driver<M> {
                 let step = Step::Change(change).encode(&command);
                 self.propose(self.may_change(change, seen), EntryType::EntryConfChangeV2, step, reply);
             }
-            Input::Read { reply } => self.clients.wait_for_read(reply),
+            Input::Read { reply, until } => self.clients.wait_for_read(reply, until),
+            Input::Synced => {}
             Input::Transfer { to } => self.transfer(to),
             Input::Removed { by, why } => self.told_removed(by, why),
         }
@@ -303,6 +343,11 @@ impl<M: StateMachine> Driver<M> {
         let admitted = admit::admits(&self.node, peer, &message);
         if admitted && self.members.contains(peer) {
             self.heard.insert(peer, self.ticks);
+        }
+        let is_from_leader =
+            matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
+        if admitted && is_from_leader && message.term >= self.node.raft.term {
+            self.leader_heard = self.ticks;
         }
         if admitted && self.has_no_room_for(&message) {
             return;
@@ -343,8 +388,7 @@ impl<M: StateMachine> Driver<M> {
         if leader == self.config.id && !self.node.raft.commit_to_current_term() {
             return self.clients.refuse_reads(&ProposeError::Dropped);
         }
-        let expires = self.ticks + self.config.election_ticks as u64;
-        if let Some(context) = self.clients.begin_reads(expires) {
+        if let Some(context) = self.clients.begin_reads(self.ticks, self.config.election_ticks as u64) {
             #[cfg(any(test, millrace_planted))]
             if self.planted == Planted::StaleRead {
                 return self.clients.confirm_read(&context, self.applied);
@@ -358,10 +402,35 @@ impl<M: StateMachine> Driver<M> {
         if now < self.tick_due {
             return Ok(());
         }
+        // The followers' clocks have not skipped the ticks that a starved leader has.
+        let is_late = now >= self.tick_due + self.config.tick;
+        #[cfg(any(test, millrace_planted))]
+        let is_late = is_late && self.planted != Planted::HeartbeatsByTicks;
+        if is_late {
+            self.node.ping();
+        }
         self.tick_due = next_due(self.tick_due, now, self.config.tick);
         self.ticks += 1;
-        self.node.tick();
+
+        // A campaign needs a sync of its own, so it cannot begin during one.
+        let may_campaign = self.syncing.is_none() && now >= self.votes_due;
+        if may_campaign || self.node.raft.state == StateRole::Leader {
+            self.node.tick();
+        }
+        self.forget_silent_leader();
         self.watch_room()
+    }
+
+    /// In raft-rs only a campaign ends a follower's belief in its leader, and a learner never campaigns.
+    fn forget_silent_leader(&mut self) {
+        #[cfg(any(test, millrace_planted))]
+        if self.planted == Planted::SilentLeaderKept {
+            return;
+        }
+        let is_silent = self.ticks > self.leader_heard + 2 * self.config.election_ticks as u64;
+        if is_silent && self.node.raft.state == StateRole::Follower {
+            self.node.raft.leader_id = INVALID_ID;
+        }
     }
 
     /// When leadership is lost, or lost and regained, what was proposed before has an unknown outcome.
@@ -386,8 +455,10 @@ impl<M: StateMachine> Driver<M> {
         self.apply(ready.take_committed_entries())?;
         let (must_sync, entries) = (ready.must_sync(), ready.take_entries());
         if must_sync {
-            self.persist(&entries, ready.hs())?;
-        } else if let Some(hard) = ready.hs() {
+            self.write(&entries, ready.hs())?;
+            return self.begin_sync(ready);
+        }
+        if let Some(hard) = ready.hs() {
             self.node.mut_store().note_commit(hard.commit);
         }
         self.send(ready.take_persisted_messages());
@@ -401,15 +472,11 @@ impl<M: StateMachine> Driver<M> {
         Ok(())
     }
 
-    fn persist(&mut self, entries: &[Entry], hard: Option<&HardState>) -> Result<(), Stop> {
+    fn write(&mut self, entries: &[Entry], hard: Option<&HardState>) -> Result<(), Stop> {
         while let Err(error) = self.node.mut_store().write(entries, hard) {
             self.make_room(error)?;
         }
-        #[cfg(any(test, millrace_planted))]
-        if self.planted == Planted::EarlyAck {
-            return Ok(());
-        }
-        Ok(self.node.mut_store().sync().map_err(disk_failure)?)
+        Ok(())
     }
 
     /// What the planted early acknowledgement did not wait for.
@@ -417,7 +484,7 @@ impl<M: StateMachine> Driver<M> {
     fn sync_late(&mut self) -> Result<(), Stop> {
         match self.planted {
             Planted::EarlyAck if self.ticks.is_multiple_of(LATE_SYNC_TICKS) => {
-                Ok(self.node.mut_store().sync().map_err(disk_failure)?)
+                Ok(self.node.store().sync_job()().map_err(disk_failure)?)
             }
             _ => Ok(()),
         }
@@ -456,7 +523,7 @@ impl<M: StateMachine> Driver<M> {
         self.machine.apply(index, command).map_err(|why| RaftFailure::Entry { index, why })
     }
 
-    fn send(&mut self, messages: Vec<Message>) {
+    pub fn send(&mut self, messages: Vec<Message>) {
         let raft = &self.node.raft;
         for message in messages.into_iter().filter_map(|message| anchored(raft, message)).flat_map(message::split) {
             let (to, is_snapshot) = (message.to, message.get_msg_type() == MessageType::MsgSnapshot);

@@ -1,18 +1,20 @@
 //! The way in: starts a replica's thread and gives handles to it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, mpsc as std_mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc as std_mpsc};
 use std::time::Instant;
 
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use super::background::{Job, Spawn};
-use super::clients::Reply;
+use super::clients::{Reply, Until};
+use super::delays::{DelayLog, Delays};
 use super::disk::{Disk, OsDisk};
 use super::driver::{APPEND_BYTES_MAX, Driver, INFLIGHT_MAX, Parts};
 use super::members::{CHANGE_COMMAND_BYTES_MAX, Change};
 use super::ship::{self, Dock, SHIP_INPUTS_MAX, Ship, ShipInput};
+use super::syncing::Syncer;
 use super::{
     CLUSTER_ID_BYTES_MAX, COMMAND_BYTES_MAX, FRAME_BYTES_MAX, ProposeError, RaftConfig, RaftStartError, RaftStatus, StateMachine,
     VOTERS_MAX, message,
@@ -44,7 +46,10 @@ pub(super) enum Input {
     },
     Read {
         reply: Reply<u64>,
+        until: Until,
     },
+    /// The running sync has ended.
+    Synced,
     Transfer {
         /// Nobody named: the voter that has most of the log.
         to: Option<u64>,
@@ -61,13 +66,20 @@ pub(super) enum Input {
 pub(super) struct Shared {
     pub halted: AtomicBool,
     pub frames_refused: AtomicU64,
+    delays: Mutex<DelayLog>,
+}
+
+impl Shared {
+    pub fn delays(&self) -> MutexGuard<'_, DelayLog> {
+        self.delays.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// One replica, as seen by the rest of the process. Clones are handles to the same replica; it stops when
 /// [`RaftHandle::shutdown`] is called or the last handle is gone.
 #[derive(Clone)]
 pub struct RaftHandle {
-    inbox: std_mpsc::Sender<Input>,
+    inbox: Arc<std_mpsc::Sender<Input>>,
     ship: std_mpsc::SyncSender<ShipInput>,
     status: watch::Receiver<RaftStatus>,
     shared: Arc<Shared>,
@@ -102,7 +114,8 @@ pub(super) fn start_on<M: StateMachine>(
     let work = move || inbox.into_iter().for_each(|job| job());
     std::thread::Builder::new().name(format!("{name}-jobs")).spawn(work).map_err(no_thread)?;
     let spawn = Arc::new(move |job| drop(jobs.send(job)));
-    let (handle, driver, ship) = assemble(disk, config, state_machine, outgoing, spawn, Instant::now())?;
+    let (handle, mut driver, ship) = assemble(disk, config, state_machine, outgoing, spawn, Instant::now())?;
+    driver.syncer = Syncer::spawn(format!("{name}-sync"), Arc::downgrade(&handle.inbox)).map_err(no_thread)?;
     std::thread::Builder::new().name(format!("{name}-ship")).spawn(move || ship.run()).map_err(no_thread)?;
     std::thread::Builder::new().name(name).spawn(move || driver.run()).map_err(no_thread)?;
     Ok(handle)
@@ -131,7 +144,7 @@ pub(super) fn assemble<M: StateMachine>(
     let tell = driver.background.tell.clone();
     let dock = Dock { disk, dir, owner, outgoing: out, shared: shared.clone(), status: status.clone(), decode: M::decode, tell };
     let (waiting, frame_bytes) = (Arc::new(Semaphore::new(WAITING_MAX)), Arc::new(Semaphore::new(FRAMES_QUEUED_BYTES_MAX)));
-    let handle = RaftHandle { inbox, ship: to_ship, status, shared, waiting, frame_bytes };
+    let handle = RaftHandle { inbox: Arc::new(inbox), ship: to_ship, status, shared, waiting, frame_bytes };
     Ok((handle, driver, Ship::new(dock, ship_inputs)))
 }
 
@@ -214,7 +227,21 @@ impl RaftHandle {
     /// # Errors
     /// See [`ProposeError`]; a read has no effect, so all but `Stopped` may be tried again.
     pub async fn read_index(&self) -> Result<u64, ProposeError> {
-        self.ask(|reply| Input::Read { reply }).await
+        self.ask(|reply| Input::Read { reply, until: Until::Applied }).await
+    }
+
+    /// As [`Self::read_index`], but gives the leader's commit index as soon as it is known, whether or not it is applied here.
+    ///
+    /// # Errors
+    /// The same.
+    #[doc(hidden)]
+    pub async fn commit_index(&self) -> Result<u64, ProposeError> {
+        self.ask(|reply| Input::Read { reply, until: Until::Confirmed }).await
+    }
+
+    #[doc(hidden)]
+    pub fn delays(&self, now: Instant) -> Delays {
+        self.shared.delays().summary(now)
     }
 
     async fn ask<T>(&self, input: impl FnOnce(Reply<T>) -> Input) -> Result<T, ProposeError> {

@@ -17,12 +17,14 @@
 //! what follows; `members` who they are; `clients` who waits for an answer; `admit` which peer messages may reach raft-rs, which
 //! panics on impossible ones; `message` frames; `storage` the log in memory and on disk; `wal` and `snapshot` the two files over the
 //! file layer `disk`; `codec` their bytes; `background` compaction beside the thread; `ship` snapshots between replicas, in chunks;
+//! `syncing` the sync beside the thread; `delays` its slow ones;
 //! `room` the full disk; `stepped` a replica without threads, for simulators, and `testing` what their tests share.
 
 mod admit;
 mod background;
 mod clients;
 mod codec;
+mod delays;
 pub mod disk;
 mod driver;
 mod found;
@@ -35,6 +37,7 @@ mod ship;
 mod snapshot;
 mod stepped;
 mod storage;
+mod syncing;
 pub mod testing;
 mod wal;
 
@@ -45,6 +48,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use delays::Delays;
 #[cfg(millrace_planted)]
 pub use driver::Planted;
 pub use driver::Stop;

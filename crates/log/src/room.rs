@@ -96,7 +96,7 @@ impl<M: StateMachine> Driver<M> {
                 Ok(Input::Propose { reply, .. } | Input::Change { reply, .. }) => {
                     self.clients.refuse(reply, ProposeError::DiskFull)
                 }
-                Ok(Input::Read { reply }) => self.clients.wait_for_read(reply),
+                Ok(Input::Read { reply, until }) => self.clients.wait_for_read(reply, until),
                 Ok(_) => {}
                 Err(RecvTimeoutError::Timeout) => return Ok(()),
                 Err(RecvTimeoutError::Disconnected) => return Err(Stop::Asked),
@@ -123,8 +123,8 @@ impl<M: StateMachine> Driver<M> {
         Ok(())
     }
 
-    /// Whether a peer's message would have to be persisted as more than a vote or a term, for which there is no room.
+    /// Whether a peer's message would have to be persisted as more than a vote or a term, and the disk is full or hangs.
     pub fn has_no_room_for(&self, message: &Message) -> bool {
-        self.room.full && message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty()
+        (self.room.full || self.is_sync_hung()) && message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty()
     }
 }

@@ -16,6 +16,7 @@ use crate::disk::Disk;
 use crate::driver::{Driver, Stop, panic_text};
 use crate::handle::{RaftHandle, assemble};
 use crate::ship::Ship;
+use crate::syncing::Syncer;
 use crate::{RaftConfig, RaftFailure, RaftStartError, StateMachine};
 
 /// Frames that wait for their holder; what does not fit is dropped, as on a link.
@@ -75,6 +76,12 @@ impl<M: StateMachine> Stepped<M> {
         self.driver.round(None, now)?;
         self.set_election_timeout();
         Ok(())
+    }
+
+    /// Each sync that begins from now on takes this long. The replica's steps go on meanwhile.
+    #[doc(hidden)]
+    pub fn delay_syncs(&mut self, delay: Duration) {
+        self.driver.syncer = Syncer::Delayed(delay);
     }
 
     /// Plants a bug of the log's own, to see that a simulator finds it.

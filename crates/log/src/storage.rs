@@ -134,7 +134,7 @@ impl Store {
         Ok(())
     }
 
-    /// Writes entries and the hard state to the file; they survive a crash after [`Store::sync`]. When the disk is full it may be tried
+    /// Writes entries and the hard state to the file; they survive a crash after [`Store::sync_job`]. When the disk is full it may be tried
     /// again with the same.
     pub fn write(&mut self, entries: &[Entry], hard: Option<&HardState>) -> Result<(), DiskError> {
         let hard = hard.unwrap_or(&self.hard).clone();
@@ -151,9 +151,9 @@ impl Store {
         Ok(())
     }
 
-    /// Makes durable what was written.
-    pub fn sync(&mut self) -> Result<(), DiskError> {
-        self.wal.sync()
+    /// The work that makes durable what was written.
+    pub fn sync_job(&self) -> impl FnOnce() -> Result<(), DiskError> + Send + use<> {
+        self.wal.sync_job()
     }
 
     /// Notes a new commit index, which needs no write of its own.

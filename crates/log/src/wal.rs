@@ -75,7 +75,7 @@ pub(super) struct LogPoint {
 /// One open segment, written at its end.
 pub(super) struct Wal {
     disk: Arc<dyn Disk>,
-    file: Box<dyn DiskFile>,
+    file: Arc<dyn DiskFile>,
     path: PathBuf,
     seq: u64,
     salt: u64,
@@ -119,7 +119,7 @@ impl Wal {
         let end = bytes.len() as u64;
         let written = file.write_at(&bytes, 0).map_err(failed("write", &path)).and_then(|()| disk::sync(file.as_ref(), &path));
         written.inspect_err(|_| disk::discard(disk.as_ref(), &path))?;
-        Ok(Self { disk: disk.clone(), file, path, seq, salt, end, zeroed: end, buffer: Vec::new(), broken: false })
+        Ok(Self { disk: disk.clone(), file: file.into(), path, seq, salt, end, zeroed: end, buffer: Vec::new(), broken: false })
     }
 
     /// Gives a drafted segment its name.
@@ -167,7 +167,8 @@ impl Wal {
             disk.remove(&old).map_err(failed("remove", &old))?;
         }
         let (disk, end) = (disk.clone(), end as u64);
-        let wal = Self { disk, file, path, seq, salt: header.salt, end, zeroed: end, buffer: Vec::new(), broken: false };
+        let wal =
+            Self { disk, file: file.into(), path, seq, salt: header.salt, end, zeroed: end, buffer: Vec::new(), broken: false };
         Ok(Some(Recovered { wal, base: header.base, bodies }))
     }
 
@@ -210,6 +211,12 @@ impl Wal {
             }
         }
         Ok(())
+    }
+
+    /// [`Wal::sync`] for another thread. Nothing may be written until it has succeeded.
+    pub fn sync_job(&self) -> impl FnOnce() -> Result<(), DiskError> + Send + use<> {
+        let (file, path) = (self.file.clone(), self.path.clone());
+        move || disk::sync(file.as_ref(), &path)
     }
 
     /// Makes what was written durable.

@@ -262,6 +262,13 @@ impl World {
             return;
         }
         let Some(live) = &mut machine.live else { return };
+        let sync_ms = match self.rng.random_range(0..300) {
+            0 => 3000,
+            1..=4 => self.rng.random_range(100..800),
+            5..=150 => self.rng.random_range(1..10),
+            _ => 0,
+        };
+        live.replica.delay_syncs(Duration::from_millis(sync_ms));
         let before = live.replica.handle().status();
         let round = live.replica.step(now);
         let after = live.replica.handle().status();
