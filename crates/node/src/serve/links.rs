@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use millrace_core::ids::{Epoch, NodeId, ReplicaId};
@@ -26,6 +26,18 @@ pub(super) const LISTS_MAX: usize = 4;
 
 /// How long a link to another replica than the one dialed is kept: enough to learn the right addresses from it.
 const MISDIALED_LINGER: Duration = Duration::from_secs(1);
+
+/// How often a link to a replica's former address is checked for its end.
+const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A replica that is being dialed.
+#[derive(Clone)]
+struct Uplink {
+    addr: HostPort,
+    /// Ends the dialing and the link.
+    gone: Shutdown,
+    is_up: Arc<AtomicBool>,
+}
 
 /// A replica tells where all of them are.
 pub(super) type ReplicasTold = (ReplicaId, Vec<ReplicaAddress>);
@@ -168,42 +180,51 @@ impl Links {
     /// Keeps links to the coordinator's replicas: those of the command line, then those of which replicas tell ([`Told`]). It ends with the
     /// sender of `lists`: until then a node that is stopping still has to be heard.
     pub(super) async fn keep_uplinks(self, first: Vec<(ReplicaId, HostPort)>, mut lists: mpsc::Receiver<ReplicasTold>) {
-        // Each replica that is being dialed, where, and how to stop.
-        // The key has the ordinal, so the link survives when a replica turns out to have a new Raft id.
-        let (mut told, mut dialed) = (Told::new(first), BTreeMap::<(ReplicaId, HostPort), Shutdown>::new());
+        // The key is the ordinal, so the link survives when a replica turns out to have a new Raft id.
+        let mut dialed = BTreeMap::<ReplicaId, Uplink>::new();
+        let mut told = Told::new(first);
         let claims = Claims::default();
         loop {
-            let wanted = told.wanted();
-            dialed.retain(|(replica, addr), gone| {
-                let stays = wanted.iter().any(|(id, at)| id.ordinal() == *replica && at == addr);
+            let wanted: BTreeMap<_, _> = told.wanted().into_iter().map(|(id, addr)| (id.ordinal(), (id, addr))).collect();
+            dialed.retain(|replica, uplink| {
+                // Replicas that have all moved tell each other's old addresses for a while, so a link that works stays.
+                let stays =
+                    wanted.get(replica).is_some_and(|(_, addr)| *addr == uplink.addr || uplink.is_up.load(Ordering::Relaxed));
                 if !stays {
-                    tracing::info!(%replica, %addr, "a replica is not dialed any more");
-                    gone.begin("the replica was removed or has moved");
+                    tracing::info!(%replica, addr = %uplink.addr, "a replica is not dialed any more");
+                    uplink.gone.begin("the replica was removed or has moved");
                 }
                 stays
             });
-            for (replica, addr) in wanted {
-                dialed.entry((replica.ordinal(), addr.clone())).or_insert_with(|| {
-                    let gone = Shutdown::new();
-                    let mut dialer = Dialer::new(addr, Role::Coordinator, None);
+            let mut has_other_address = false;
+            for (ordinal, (replica, addr)) in wanted {
+                let uplink = dialed.entry(ordinal).or_insert_with(|| {
+                    let uplink = Uplink { addr: addr.clone(), gone: Shutdown::new(), is_up: Arc::default() };
+                    let mut dialer = Dialer::new(addr.clone(), Role::Coordinator, None);
                     (dialer.fallback, dialer.claims) = (told.fallback(replica), claims.clone());
-                    tokio::spawn(self.clone().keep_uplink(replica, dialer, gone.clone()));
-                    gone
+                    tokio::spawn(self.clone().keep_uplink(replica, dialer, uplink.clone()));
+                    uplink
                 });
+                has_other_address |= uplink.addr != addr;
             }
-            let Some((from, list)) = lists.recv().await else {
-                return dialed.values().for_each(|gone| gone.begin("the node has stopped"));
-            };
-            told.hear(from, list);
+
+            tokio::select! {
+                list = lists.recv() => match list {
+                    Some((from, list)) => told.hear(from, list),
+                    None => return dialed.values().for_each(|uplink| uplink.gone.begin("the node has stopped")),
+                },
+                () = tokio::time::sleep(MOVE_CHECK_INTERVAL), if has_other_address => {}
+            }
         }
     }
 
     /// Keeps a link to one replica up, and reads it, until it is gone.
-    async fn keep_uplink(self, replica: ReplicaId, dialer: Dialer, gone: Shutdown) {
+    async fn keep_uplink(self, replica: ReplicaId, dialer: Dialer, Uplink { gone, is_up, .. }: Uplink) {
         let (up, mut ups) = mpsc::channel(1);
         tokio::spawn(dialer.keep_connected(self.endpoint.clone(), self.uplink_hello.subscribe(), up, gone.clone()));
         while let Some((link, receiver)) = ups.recv().await {
             let actual = link.hello().replica().unwrap_or(replica);
+            is_up.store(actual.ordinal() == replica.ordinal(), Ordering::Relaxed);
             let reading = self.read(link.clone(), receiver, Some(actual));
             tokio::pin!(reading);
             tokio::select! {
@@ -218,6 +239,7 @@ impl Links {
                     reading.await;
                 }
             }
+            is_up.store(false, Ordering::Relaxed);
         }
     }
 }
