@@ -58,7 +58,7 @@ pub struct Routing {
     pub(crate) pairs: super::pairs::Pairs,
     pub(crate) stalls: Mutex<super::stall::Stalls>,
     /// Locked after the cluster's state.
-    pub(crate) outage: Mutex<super::outage::Outage>,
+    pub(crate) outage: Mutex<super::outage::Outages>,
     pub(crate) reported_prompts: Mutex<super::place::samples::ReportedPrompts>,
 }
 
