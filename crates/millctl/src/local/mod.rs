@@ -72,8 +72,6 @@ use super::exit::Exit;
 use super::front;
 use super::running;
 
-/// Time that open answers have when the door closes.
-const FRONT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// When all processes have run for this long and the cluster is not ready, the user is told why.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
@@ -235,6 +233,8 @@ pub struct Local {
     stop_watching: Shutdown,
     front: JoinHandle<()>,
     stop_front: Shutdown,
+    /// The time that accepted requests have after that.
+    shutdown_timeout: Duration,
     say: Say,
 }
 
@@ -250,6 +250,8 @@ impl Local {
         let guard = place.guard.clone();
         let restored = (!is_temporary).then(|| Restored::new(args, &place, selector.clone()));
         let (processes, crew) = (specs.all(&place)?, Arc::new(Crew::new(say.clone())));
+        let nodes = processes.iter().filter(|spec| spec.kind != Role::Coordinator);
+        let shutdown_timeout = nodes.map(|spec| stop_time::timeout(&spec.args)).max().unwrap_or_default();
         let (stop_watching, stop_front) = (Shutdown::new(), Shutdown::new());
         let (watcher, view, gateways) = Watcher::new(place, specs, &crew)?;
         let front = start_proxy(args, listener, gateways, stop_front.clone()).await?;
@@ -271,6 +273,7 @@ impl Local {
             stop_watching,
             front,
             stop_front,
+            shutdown_timeout,
             say,
         })
     }
@@ -409,7 +412,8 @@ impl Local {
     pub async fn stop(self) {
         self.stop_front.begin("stopping");
         let mut front = self.front;
-        if tokio::time::timeout(FRONT_WAIT_MAX, &mut front).await.is_err() {
+        // A stopping node takes no request, so those in the gateways' queues have to end first.
+        if tokio::time::timeout(self.shutdown_timeout, &mut front).await.is_err() {
             front.abort();
         }
         self.crew.stop().await;

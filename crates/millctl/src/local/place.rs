@@ -8,16 +8,18 @@ use std::iter;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use millrace_core::message::Role;
-use millrace_net::pki::Authority;
+use millrace_net::pki::{Authority, Leaf};
 use millrace_net::telemetry::tell;
 
 use super::port_guard::{Guard, History};
 use super::{UpArgs, keys, names, orphans, state_dir};
 use crate::api_address::ApiAddress;
 use crate::cluster_file::{ClusterFile, CoordinatorEntry, FILE, NodeEntry, VERSION};
+use crate::dates::days_left;
 use crate::dir_lock::DirLock;
 use crate::exit::Exit;
 use crate::host::Host;
@@ -159,6 +161,17 @@ impl Place {
         let certs = self.dir.join("certs");
         certs::issue(&Authority::load(&certs)?, &certs, Role::Coordinator, &entry.name).map(drop)
     }
+
+    /// Issues all certificates anew if they expire soon, and returns whether it did. The processes load changed files by themselves.
+    pub fn renew_certs(&self, now: SystemTime) -> Result<bool> {
+        // This one is issued first at a start, so no other is older.
+        let (_, leaf) = Leaf::load(&self.file.admin_certs)?;
+        let is_due = days_left(leaf.valid_until, now) < certs::RENEW_DAYS;
+        if is_due {
+            make_certs(&self.dir, &self.file)?;
+        }
+        Ok(is_due)
+    }
 }
 
 /// Undoes [`Place::prepare_log_lock`].
@@ -276,6 +289,19 @@ mod tests {
 
     fn http() -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], 8080))
+    }
+
+    #[tokio::test]
+    async fn certificates_are_renewed_a_month_before_they_expire() {
+        let scratch = tempfile::tempdir().unwrap();
+        let place = Place::open(&args(&format!("--dir {}", scratch.path().join("c").display())), http()).await.unwrap();
+        let serial = || Leaf::load(&place.file.certs.join(&place.file.nodes[0].name)).unwrap().1.serial;
+        let first = serial();
+
+        for (days, is_renewed) in [(330, false), (340, true)] {
+            let then = SystemTime::now() + std::time::Duration::from_secs(days * 24 * 3600);
+            assert_eq!((place.renew_certs(then).unwrap(), serial() != first), (is_renewed, is_renewed));
+        }
     }
 
     #[tokio::test]

@@ -11,11 +11,16 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_micros(DRAIN_MAX_US);
 /// Time after the shutdown timeout for a node to close its connections and free its KV pool. The chart allows as much.
 const EXIT_MARGIN: Duration = Duration::from_secs(10);
 
-/// The longest stop of a node with these arguments.
-pub fn of_node(args: &[String]) -> Duration {
+/// The shutdown timeout of a node with these arguments.
+pub fn timeout(args: &[String]) -> Duration {
     let given = args.iter().rev().find_map(|arg| arg.strip_prefix("--shutdown-timeout="));
     let seconds = given.and_then(|seconds| seconds.parse::<u32>().ok());
-    seconds.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into())) + EXIT_MARGIN
+    seconds.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
+}
+
+/// The longest stop of such a node.
+pub fn of_node(args: &[String]) -> Duration {
+    timeout(args) + EXIT_MARGIN
 }
 
 /// The longest stop of a process that a launcher has started; zero if it has ended.
@@ -25,10 +30,10 @@ pub fn of_process(pid: u32) -> Duration {
     of_node(&args)
 }
 
-/// The longest stop among the nodes of a cluster that run on this machine.
+/// The longest stop of a cluster on this machine. Its accepted requests have as much time as its nodes, which stop after them.
 pub fn of_cluster(file: &ClusterFile) -> Duration {
     let running = file.nodes.iter().filter_map(|node| node.pid);
-    running.map(of_process).max().unwrap_or_default()
+    2 * running.map(of_process).max().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -78,10 +83,10 @@ mod tests {
         let is_accepted =
             |seconds: u64| UpArgs::try_parse_from(["up", "--model=m", &format!("--shutdown-timeout={seconds}")]).is_ok();
         assert!(is_accepted(3600));
-        for unit in [join, serve] {
+        for (unit, timeouts) in [(join, 1), (serve, 2)] {
             let limit_s: u64 = unit.lines().find_map(|line| line.strip_prefix("TimeoutStopSec=")).unwrap().parse().unwrap();
             // Coordinators stop after the nodes.
-            assert!(!is_accepted(limit_s - EXIT_MARGIN.as_secs() - 60), "{unit}");
+            assert!(!is_accepted((limit_s - EXIT_MARGIN.as_secs() - 60) / timeouts), "{unit}");
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Result;
 use millrace_core::message::Role;
@@ -31,6 +31,9 @@ const LOOK_SOON: Duration = Duration::from_millis(150);
 const LOOK_LATER: Duration = Duration::from_millis(600);
 /// Time for one answer.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Time between two looks at the certificates, and the same after a failure.
+const CERTS_INTERVAL: Duration = Duration::from_secs(5);
+const CERTS_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// Why a gateway that has caught up with the Raft log is not ready.
 const NO_USABLE_NODE: &str = "no usable node";
 
@@ -60,6 +63,8 @@ pub struct View {
     pub auth_required: Option<bool>,
     /// What `doctor` would say about the GPUs of the nodes that are up.
     pub warnings: Vec<String>,
+    /// The nodes that stand by while their model has no other.
+    pub stranded: Vec<String>,
 }
 
 impl View {
@@ -87,7 +92,10 @@ impl View {
         let current = list(&answer["members"]).iter().filter(|member| status.quorum && has_caught_up(member));
         let vouched = status.members.iter().filter(|_| status.quorum && !status.stale);
         let up: Vec<&Value> = list(&answer["nodes"]).iter().filter(|node| node["state"] == "up").collect();
+        let loaded = list(&answer["models"]).iter().map(|model| list(&model["loaded_weights"]));
+        let unserved = loaded.filter(|loaded| loaded.iter().all(|weights| weights["state"] == "standby")).flatten();
         Self {
+            stranded: unserved.flat_map(|weights| list(&weights["nodes"])).map(text).collect(),
             warnings: crate::doctor::gpu_warnings(&up),
             leader: status.leader.clone().filter(|_| status.quorum),
             term: status.members.iter().filter_map(|member| member.term).max().unwrap_or_default(),
@@ -133,6 +141,8 @@ pub struct Watcher {
     asker: Asker,
     /// The process at the other end of the asker's link.
     linked: Option<u32>,
+    /// When the certificates are next looked at.
+    next_renewal: Instant,
 }
 
 impl Watcher {
@@ -146,12 +156,13 @@ impl Watcher {
         let (view, seen) = watch::channel(View::default());
         let (gateways, listed) = watch::channel(Vec::new());
         let (board, crew) = (crew.board.subscribe(), Arc::downgrade(crew));
-        Ok((Self { place, specs, crew, board, view, gateways, asker, linked: None }, seen, listed))
+        Ok((Self { place, specs, crew, board, view, gateways, asker, linked: None, next_renewal: Instant::now() }, seen, listed))
     }
 
     /// Runs until `stop`; gives the folder back, so that it is let go last.
     pub async fn run(mut self, stop: Shutdown) -> Place {
         loop {
+            self.renew_certs().await;
             let states = self.board.borrow_and_update().clone();
             self.publish(&states);
             let now = linked(&self.asker, &states);
@@ -169,12 +180,39 @@ impl Watcher {
                     self.linked = linked(&self.asker, &states);
                     self.follow(&view.members).await;
                     self.mark(view.auth_required);
+                    self.tell_standby(&view);
                     self.view.send_if_modified(|old| std::mem::replace(old, view.clone()) != view);
                 }
             }
         }
         self.asker.close().await;
         self.place
+    }
+
+    async fn renew_certs(&mut self) {
+        if Instant::now() < self.next_renewal {
+            return;
+        }
+        let renewed = self.place.renew_certs(SystemTime::now());
+        let asker = renewed.and_then(|is_renewed| is_renewed.then(|| Asker::new(&self.place.dir, &self.place.file)).transpose());
+        self.next_renewal = Instant::now() + if asker.is_ok() { CERTS_INTERVAL } else { CERTS_RETRY_INTERVAL };
+
+        match asker {
+            Ok(None) => {}
+            Ok(Some(asker)) => {
+                std::mem::replace(&mut self.asker, asker).close().await;
+                tell("the certificates of this server's processes were renewed");
+            }
+            Err(error) => tell(&format!("warning: cannot renew the certificates: {error:#}")),
+        }
+    }
+
+    /// A node that restarts after its files have changed is up, and serves nothing.
+    fn tell_standby(&self, view: &View) {
+        for node in view.stranded.iter().filter(|node| !self.view.borrow().stranded.contains(node)) {
+            let remedy = format!("`millctl model switch {node}` serves its weights");
+            tell(&format!("warning: {node} stands by, and the chosen weights have no node; {remedy}"));
+        }
     }
 
     /// Starts replicas that were taken in, lets go of those that were taken out.

@@ -278,6 +278,8 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/millctl/src/doctor/checks.rs", "the same, and the validity of certificates"),
     ("crates/millctl/src/certs.rs", "the validity of certificates"),
     ("crates/millctl/src/certs/rotate.rs", "the same"),
+    ("crates/millctl/src/local/place.rs", "the same"),
+    ("crates/millctl/src/local/watcher.rs", "the same"),
     ("crates/millctl/src/local/join/token.rs", "the expiry of join tokens, which must outlive the process"),
     ("crates/millctl/src/local/join/server.rs", "the same, in its tests"),
     ("crates/millctl/src/dates.rs", "dates on the screen"),
