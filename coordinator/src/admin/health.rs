@@ -95,11 +95,21 @@ impl Admin {
             "failed_pairs": self.dispatcher.gateway().failed_pairs(Instant::now()),
             "response_store": self.response_store(),
             "shortages": millrace_api::resources::shortages(),
+            "frequent_stalls": millrace_api::resources::frequent_stalls(),
+            "log_delays": self.log_delays(),
             "auth_required": auth_required,
             "route": self.config.flags.route.word(),
             "usable_nodes": self.epochs(|node| self.proposer.nodes.is_usable(Instant::now(), node)),
             "indexing_nodes": self.epochs(|node| self.proposer.nodes.is_indexing(&node.name, node.epoch)),
             "not_ready": self.dispatcher.ready().err(),
+        })
+    }
+
+    fn log_delays(&self) -> Value {
+        let delays = self.proposer.raft.delays(Instant::now());
+        json!({
+            "slow_syncs": delays.slow_syncs, "longest_sync_ms": delays.longest_sync.as_millis() as u64,
+            "is_sync_hung": delays.is_sync_hung, "elections": delays.elections,
         })
     }
 

@@ -2,7 +2,7 @@
 //!
 //! `doctor` cannot find the proxies, so they tell the gateways in their probes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Once;
 use std::time::{Duration, Instant};
@@ -20,11 +20,18 @@ const MEMORY: Duration = Duration::from_secs(35);
 const CORES_SHARE: f64 = 0.85;
 /// A process that uses less of a core than this is not busy, however long it waits.
 const BUSY_CORES: f64 = 0.2;
+/// A timer of this length that is late by the second has stalled.
+const TICK: Duration = Duration::from_millis(100);
+const STALL_MIN: Duration = Duration::from_millis(400);
+/// So many stalls in a window are a shortage. Such a process may use hardly any CPU time.
+const STALLS_MIN: usize = 5;
 /// Shortages of proxies that a gateway remembers.
 const HEARD_MAX: usize = 64;
 
 /// When each shortage was last seen.
 static SEEN: Mutex<BTreeMap<Shortage, Instant>> = Mutex::new(BTreeMap::new());
+/// The ends of this process's stalls in the last window.
+static STALLS: Mutex<VecDeque<Instant>> = Mutex::new(VecDeque::new());
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -59,7 +66,14 @@ impl CpuTime {
 /// Starts to watch this process, unless that has been done. Must be called on a tokio runtime.
 pub fn watch() {
     static STARTED: Once = Once::new();
-    STARTED.call_once(|| drop(tokio::spawn(sample())));
+    STARTED.call_once(|| drop(tokio::spawn(async { tokio::join!(sample(), count_stalls()) })));
+}
+
+/// This process's stalls in the last 30 s, if they are frequent.
+pub fn frequent_stalls() -> Option<usize> {
+    let mut stalls = STALLS.lock();
+    stalls.retain(|at| at.elapsed() < WINDOW);
+    Some(stalls.len()).filter(|count| *count >= STALLS_MIN)
 }
 
 /// The current shortages of this process, and of the proxies that probe it.
@@ -85,6 +99,20 @@ pub fn hear(proxy: IpAddr, headers: &HeaderMap) {
 
 pub(crate) fn note(resource: Resource) {
     SEEN.lock().insert(Shortage { resource, proxy: None }, Instant::now());
+}
+
+async fn count_stalls() {
+    let mut last = Instant::now();
+    loop {
+        tokio::time::sleep(TICK).await;
+        let now = Instant::now();
+        if now - std::mem::replace(&mut last, now) >= TICK + STALL_MIN {
+            STALLS.lock().push_back(now);
+            if frequent_stalls().is_some() {
+                note(Resource::Cpu);
+            }
+        }
+    }
 }
 
 async fn sample() {

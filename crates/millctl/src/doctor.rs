@@ -5,6 +5,7 @@
 
 mod capabilities;
 mod checks;
+mod delays;
 mod gpus;
 mod large_request;
 mod probes;
@@ -189,6 +190,7 @@ fn engines(Findings { replicas, probes, .. }: &Findings) -> Vec<Check> {
         troubles::checks(members, probes),
         sessions::checks(status),
         resources::checks(members, &living),
+        delays::checks(members),
     ];
     ranks(&living).into_iter().chain(checks.into_iter().flatten()).collect()
 }

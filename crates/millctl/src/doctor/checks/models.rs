@@ -11,21 +11,25 @@ pub(super) fn check(topic: &mut Topic, findings: &Findings) -> String {
     let names: BTreeSet<&str> = all().map(|model| model.name.as_str()).collect();
     let mut prints: BTreeSet<&str> = all().filter_map(|model| model.fingerprint.as_deref()).collect();
     names.iter().for_each(|name| check_model(topic, findings, name));
+    let mut standby = Vec::new();
     for node in findings.nodes().filter(|node| node.alive() && !node.model.fingerprint.is_empty()) {
         if !names.is_empty() && !prints.contains(node.model.fingerprint.as_str()) {
             if all().flat_map(|model| &model.loaded_weights).any(|loaded| loaded.fingerprint == node.model.fingerprint) {
-                let detail =
-                    format!("{} stands by with other files of {} ({})", node.name, node.model.name, node.model.fingerprint);
-                topic.warn(detail, format_args!("it gets no new requests until `millctl model switch {}`", node.name));
+                standby.push(node.name.as_str());
                 continue;
             }
             let detail = format!("{} serves {} ({})", node.name, node.model.name, node.model.fingerprint);
             topic.bad(detail, "it gets no new requests: start it with a model of the coordinators, or finish replacing the model");
         }
     }
-    match names.len() {
+    let summary = match names.len() {
         0 | 1 => format!("one everywhere: {}", prints.pop_first().unwrap_or("unknown")),
         _ => format!("the same everywhere: {}", Vec::from_iter(names).join(", ")),
+    };
+    if standby.is_empty() {
+        summary
+    } else {
+        format!("{summary}; with other weights until `millctl model switch`: {}", standby.join(", "))
     }
 }
 
@@ -48,6 +52,11 @@ fn check_model(topic: &mut Topic, findings: &Findings, name: &str) {
         topic.bad(each.join(", "), cure);
     }
     if serving.iter().all(|(_, model)| model.ready == Some(false)) {
-        topic.bad(format_args!("{name} has no usable node"), format_args!("start or uncordon nodes with --model-name {name}"));
+        let has_standby = serving.iter().any(|(_, model)| !model.loaded_weights.is_empty());
+        let switch = if has_standby { ", or serve standby weights with `millctl model switch`" } else { "" };
+        topic.bad(
+            format_args!("{name} has no usable node"),
+            format_args!("start or uncordon nodes with --model-name {name}{switch}"),
+        );
     }
 }

@@ -34,7 +34,9 @@ impl Group<'_> {
 pub(super) fn network(findings: &Findings) -> Vec<Check> {
     let mut topic = Topic::new("network");
     replicas(&mut topic, findings);
-    for group in groups(&mut topic, &node_cuts(&findings.replicas)) {
+    let mut cuts = node_cuts(&findings.replicas);
+    cuts.retain(|(gateway, _)| !stalls(findings, gateway));
+    for group in groups(&mut topic, &cuts) {
         topic.bad(
             format_args!("{} has no link with {}, which other gateways reach", group.firsts(), group.seconds()),
             "let UDP pass both ways between their --listen addresses",
@@ -49,8 +51,14 @@ pub(super) fn network(findings: &Findings) -> Vec<Check> {
     topic.checks
 }
 
+/// A link closes while one of its ends stands still, which says nothing about the network.
+fn stalls(findings: &Findings, name: &str) -> bool {
+    findings.replicas.iter().any(|replica| replica.name == name && replica.member_json["frequent_stalls"].is_u64())
+}
+
 fn replicas(topic: &mut Topic, findings: &Findings) {
     let mut cuts = replica_cuts(&findings.replicas);
+    cuts.retain(|(first, second)| !stalls(findings, first) && !stalls(findings, second));
     let count = |cuts: &BTreeSet<Pair>, name: &String| cuts.iter().filter(|(a, b)| a == name || b == name).count();
     while let Some(name) = cuts.iter().flat_map(|(a, b)| [b, a]).max_by_key(|name| count(&cuts, name)).cloned() {
         let own: Vec<Pair> = cuts.extract_if(.., |(a, b)| *a == name || *b == name).collect();
