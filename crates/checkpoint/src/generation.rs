@@ -6,7 +6,7 @@
 use crate::CheckpointError;
 use crate::gguf::Gguf;
 use crate::json_file::JsonFile;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::path::Path;
 
 /// Largest generation_config.json.
@@ -56,9 +56,26 @@ impl GenerationDefaults {
         let Some(json) = JsonFile::open(directory.join("generation_config.json"), FILE_BYTES_MAX)? else {
             return Ok(Self::default());
         };
-        let number = |field: &str| json.get(field).and_then(Value::as_f64);
+        Ok(Self::of_fields(|field| json.get(field)))
+    }
+
+    /// The fields that have a value, as in `generation_config.json`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_json(&self) -> String {
+        let mut fields = json!({
+            "temperature": self.temperature, "top_p": self.top_p, "min_p": self.min_p, "top_k": self.top_k,
+            "repetition_penalty": self.repetition_penalty, "presence_penalty": self.presence_penalty,
+            "frequency_penalty": self.frequency_penalty, "max_new_tokens": self.max_new_tokens,
+        });
+        fields.as_object_mut().expect("it is an object").retain(|_, value| !value.is_null());
+        fields.to_string()
+    }
+
+    pub(crate) fn of_fields<'a>(get: impl Fn(&str) -> Option<&'a Value>) -> Self {
+        let number = |field: &str| get(field).and_then(Value::as_f64);
         let is_on = |&(field, off): &(&str, f64)| {
-            json.get(field).is_some_and(|value| value.as_f64() != Some(off) && !value.as_array().is_some_and(Vec::is_empty))
+            get(field).is_some_and(|value| value.as_f64() != Some(off) && !value.as_array().is_some_and(Vec::is_empty))
         };
         let whole = |field: &str| number(field).filter(|x| x.fract() == 0.0).map(|x| x as i64);
         let found = Self {
@@ -72,7 +89,7 @@ impl GenerationDefaults {
             presence_penalty: number("presence_penalty"),
             frequency_penalty: number("frequency_penalty"),
         };
-        Ok(found.valid())
+        found.valid()
     }
 
     pub(crate) fn of_gguf(gguf: &Gguf<'_>) -> Self {

@@ -130,6 +130,8 @@ pub struct Checkpoint {
     path: PathBuf,
     text_absent: Option<String>,
     generation: GenerationDefaults,
+    /// The fields of `generation` that the operator has set; `None` if that replaced all of them.
+    generation_overrides: Option<serde_json::Map<String, serde_json::Value>>,
     embedding_input: OnceLock<EmbeddingInput>,
     grammars: Option<Grammars>,
     /// The end token that only the model's own chat template names.
@@ -216,6 +218,7 @@ impl Checkpoint {
             grammars: text.clone().map(|text| Grammars::new(text, parts.config.vocab_size, &ends)),
             turn_end,
             generation: parts.generation,
+            generation_overrides: Some(serde_json::Map::new()),
             embedding_input: OnceLock::new(),
             config: parts.config,
             text,

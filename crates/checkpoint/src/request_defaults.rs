@@ -27,6 +27,16 @@ impl Checkpoint {
     /// Drops the model's sampling defaults. Its end tokens stay.
     pub fn clear_generation(&mut self) {
         self.generation = GenerationDefaults::default();
+        self.generation_overrides = None;
+    }
+
+    /// The sampling defaults of other weights, given as by [`GenerationDefaults::to_json`], under the operator's settings.
+    /// `None` if [`Self::generation`] holds for them too.
+    #[doc(hidden)]
+    pub fn generation_of(&self, json: &str) -> Option<GenerationDefaults> {
+        let mut fields: Map<String, Value> = serde_json::from_str(json).ok()?;
+        fields.extend(self.generation_overrides.clone()?);
+        Some(GenerationDefaults::of_fields(|field| fields.get(field)))
     }
 
     /// Takes the sampling defaults from the `generation_config.json` in another directory.
@@ -43,6 +53,7 @@ impl Checkpoint {
         }
         self.generation = GenerationDefaults::of_directory(directory).map_err(|error| error.to_string())?;
         self.request_defaults.new_tokens_max = self.generation.max_new_tokens;
+        self.generation_overrides = None;
         Ok(())
     }
 
@@ -51,6 +62,9 @@ impl Checkpoint {
     /// # Errors
     /// Names a field that is unknown, or whose value no request could have.
     pub fn override_generation(&mut self, fields: &Map<String, Value>) -> Result<(), String> {
+        if let Some(overrides) = &mut self.generation_overrides {
+            overrides.extend(fields.clone());
+        }
         let own = &mut self.generation;
         for (field, value) in fields {
             let number = |least: f64, most: f64| {

@@ -136,6 +136,8 @@ pub struct Node {
     /// The last KV transfers that were cancelled after their manifest had left, oldest first.
     unconfirmed: VecDeque<Unconfirmed>,
     startup: Startup,
+    /// What the coordinators have said in [`Frame::Standby`].
+    is_standby: Option<bool>,
     migrating: migrating::Migrating,
     precopies: precopies::Precopies,
     preloads: preloads::Preloads,
@@ -363,6 +365,7 @@ impl Node {
             (Frame::RoleChange(RoleChange::REPORT_WORK), Some(replica)) => self.on_work_asked(replica, link),
             (Frame::RoleChange(_), Some(_)) => {}
             (Frame::ReportCacheUse, Some(replica)) => self.on_cache_use_asked(replica, link),
+            (Frame::Standby(is_standby), Some(_)) => self.on_standby(is_standby),
             (Frame::QueuedTurns(turns), Some(_)) => self.relay_turns(turns),
             (Frame::FirstToken(attempt), Some(_)) => self.batch.feed(self.now, SchedulerInput::FirstToken(attempt)),
             (Frame::SameHead(id), None) if from_node => self.on_same_head(link, id),

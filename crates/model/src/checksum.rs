@@ -64,6 +64,7 @@ pub struct ChecksumEngine {
     keeps_all_states: bool,
     pub(crate) config_digest: Option<[u8; 32]>,
     pub(crate) tokenizer_content: Option<[u8; 32]>,
+    pub(crate) sampling_defaults: String,
     block_file: Option<PathBuf>,
     abort_token: Option<TokenId>,
     block_token: Option<TokenId>,
@@ -115,6 +116,7 @@ impl ChecksumEngine {
             keeps_all_states,
             config_digest,
             tokenizer_content: None,
+            sampling_defaults: String::new(),
             block_file,
             abort_token,
             block_token,
@@ -274,6 +276,10 @@ impl Engine for ChecksumEngine {
 
     fn tokenizer_content(&self) -> Option<[u8; 32]> {
         self.tokenizer_content
+    }
+
+    fn sampling_defaults(&self) -> String {
+        self.sampling_defaults.clone()
     }
 
     fn config_digest(&self) -> Option<[u8; 32]> {

@@ -54,6 +54,7 @@ pub struct ModelEngine {
     is_recurrent: bool,
     limits: Limits,
     config_digest: [u8; 32],
+    sampling_defaults: String,
     sampler: Sampler,
     speculation: Speculation,
     pub(crate) gpu: Option<GpuDetails>,
@@ -214,6 +215,7 @@ impl ModelEngine {
             has_lm_head: checkpoint.is_none_or(Checkpoint::has_lm_head),
             limits: Limits { vocab: spec.vocab_size, positions: spec.max_positions, slots: slab.slots() },
             config_digest: checkpoint.map_or_else(|| config.weightless_digest(), Checkpoint::weightless_digest),
+            sampling_defaults: checkpoint.map(|checkpoint| checkpoint.generation().to_json()).unwrap_or_default(),
             sampler: Sampler { vocabulary, processors: Processors::default() },
             speculation: Speculation::new(0, draft_rows_max),
             weight_format: None,
@@ -565,6 +567,10 @@ impl Engine for ModelEngine {
 
     fn tokenizer_content(&self) -> Option<[u8; 32]> {
         self.sampler.vocabulary.text.as_ref()?.content_digest()
+    }
+
+    fn sampling_defaults(&self) -> String {
+        self.sampling_defaults.clone()
     }
 
     fn config_digest(&self) -> Option<[u8; 32]> {

@@ -399,6 +399,7 @@ impl Request<'_> {
         let (mut engine, slab) =
             ChecksumEngine::over(config, shape, spec.kv_windows_or_states(layout)).map_err(ModelError::from)?;
         engine.config_digest = Some(checkpoint.weightless_digest());
+        engine.sampling_defaults = checkpoint.generation().to_json();
         engine.tokenizer_content = checkpoint.text.as_ref().and_then(millrace_checkpoint::TextCodec::content_digest);
         Ok((engine, slab))
     }

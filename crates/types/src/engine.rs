@@ -336,6 +336,12 @@ pub trait Engine: Send {
         None
     }
 
+    /// The sampling defaults in the model's files, as a JSON object. Empty if they are not known.
+    #[doc(hidden)]
+    fn sampling_defaults(&self) -> String {
+        String::new()
+    }
+
     /// The digest of the model's config alone. A coordinator without the weights admits only nodes that report its own.
     fn config_digest(&self) -> Option<[u8; 32]> {
         None

@@ -227,6 +227,8 @@ bugs! {
     DrainEndsAtSilence,
     /// After a power loss, no turn waits for the node that has its history on disk.
     RestartNotAwaited,
+    /// A drain offers nothing that only the disk of a restarted node knows of.
+    DiskHistoryDropped,
 }
 
 bugs! {
@@ -293,6 +295,46 @@ bugs! {
     StoppedWithoutTarget,
 }
 
+bugs! {
+    /// A bug that an operator's routine work shows.
+    #[non_exhaustive]
+    OperationBug:
+    /// The last coordinator with new files switches to them before any node has them.
+    SwitchWithoutNodes,
+    /// A rollout switches only when its last old node stops.
+    SwitchAtLastNode,
+    /// A node with weights that no coordinator has is ready.
+    WrongWeightsReady,
+    /// Requests wait for weights that only the operator can switch to.
+    HeldWithoutFallback,
+    /// A fallback goes on after the chosen weights have returned.
+    FallbackForGood,
+    /// A gateway that no leader answers refuses requests.
+    UnconfirmedRefused,
+    /// A gateway that lags behind the leader serves requests.
+    LagIgnored,
+    /// A leader sends no heartbeat during a sync.
+    HeartbeatsAwaitSync,
+    /// A leader whose disk hangs stays the leader.
+    HungLeaderStays,
+    /// A starved leader counts its ticks, and not the time, between two heartbeats.
+    HeartbeatsByTicks,
+    /// A learner keeps a leader that it does not hear.
+    SilentLeaderKept,
+    /// The end of a request is ignored if its session has a later one.
+    OvertakenRequestKept,
+    /// No session ends while its gateway often stalls.
+    StallsKeepSessions,
+}
+
+/// Whether `bug` is planted: never in the product.
+#[cfg(not(millrace_planted))]
+#[inline(always)]
+#[must_use]
+pub const fn planted_operation(_: OperationBug) -> bool {
+    false
+}
+
 /// Whether `bug` is planted: never in the product.
 #[cfg(not(millrace_planted))]
 #[inline(always)]
@@ -337,7 +379,7 @@ pub const fn planted(_: Bug) -> bool {
 mod chosen {
     use core::sync::atomic::{AtomicUsize, Ordering};
 
-    use super::{Bug, QueueBug, RoleBug, ScheduleBug, TierBug};
+    use super::{Bug, OperationBug, QueueBug, RoleBug, ScheduleBug, TierBug};
 
     /// Number of the bug and 1; 0 for none.
     static CHOSEN: AtomicUsize = AtomicUsize::new(0);
@@ -362,6 +404,19 @@ mod chosen {
     /// As [`plant`].
     pub fn plant_tier(bug: Option<TierBug>) {
         CHOSEN.store(bug.map_or(0, |bug| Bug::ALL.len() + bug as usize + 1), Ordering::Relaxed);
+    }
+
+    const FIRST_OPERATION_BUG: usize = 1 << 13;
+
+    /// As [`planted`].
+    #[must_use]
+    pub fn planted_operation(bug: OperationBug) -> bool {
+        CHOSEN.load(Ordering::Relaxed) == FIRST_OPERATION_BUG + bug as usize
+    }
+
+    /// As [`plant`].
+    pub fn plant_operation(bug: Option<OperationBug>) {
+        CHOSEN.store(bug.map_or(0, |bug| FIRST_OPERATION_BUG + bug as usize), Ordering::Relaxed);
     }
 
     const FIRST_SCHEDULE_BUG: usize = 1 << 14;
@@ -407,6 +462,6 @@ mod chosen {
 
 #[cfg(millrace_planted)]
 pub use chosen::{
-    plant, plant_queue, plant_role, plant_schedule, plant_tier, planted, planted_queue, planted_role, planted_schedule,
-    planted_tier,
+    plant, plant_operation, plant_queue, plant_role, plant_schedule, plant_tier, planted, planted_operation, planted_queue,
+    planted_role, planted_schedule, planted_tier,
 };

@@ -228,6 +228,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain([memory_limits_frame()])
         .chain(fetch_frames(ticket, token))
         .chain(adapter_copy_frames())
+        .chain(standby_frames())
         .collect()
 }
 
@@ -419,6 +420,15 @@ fn adapter_copy_frames() -> [Frame; 5] {
         Frame::AdapterCopied(7, AdapterCopy::NotKept("full".into())),
         Frame::AdapterCopied(7, AdapterCopy::Unreadable("missing".into())),
     ]
+}
+
+fn standby_frames() -> [Frame; 3] {
+    let mut details = NodeDetails::default();
+    details.takes_standby = true;
+    details.sampling_defaults = r#"{"top_k":20}"#.into();
+    let mut cache = millrace_core::message::CacheUse::default();
+    cache.session_requests = vec![Some(millrace_core::ids::RequestId(7)), None];
+    [Frame::NodeDetails(details), Frame::Standby(true), Frame::CacheUse(cache)]
 }
 
 fn probe_frames() -> [Frame; 6] {

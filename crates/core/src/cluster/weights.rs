@@ -86,6 +86,14 @@ impl Cluster {
         self.choices.iter().find(|choice| choice.model == *model)
     }
 
+    /// Whether the declaration of a coordinator's files would switch a model to them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn switches_to_files(&self, model: &ModelKey, replica: ReplicaId, files: WeightsDigest) -> bool {
+        self.weights_choice(model)
+            .is_some_and(|choice| self.with_files(choice.clone(), replica, Some(files)).weights != choice.weights)
+    }
+
     /// The version rises even after a refusal, since the entry is in the log.
     pub(super) fn change_weights(&mut self, model: &ModelKey, change: WeightsChange) -> Answer {
         self.version = self.version.max(Version::V6);

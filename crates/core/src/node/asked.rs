@@ -97,6 +97,9 @@ impl Node {
 
     /// Ends an attempt on this node, whatever it is doing. The other node of it is told why.
     pub(super) fn cancel(&mut self, attempt: AttemptId, kind: FailKind, detail: &str) {
+        if kind != FailKind::Stopping {
+            self.sessions.dropped(attempt);
+        }
         self.keep_report(attempt);
         self.gateways.remove(&attempt);
         self.splitting.remove(&attempt);
@@ -127,6 +130,7 @@ impl Node {
             if kind == FailKind::Stopping {
                 self.ending.insert(attempt);
             } else {
+                self.sessions.dropped(attempt);
                 self.note(Note::Failed(attempt, kind, detail.clone()));
             }
             self.tell(replica, Message::Failed(AttemptFailed { attempt, kind, detail }));

@@ -114,7 +114,9 @@ impl Node {
             report.shared_capacity_blocks = shared_capacity_blocks;
             report.storage_faults.clone_from(&storage_faults);
             report.losses.clone_from(&losses);
-            (report.sessions, report.session_ranks) = keys.filter_map(|key| self.sessions.report(self.now, key)).unzip();
+            for key in keys {
+                self.sessions.add_to_report(self.now, key, &mut report);
+            }
             report.relays_turns = true;
             report.takes_histories = self.tiers.enabled;
             report.drain = drain;

@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 use super::Node;
 use crate::batch::RecentSession;
 use crate::identity::Owner;
-use crate::ids::{AttemptId, BlockHash, Time};
-use crate::message::{SessionRank, SessionReport, SessionTurn};
+use crate::ids::{AttemptId, BlockHash, RequestId, Time};
+use crate::message::{CacheUse, SessionRank, SessionReport, SessionTurn};
 
 /// Idle sessions that are remembered for gateways that start later. At more, the one that would expire first is forgotten.
 const IDLE_MAX: usize = 1 << 14;
@@ -26,6 +26,10 @@ struct Session {
     turn: SessionTurn,
     rank: SessionRank,
     stage: Stage,
+    /// The request of the last attempt; `None` for a history from a drain.
+    request: Option<RequestId>,
+    /// That attempt has failed, so its gateway may place the request again.
+    is_dropped: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +84,26 @@ impl Sessions {
             Stage::Idle(ended) => Some(now.since(ended)),
         };
         Some((SessionReport::new(key.0, session.turn.clone(), idle_us), session.rank))
+    }
+
+    /// Adds a session to a report. A dropped attempt does not end its request, so it is left out until the gateways' lease has ended.
+    pub(super) fn add_to_report(&self, now: Time, key: SessionKey, cache: &mut CacheUse) {
+        let Some((session, (report, rank))) = self.all.get(&key).zip(self.report(now, key)) else { return };
+        if session.is_dropped && report.idle_us.is_some_and(|idle_us| idle_us < 2 * CacheUse::REPEAT_US) {
+            return;
+        }
+        cache.sessions.push(report);
+        cache.session_ranks.push(rank);
+        cache.session_requests.push(session.request);
+    }
+
+    /// An attempt has failed, or has lost its gateway.
+    pub(super) fn dropped(&mut self, attempt: AttemptId) {
+        if let Some(session) = self.attempts.get(&attempt).and_then(|key| self.all.get_mut(key))
+            && session.stage == Stage::Running(attempt)
+        {
+            session.is_dropped = true;
+        }
     }
 
     /// O(active sessions).
@@ -153,7 +177,8 @@ impl Node {
         let key = (owner, turn.session);
         let is_decoded_elsewhere = self.splitting.contains_key(&attempt);
         self.sessions.attempts.insert(attempt, key);
-        self.sessions.insert(key, Session { turn, rank, stage: Stage::Running(attempt) });
+        let session = Session { turn, rank, stage: Stage::Running(attempt), request: Some(attempt.request), is_dropped: false };
+        self.sessions.insert(key, session);
         if is_decoded_elsewhere {
             self.sessions.active.remove(&key);
         }
@@ -177,7 +202,7 @@ impl Node {
         let idle_us = idle_us.unwrap_or(0);
         let ended = Time(self.now.0.saturating_sub(idle_us));
         turn.keep_s = u64::from(turn.keep_s).saturating_sub(idle_us.saturating_sub(self.now.0) / 1_000_000) as u32;
-        let session = Session { turn, rank, stage: Stage::Idle(ended) };
+        let session = Session { turn, rank, stage: Stage::Idle(ended), request: None, is_dropped: false };
         let is_admitted = !rank.is_outside && session.is_in_working_set(self.now);
 
         self.sessions.insert(key, session);
@@ -256,6 +281,8 @@ impl Node {
         let mut others = self.sessions.attempts.iter().filter(|(attempt, of)| **of == key && !self.splitting.contains_key(attempt));
         if let Some((&attempt, _)) = others.next() {
             session.stage = Stage::Running(attempt);
+            session.request = Some(attempt.request);
+            session.is_dropped = false;
             return self.sessions.insert(key, session);
         }
 

@@ -159,6 +159,7 @@ impl Node {
         let mut node = Self {
             name: join.name.clone(),
             details,
+            is_standby: None,
             layout: join.model.layout,
             head,
             now: Time(0),

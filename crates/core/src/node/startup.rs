@@ -35,6 +35,20 @@ impl Node {
         self.startup == Startup::Ready && self.joined().is_some()
     }
 
+    /// Whether its weights wait for a switch. It then takes requests, but an orchestrator must not count on it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        self.is_standby == Some(true)
+    }
+
+    /// A node that has been ready stays so, since coordinators differ during a rollout.
+    pub(super) fn on_standby(&mut self, is_standby: bool) {
+        if !is_standby || self.is_standby.is_none() && self.joined().is_none() {
+            self.is_standby = Some(is_standby);
+        }
+    }
+
     /// Comes before anything else that is sent to a replica.
     pub(super) fn announce_startup(&mut self, link: LinkNo) {
         if self.startup != Startup::Ready {

@@ -78,6 +78,8 @@ pub struct Index {
     all: Share,
     tenants: BTreeMap<Owner, Share>,
     clock: u64,
+    /// The clock when the tier was opened.
+    opened: u64,
     /// What is to be removed, from the back, and whether a lowered limit may be exceeded.
     doomed: Vec<(Place, LossReason)>,
     may_exceed: bool,
@@ -104,6 +106,7 @@ impl Index {
             all,
             tenants,
             clock: 0,
+            opened: 0,
             doomed,
             may_exceed: false,
             cuts,
@@ -256,6 +259,19 @@ impl Index {
         let last_retained = self.runs.iter().filter_map(|(id, run)| Some(Place::new(id, run.retained.checked_ilog2()? as usize)));
         let kept = pinned.iter().filter_map(|name| self.runs.find(name)).chain(last_retained);
         kept.filter(move |place| !self.children(*place).any(is_kept)).map(|place| self.runs[place])
+    }
+
+    /// The chains that nothing has used since the tier was opened, the newest first, by their last block and their length.
+    /// One counts only if it adds `blocks_min` to the newer chains, since a session leaves a short branch with each turn. O(runs).
+    pub(crate) fn unused_ends(&self, blocks_min: usize) -> impl Iterator<Item = (BlockHash, u32)> {
+        let mut seen = BTreeSet::new();
+        self.all.leaves.iter().rev().filter_map(move |&(_, used, leaf)| {
+            let runs = core::iter::successors(Some(leaf), |id| self.parent_of(*id).map(Place::run));
+            let added_blocks: usize = runs.take_while(|id| seen.insert(*id)).map(|id| self.runs[id].names.len()).sum();
+            let run = &self.runs[leaf];
+            let end = (*run.names.last()?, run.depth + run.names.len() as u32);
+            (used < self.opened && added_blocks >= blocks_min).then_some(end)
+        })
     }
 
     /// The tenant and the chain that ends with a record.

@@ -194,6 +194,7 @@ impl Drive {
         let phase = match self.node.joined() {
             None => Phase::Joining,
             Some(_) if self.details.engine_stalled_s > 0 => Phase::Stalled { seconds: self.details.engine_stalled_s },
+            Some(_) if self.node.is_standby() => Phase::Standby,
             Some(_) if self.node.is_ready() => Phase::Ready,
             Some(_) => Phase::Indexing,
         };

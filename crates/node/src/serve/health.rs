@@ -33,6 +33,8 @@ pub(super) enum Phase {
     Joining,
     /// It has joined, and the KV index does not list its stored blocks yet.
     Indexing,
+    /// Its weights wait for a switch. `millctl join` knows this by the first words of its reason.
+    Standby,
     Ready,
     /// A step takes far longer than it should.
     Stalled {
@@ -97,6 +99,7 @@ impl Probe for NodeProbe {
             phase @ (Phase::AwaitingWeights | Phase::FetchingWeights { .. }) => Err(phase.weights_progress().unwrap_or_default()),
             Phase::Joining => Err("not joined to the cluster yet".into()),
             Phase::Indexing => Err("indexing the stored KV".into()),
+            Phase::Standby => Err("standing by: the coordinators have other weights; `millctl model switch` serves these".into()),
             Phase::Failed => Err("exiting after a fatal error".into()),
             Phase::Stalled { seconds } => Err(format!("the engine has made no progress for {seconds} s")),
             Phase::Ready => Ok(()),

@@ -141,6 +141,8 @@ impl Config {
         details.offers_model = offer.as_ref().map(|offer| offer.origin());
         details.ranks = engine.ranks();
         details.answers_probes = true;
+        details.takes_standby = true;
+        details.sampling_defaults = engine.sampling_defaults();
         details.tokenizer_content = engine.tokenizer_content();
         let warnings = warnings::Warnings::new(engine.warnings(), slab, self.model.layout.block_tokens);
         details.gpu = engine.gpu();

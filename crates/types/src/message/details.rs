@@ -65,6 +65,12 @@ pub struct NodeDetails {
     /// The node answers [`Frame::CopyAdapter`](super::Frame::CopyAdapter).
     #[doc(hidden)]
     pub copies_adapters: bool,
+    /// The node takes [`Frame::Standby`](super::Frame::Standby).
+    #[doc(hidden)]
+    pub takes_standby: bool,
+    /// See [`crate::engine::Engine::sampling_defaults`].
+    #[doc(hidden)]
+    pub sampling_defaults: String,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

@@ -140,6 +140,9 @@ pub enum Frame {
     /// The node's answer to the order of this number.
     #[doc(hidden)]
     AdapterCopied(u64, super::AdapterCopy),
+    /// From a coordinator: whether the node's weights wait for a switch, so that it is not ready. One `false` holds for good.
+    #[doc(hidden)]
+    Standby(bool),
 }
 
 crate::kinds! {
@@ -203,6 +206,8 @@ crate::kinds! {
     // Sent only to a node that has reported the tag 226, or in answer to that.
     226 rev 1 since 4: (order, adapter) => { Self::CopyAdapter(order, adapter) }
     227 rev 1 since 4: (order, outcome) => { Self::AdapterCopied(order, outcome) }
+    // Sent only to a node that has reported the tag 231.
+    231 rev 1 since 4: (is_standby) => { Self::Standby(is_standby) }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
@@ -283,7 +288,7 @@ impl Frame {
         match self {
             Self::Message(message) => message.may_send(role),
             Self::Probe(_) | Self::Successors(_) | Self::AdaptersRemoved(_) => matches!(role, Role::Coordinator),
-            Self::CopyAdapter(..) => matches!(role, Role::Coordinator),
+            Self::CopyAdapter(..) | Self::Standby(_) => matches!(role, Role::Coordinator),
             Self::AdapterCopied(..) => matches!(role, Role::Prefill | Role::Decode),
             Self::HistoryOffer(..) | Self::HistoryTaken(..) => matches!(role, Role::Prefill | Role::Decode),
             Self::Probed(_) | Self::ProbeEcho(_) => matches!(role, Role::Prefill | Role::Decode),

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::identity::Owner;
-use crate::ids::BlockHash;
+use crate::ids::{BlockHash, RequestId};
 
 /// A session as of one of its turns.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -114,6 +114,9 @@ pub struct CacheUse {
     /// The rank of each of `sessions`.
     #[doc(hidden)]
     pub session_ranks: Vec<SessionRank>,
+    /// The request of each of `sessions`, unless a drain has passed its history on.
+    #[doc(hidden)]
+    pub session_requests: Vec<Option<RequestId>>,
     /// The node takes [`Frame::QueuedTurns`](super::Frame::QueuedTurns).
     #[doc(hidden)]
     pub relays_turns: bool,

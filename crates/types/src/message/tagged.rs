@@ -140,6 +140,8 @@ tables! {
         211 optional: context_flags,
         225 optional: tokenizer_content,
         226 optional: copies_adapters,
+        231 optional: takes_standby,
+        232 optional: sampling_defaults,
     }
     CacheUse {
         162 optional: load,
@@ -153,6 +155,7 @@ tables! {
         220 optional: takes_histories,
         221 optional: drain,
         222 optional: traffic,
+        230 optional: session_requests,
     }
 }
 

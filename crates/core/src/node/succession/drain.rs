@@ -16,6 +16,8 @@ const REFUSALS_MAX: u32 = 4;
 pub(super) struct Queued {
     pub blocks: u64,
     pub is_session: bool,
+    /// Only the disk knows of it.
+    pub is_stored: bool,
 }
 
 /// The prefix whose turn it is.

@@ -12,6 +12,10 @@ use crate::node::sessions::{RECENT_US, SessionKey};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::Medium;
 
+/// The most chains from before its start that a node offers, and the fewest tokens that each must add.
+const STORED_MAX: usize = 1024;
+const STORED_TOKENS_MIN: usize = 2048;
+
 /// The most valuable first. A session has its idle time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Value {
@@ -20,6 +24,8 @@ enum Value {
     Retained,
     Hot,
     OldSession(u64),
+    /// A chain from before the node's start, whose session it does not know.
+    Stored,
 }
 
 impl Node {
@@ -38,7 +44,14 @@ impl Node {
             let in_pool = self.batch.pool().depth(&end).map(|depth| depth as usize + 1);
             let Some(blocks) = in_pool.or_else(|| Some(self.held_chain(end)?.1.len())) else { continue };
             let value = if pins.contains(&end) { Value::Pinned } else { value };
-            prefixes.push((value, (end, Queued { blocks: blocks as u64, is_session: false })));
+            prefixes.push((value, (end, Queued { blocks: blocks as u64, is_session: false, is_stored: false })));
+        }
+
+        if let Some(disk) = self.tiers.disk().filter(|_| !planted_tier(TierBug::DiskHistoryDropped)) {
+            let blocks_min = STORED_TOKENS_MIN / usize::from(self.layout.block_tokens);
+            for (end, blocks) in disk.unused_ends(blocks_min).take(STORED_MAX) {
+                prefixes.push((Value::Stored, (end, Queued { blocks: blocks.into(), is_session: false, is_stored: true })));
+            }
         }
 
         prefixes.sort_by_key(|(value, _)| *value);
@@ -52,7 +65,7 @@ impl Node {
             return None;
         }
         let &(end, blocks) = report.turn.marks.iter().find(|(mark, _)| self.tier_of(mark).is_some())?;
-        Some((report.idle_us?, (end, Queued { blocks: blocks.into(), is_session: true })))
+        Some((report.idle_us?, (end, Queued { blocks: blocks.into(), is_session: true, is_stored: false })))
     }
 
     /// The offer for a queued prefix. `None` if it is gone, or if its session runs or has moved.
@@ -74,6 +87,10 @@ impl Node {
             if keep_us == 0 && expected_us(report) == 0 {
                 idle_us = report.idle_us?;
             }
+        } else if queued.is_stored {
+            self.end_at_next_hit(&mut hashes);
+            // It has been idle at least since the node started.
+            idle_us = self.now.0;
         }
 
         let need = Need { blocks: hashes.len() as u64, idle_us, is_pinned };

@@ -48,7 +48,8 @@ impl Listed {
         // The newer of two runs keeps a block that both have.
         found.sort_unstable_by_key(|run| Reverse((run.first.stamp_us, run.first.key)));
         found.retain(|run| !run.names.is_empty());
-        let mut index = Index { clock: found.len() as u64, ..Index::new(u64::MAX, Quotas::default(), window_bytes) };
+        let clock = found.len() as u64;
+        let mut index = Index { clock, opened: clock, ..Index::new(u64::MAX, Quotas::default(), window_bytes) };
         index.runs = Runs::with_room_for(found.iter().flat_map(|run| &run.names));
         let mut stamps_us = Vec::new();
         for (used, run) in (0..index.clock).rev().zip(found) {
