@@ -244,7 +244,7 @@ impl Gateway {
         let served = self.cluster.read().node(node).and_then(|node| self.models.of_node(&node.model)).cloned();
         let Some(served) = served.filter(|_| self.routing.queues.wake.get().is_some()) else { return };
         let is_due = self.routing.queues.change(served.name(), |queue| {
-            queue.hear_sessions(now, reports);
+            queue.hear_sessions(now, node, reports);
             queue.is_due(now)
         });
         if is_due && let Ok(bound) = self.bind(&served, None) {
@@ -297,14 +297,25 @@ impl Gateway {
         (arrival, slo)
     }
 
-    /// Updates each queue that has requests and is due.
+    /// Lets time pass for the sessions, and updates each queue that has requests and is due.
     pub(crate) fn update_queues(&self, now: Instant) {
         for served in self.models.iter() {
-            let has_requests = self.routing.queues.by_model.lock().get(served.name()).is_some_and(|queue| !queue.is_empty());
-            if has_requests && let Ok(bound) = self.bind(served, None) {
+            let Some(is_empty) = self.routing.queues.by_model.lock().get(served.name()).map(FairQueue::is_empty) else { continue };
+            let bound = self.bind(served, None).ok();
+            if !bound.as_ref().is_some_and(|bound| bound.are_nodes_late(now, &self.cluster.read())) {
+                self.routing.queues.change(served.name(), |queue| queue.tick(now));
+            }
+            if let Some(bound) = bound.filter(|_| !is_empty) {
                 bound.update_capacity(now);
             }
         }
+    }
+
+    /// Whether some nodes hold a lease, and all of them are late.
+    fn are_nodes_late(&self, now: Instant, cluster: &Cluster) -> bool {
+        let leased = self.pool(cluster).filter(|node| node.state.usable());
+        let mut known = leased.filter_map(|node| self.nodes.look(now, node)).peekable();
+        known.peek().is_some() && known.all(|(_, is_usable)| !is_usable)
     }
 
     /// O(nodes) a few times a second, else O(1).
@@ -342,7 +353,7 @@ impl Gateway {
         // While all nodes that hold a lease are late, their last heartbeats count.
         let leased = self.pool(cluster).filter(|node| node.state.usable());
         let mut counted: Vec<_> = leased.filter_map(|node| Some((node, self.nodes.look(now, node)?))).collect();
-        let is_late = !counted.is_empty() && counted.iter().all(|(_, (_, is_usable))| !is_usable);
+        let is_late = self.are_nodes_late(now, cluster);
         counted.retain(|(_, (_, is_usable))| *is_usable || is_late);
         capacity.is_stale = is_late || self.is_recovering(now);
 

@@ -1,9 +1,11 @@
 //! The agent sessions of one model: which requests continue a history, and which histories the caches hold.
 //!
-//! Nodes report every turn to every gateway, so all gateways have the same histories in the same order. `table` lists one tenant's,
-//! `sharing` counts a common prefix once, and `admit` says which turns wait. See `docs/design/sessions.md`.
+//! Nodes report every turn to every gateway, so all gateways have the same histories in the same order. `history` keeps the open
+//! requests of one, `table` lists one tenant's, `sharing` counts a common prefix once, and `admit` says which turns wait. See
+//! `docs/design/sessions.md`.
 
 mod admit;
+mod history;
 mod line;
 mod mean;
 mod sharing;
@@ -13,14 +15,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use millrace_core::identity::Owner;
-use millrace_core::ids::{BlockHash, RequestId};
+use millrace_core::ids::{BlockHash, NodeId, RequestId};
 use millrace_core::message::{QueuedTurn, SessionRank, SessionReport, SessionTurn};
+use millrace_core::planted::{OperationBug, planted_operation};
 use millrace_core::sampling::mix;
 
 use crate::queue::Capacity;
+use crate::stall::RunningTime;
 use crate::types::PRIORITY_MAX;
+use history::{History, Report, Source, Stage};
 pub(crate) use table::Place;
-use table::{History, Stage, Table, Usage};
+use table::{Table, Usage};
 
 /// Histories that are remembered. At more, the tenant with the most loses the one that has been idle longest.
 const HISTORIES_MAX: u64 = 1 << 16;
@@ -28,8 +33,6 @@ const HISTORIES_MAX: u64 = 1 << 16;
 const MARKS: [usize; 5] = [0, 1, 4, 16, 64];
 /// How long the KV index may lack the blocks of a turn that has ended.
 const INDEX_LAG: Duration = Duration::from_millis(500);
-/// After a stall, every turn that still runs has been reported again within this time.
-const RESYNC: Duration = Duration::from_secs(5);
 /// A prompt is short if it has under a quarter of the tokens of a typical history. That quarter is kept within these bounds.
 const SHORT_TOKENS: [u64; 2] = [2048, 8192];
 
@@ -102,6 +105,14 @@ impl Turn {
     }
 }
 
+/// A turn in a node's report.
+pub(crate) struct NodeTurn {
+    pub report: SessionReport,
+    pub rank: SessionRank,
+    /// `None` from release 0.7 and older, and for a history that a drain has passed on.
+    pub request: Option<RequestId>,
+}
+
 /// The sessions of one model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -152,8 +163,8 @@ pub(crate) struct Sessions {
     room_blocks: Option<u64>,
     /// The highest [`SessionRank::began`] that this gateway has given out or heard of.
     clock: u64,
-    /// Set during a stall and for [`RESYNC`] after it. No history expires then, and no node counts as idle.
-    unsure_until: Option<Instant>,
+    /// The clock of all tables. A stall must not end the sessions whose reports wait to be read.
+    time: RunningTime,
     turns: u64,
     evicted: u64,
 }
@@ -163,13 +174,14 @@ impl Sessions {
     /// from [`Self::hold`] or [`Self::begin`]. O(blocks x log histories).
     pub fn recognise(&mut self, now: Instant, prompt: &Prompt) -> Option<Turn> {
         prompt.hashes.first()?;
+        let now = self.time.at(now);
         let mut turn = self.first_turn(prompt);
         let table = self.tenants.entry(prompt.owner).or_default();
         table.weight = prompt.weight;
         if let Some(relative) = table.latest_of(prompt.client_id).or_else(|| table.latest_of(prompt.parent_id)) {
             turn.is_first = !relative.has_run;
-            turn.rank.began = relative.rank.began;
-            turn.rank.is_outside = relative.rank.is_outside || !relative.is_active;
+            turn.rank.began = relative.last.rank.began;
+            turn.rank.is_outside = relative.last.rank.is_outside || !relative.is_active();
         }
         if let Some((history, common_blocks)) = table.find(prompt) {
             let is_lost = history.has_run && !self.capacity.has_shared_storage && is_lost(now, history, common_blocks, prompt);
@@ -177,7 +189,7 @@ impl Sessions {
             turn.record.is_continued |= history.is_extended_by(prompt, common_blocks);
             turn.rank.is_outside = turn.is_first || is_lost;
             self.turns += 1;
-            self.evicted += u64::from(is_lost && history.is_active);
+            self.evicted += u64::from(is_lost && history.is_active());
         }
         if turn.record.is_continued {
             turn.record.keep_s = table.keep_s(self.capacity.refill());
@@ -190,55 +202,67 @@ impl Sessions {
 
     /// The turn waits for room.
     pub fn hold(&mut self, now: Instant, turn: &Turn) {
-        self.put(turn.owner, History::local(now, turn, Stage::Held));
+        self.put(turn.owner, self.local(now, turn, Stage::Held));
     }
 
     /// The turn runs, or is queued to.
     pub fn begin(&mut self, now: Instant, turn: &Turn) {
-        self.put(turn.owner, History::local(now, turn, Stage::Running));
+        self.put(turn.owner, Report { has_run: !turn.is_first, ..self.local(now, turn, Stage::Running) });
     }
 
     /// The turn has ended. `waited` is set if its prompt was never computed.
     pub fn end(&mut self, now: Instant, turn: &Turn, waited: Option<Duration>) {
-        let mut history = History::local(now, turn, Stage::Idle);
-        history.set_waited(waited);
-        self.put(turn.owner, history);
+        let has_run = waited.is_none() && !turn.is_short;
+        self.put(turn.owner, Report { waited, has_run, ..self.local(now, turn, Stage::Idle) });
     }
 
     /// A node has reported a turn that it runs or has run.
-    pub fn hear(&mut self, now: Instant, report: SessionReport, rank: SessionRank) {
-        let owner = report.owner;
-        let mut history = self.reported(now, report, rank);
-        history.set_waited(None);
-        self.put(owner, history);
+    pub fn hear(&mut self, now: Instant, node: NodeId, turn: NodeTurn) {
+        let owner = turn.report.owner;
+        let report = self.reported(now, Source::Node(node, turn.request), turn.report, turn.rank);
+        self.put(owner, Report { has_run: !report.is_short, ..report });
     }
 
     /// A node has relayed a turn of a gateway's queue.
     pub fn hear_queued(&mut self, now: Instant, queued: QueuedTurn) {
         let owner = queued.report.owner;
-        let mut history = self.reported(now, queued.report, queued.rank);
+        let mut report = self.reported(now, Source::Relay, queued.report, queued.rank);
         if queued.is_held {
-            history.stage = Stage::Held;
+            report.stage = Stage::Held;
         }
-        history.set_waited(Some(Duration::from_micros(queued.waited_us)));
-        self.put(owner, history);
+        report.waited = Some(Duration::from_micros(queued.waited_us));
+        self.put(owner, report);
+    }
+
+    /// The gateway runs and can hear its nodes. See [`RunningTime`].
+    pub fn tick(&mut self, now: Instant) {
+        self.time.tick(now);
     }
 
     /// Takes the nodes' state and each tenant's weight, and acts on the time.
     pub fn update(&mut self, now: Instant, capacity: Capacity, weights: &BTreeMap<Owner, u32>) {
+        let now = self.time.at(now);
         self.capacity = capacity;
-        self.unsure_until = if capacity.is_stale { Some(now + RESYNC) } else { self.unsure_until.filter(|until| now < *until) };
         self.usage = Usage::default();
         self.tenants.retain(|owner, table| {
-            let Some(weight) = weights.get(owner) else { return false };
-            table.weight = *weight;
-            if self.unsure_until.is_none() {
+            match weights.get(owner) {
+                Some(weight) => table.weight = *weight,
+                // The requests of a deleted tenant are about to end.
+                None if table.usage.local_requests > 0 => {}
+                None => return false,
+            }
+            if !(capacity.is_stale && planted_operation(OperationBug::StallsKeepSessions)) {
                 table.expire(now);
             }
             self.usage.add(&table.usage);
             table.usage.known > 0
         });
         self.room_blocks = self.room_blocks();
+    }
+
+    /// The turns that are open at this gateway.
+    pub const fn local_requests(&self) -> u64 {
+        self.usage.local_requests
     }
 
     pub fn describe(&self, stats: &mut SessionStats) {
@@ -273,10 +297,32 @@ impl Sessions {
         }
     }
 
-    fn reported(&mut self, now: Instant, report: SessionReport, rank: SessionRank) -> History {
+    fn local(&self, now: Instant, turn: &Turn, stage: Stage) -> Report {
+        Report {
+            source: Source::Local(turn.request),
+            record: turn.record.clone(),
+            rank: turn.rank,
+            stage,
+            at: self.time.at(now),
+            waited: None,
+            is_short: turn.is_short,
+            has_run: false,
+        }
+    }
+
+    fn reported(&mut self, now: Instant, source: Source, report: SessionReport, rank: SessionRank) -> Report {
         self.clock = self.clock.max(rank.began);
-        let is_short = self.is_short(table::prompt_blocks(&report.turn));
-        History::reported(now, report, rank, is_short)
+        let now = self.time.at(now);
+        Report {
+            source,
+            rank,
+            stage: if report.idle_us.is_some() { Stage::Idle } else { Stage::Running },
+            at: now.checked_sub(Duration::from_micros(report.idle_us.unwrap_or(0))).unwrap_or(now),
+            waited: None,
+            is_short: self.is_short(history::prompt_blocks(&report.turn)),
+            has_run: false,
+            record: report.turn,
+        }
     }
 
     fn is_short(&self, prompt_blocks: u64) -> bool {
@@ -285,8 +331,8 @@ impl Sessions {
         prompt_blocks * block_tokens < (typical_tokens / 4).clamp(SHORT_TOKENS[0], SHORT_TOKENS[1])
     }
 
-    fn put(&mut self, owner: Owner, history: History) {
-        self.change(owner, |table| table.put(history));
+    fn put(&mut self, owner: Owner, report: Report) {
+        self.change(owner, |table| table.put(report));
         if self.usage.known > HISTORIES_MAX
             && let Some((&owner, _)) = self.tenants.iter().max_by_key(|(_, table)| table.idle_histories())
         {
@@ -305,22 +351,23 @@ impl Sessions {
 
 impl Turn {
     fn continue_history(&mut self, history: &History) {
-        self.record.session = history.record.session;
-        self.record.turn = history.record.turn.saturating_add(1);
-        self.record.root = history.record.root;
-        self.record.is_continued = history.record.is_continued;
-        self.waited_before = history.waited.filter(|_| history.stage != Stage::Running);
+        let last = &history.last;
+        self.record.session = last.record.session;
+        self.record.turn = last.record.turn.saturating_add(1);
+        self.record.root = last.record.root;
+        self.record.is_continued = last.record.is_continued;
+        self.waited_before = last.waited.filter(|_| history.stage() != Stage::Running);
         self.is_first &= !history.has_run;
-        if !history.is_short {
-            self.rank.began = history.rank.began;
+        if !last.is_short {
+            self.rank.began = last.rank.began;
         }
     }
 }
 
 /// Whether most of the blocks that a prompt has in common with its history are gone.
 fn is_lost(now: Instant, history: &History, common_blocks: u32, prompt: &Prompt) -> bool {
-    let is_indexed = history.waited.is_some() || history.stage == Stage::Idle && now >= history.since + INDEX_LAG;
-    is_indexed && prompt.cached_blocks < u32::midpoint(history.record.shared_blocks.min(common_blocks), common_blocks)
+    let is_indexed = history.last.waited.is_some() || history.stage() == Stage::Idle && now >= history.ended + INDEX_LAG;
+    is_indexed && prompt.cached_blocks < u32::midpoint(history.last.record.shared_blocks.min(common_blocks), common_blocks)
 }
 
 fn set_prompt(record: &mut SessionTurn, hashes: &[BlockHash]) {
@@ -344,8 +391,9 @@ mod tests {
         let capacity = Capacity { block_tokens: 1000, ..Capacity::default() };
         let weights = BTreeMap::from([(Owner(0), 1)]);
         let mut now = Instant::now();
+        let mut open = BTreeMap::new();
         for step in 0..20_000 {
-            let [session, turn, blocks, kind, idle, wait, ..] = mix(step).to_le_bytes();
+            let [session, turn, blocks, kind, idle, wait, node, request] = mix(step).to_le_bytes();
             let mut record = SessionTurn::default();
             record.session = step / 50 + u64::from(session % 4);
             record.turn = (turn % 3).into();
@@ -353,14 +401,31 @@ mod tests {
             record.is_continued = true;
             let report = SessionReport::new(Owner(0), record, (idle < 128).then_some(0));
             let rank = SessionRank { is_outside: kind < 64, ..SessionRank::default() };
-            if kind < 128 {
+            let request = RequestId((request % 16).into());
+            if kind >= 192 {
+                if let Some(turn) = open.remove(&request) {
+                    sessions.end(now, &turn, (idle < 128).then_some(Duration::ZERO));
+                } else {
+                    let record = report.turn;
+                    let turn =
+                        Turn { request, owner: Owner(0), rank, record, is_short: false, is_first: false, waited_before: None };
+                    sessions.hold(now, &turn);
+                    if idle < 128 {
+                        sessions.begin(now, &turn);
+                    }
+                    open.insert(request, turn);
+                }
+            } else if kind < 128 {
                 sessions.hear_queued(now, QueuedTurn { report, rank, is_held: rank.is_outside, waited_us: 0 });
             } else {
-                sessions.hear(now, report, rank);
+                sessions.hear(now, NodeId((node % 3).into()), NodeTurn { report, rank, request: (node < 192).then_some(request) });
             }
             now += Duration::from_secs((wait % 8).into());
             sessions.update(now, capacity, &weights);
+            assert_eq!(sessions.local_requests(), open.len() as u64);
         }
+
+        open.values().for_each(|turn| sessions.end(now, turn, None));
         sessions.update(now + Duration::from_secs(5 * 3600), capacity, &weights);
         assert_eq!((sessions.usage.known, sessions.usage.wanted_blocks, sessions.usage.running), (0, 0, 0));
     }
@@ -376,7 +441,8 @@ mod tests {
             record.is_continued = true;
             set_prompt(&mut record, &[BlockHash(u128::from(number).to_le_bytes())]);
             let owner = Owner(u64::from(number > 10));
-            sessions.hear(now, SessionReport::new(owner, record, Some(0)), SessionRank::default());
+            let report = SessionReport::new(owner, record, Some(0));
+            sessions.hear(now, NodeId(1), NodeTurn { report, rank: SessionRank::default(), request: None });
         }
         let entries = [0, 1].map(|owner| sessions.tenants[&Owner(owner)].entries());
         assert_eq!(entries, [10, HISTORIES_MAX as usize - 10], "the tenant with the most sessions loses its own");

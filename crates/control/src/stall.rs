@@ -36,6 +36,26 @@ impl Stalls {
     }
 }
 
+/// A clock that stops [`GAP_MAX`] after a tick, until the next one. Before the first tick it shows the real time.
+#[derive(Debug, Default)]
+pub(crate) struct RunningTime {
+    last_tick: Option<Instant>,
+    /// The time that it has left out up to that tick.
+    stalled: Duration,
+}
+
+impl RunningTime {
+    pub fn tick(&mut self, now: Instant) {
+        if let Some(tick) = self.last_tick.replace(now) {
+            self.stalled += now.saturating_duration_since(tick + GAP_MAX);
+        }
+    }
+
+    pub fn at(&self, now: Instant) -> Instant {
+        self.last_tick.map_or(now, |tick| now.min(tick + GAP_MAX)) - self.stalled
+    }
+}
+
 #[doc(hidden)]
 impl Gateway {
     /// Says that the threads which serve requests keep up, and lets the queues act on the time.

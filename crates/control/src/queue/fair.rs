@@ -478,6 +478,7 @@ impl FairQueue {
         self.window.update(now, capacity, !self.backlogged.is_empty());
         self.flex_window.update(now, capacity, !self.backlogged.is_empty());
         self.sessions.update(now, capacity, weights);
+        self.check_sessions();
         self.accounts.retain(|_, account| account.requests() > 0 || now.saturating_duration_since(account.used) < ACCOUNT_IDLE_MAX);
         let tenants: BTreeSet<&str> = self.accounts.keys().map(|id| &*id.name).collect();
         self.keys.retain(|tenant, _| tenants.contains(&tenant[..]));

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{AttemptId, BlockHash, RequestId};
-use millrace_core::message::{CacheUse, PrefillStats, SessionReport, TokenOut};
+use millrace_core::ids::{AttemptId, BlockHash, NodeId, RequestId};
+use millrace_core::message::{CacheUse, PrefillStats, QueuedTurn, SessionReport, TokenOut};
 
 use super::fair::{Arrival, FairQueue, Limit, Reports};
 use super::tests::arrival;
@@ -102,6 +102,7 @@ impl Cluster {
             }
             let mut relayed = CacheUse::default();
             for gateway in &mut self.gateways {
+                gateway.tick(self.now);
                 gateway.update(self.now, self.capacity, &weights, |_| 0);
                 relayed.queued_turns.extend(gateway.take_queued_turns(self.now));
             }
@@ -156,7 +157,7 @@ impl Cluster {
 
     fn broadcast(&mut self, cache: &CacheUse) {
         for gateway in &mut self.gateways {
-            gateway.hear_sessions(self.now, Reports::take_from(&mut cache.clone()));
+            gateway.hear_sessions(self.now, NodeId(1), Reports::take_from(&mut cache.clone()));
         }
     }
 
@@ -166,6 +167,7 @@ impl Cluster {
         let mut cache = CacheUse::default();
         cache.sessions.extend(turn.announcement().map(|record| SessionReport::new(turn.owner, record, idle_us)));
         cache.session_ranks.push(turn.rank);
+        cache.session_requests.push(Some(id));
         self.broadcast(&cache);
     }
 
@@ -425,13 +427,6 @@ fn idle_sessions_and_cancelled_turns_reserve_nothing() {
     assert!(cluster.is_admitted(sent));
     cluster.close(sent);
     cluster.pass(TICK);
-    let wanted = [0, 1].map(|gateway| cluster.stats(gateway).wanted_blocks);
-    assert_eq!(wanted, [200, 100], "its own gateway waits to hear of a copy");
-    cluster.pass(8 * SECOND);
-
-    let too_young_for_a_copy = cluster.send(first(21));
-    cluster.close(too_young_for_a_copy);
-    cluster.pass(TICK);
     assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).wanted_blocks), [100; 2]);
 }
 
@@ -451,6 +446,8 @@ fn a_deleted_tenants_sessions_are_forgotten() {
     let mut cluster = Cluster::full();
     cluster.tenants.remove(0);
     cluster.pass(TICK);
+    cluster.finish();
+    cluster.pass(TICK);
     assert_eq!(cluster.stats(0).blocks, 0);
 }
 
@@ -462,15 +459,41 @@ fn neither_an_unknown_capacity_nor_a_stall_admits_a_session() {
     cluster.pass(SECOND);
     assert!(!cluster.is_admitted(held));
 
-    cluster.capacity.is_stale = true;
-    cluster.pass(20 * SECOND);
-    assert!(!cluster.is_admitted(held));
-
-    cluster.capacity.is_stale = false;
+    cluster.now += 20 * SECOND;
     cluster.pass(4 * SECOND);
     assert!(!cluster.is_admitted(held));
     cluster.pass(2 * SECOND);
     assert!(cluster.is_admitted(held), "the sessions that paused have not come back");
+}
+
+#[test]
+fn a_gateway_that_often_stalls_still_ends_sessions() {
+    let mut cluster = Cluster::full();
+    cluster.finish();
+    cluster.capacity.is_stale = true;
+    for _ in 0..8 {
+        cluster.now += SECOND;
+        cluster.pass(SECOND);
+    }
+    assert_eq!([0, 1, 2].map(|gateway| cluster.stats(gateway).wanted_blocks), [0; 3]);
+}
+
+#[test]
+fn two_requests_of_a_session_leave_nothing_behind_in_either_order() {
+    for order in [[0, 1], [1, 0]] {
+        let mut cluster = Cluster::full();
+        let sent = [0, 1].map(|added| cluster.send(Ask { own: HISTORY_BLOCKS + added, ..first(20) }));
+        cluster.pass(3 * SECOND);
+        cluster.finish();
+        cluster.pass(10 * SECOND);
+        for at in order {
+            cluster.report(sent[at], Some(0));
+            cluster.close(sent[at]);
+        }
+
+        cluster.pass(20 * SECOND);
+        assert_eq!([0, 1, 2].map(|gateway| cluster.stats(gateway).wanted_blocks), [0; 3], "{order:?}");
+    }
 }
 
 #[test]
@@ -511,7 +534,7 @@ fn a_turn_that_two_gateways_have_keeps_its_room_when_either_cancels_it() {
 }
 
 #[test]
-fn a_turn_that_its_node_drops_keeps_its_room_until_its_gateway_has_had_time_to_retry() {
+fn a_turn_that_its_node_drops_keeps_its_room_until_its_lease_ends() {
     for is_retried in [true, false] {
         let mut cluster = Cluster::new();
         for chain in 1..=10 {
@@ -520,13 +543,7 @@ fn a_turn_that_its_node_drops_keeps_its_room_until_its_gateway_has_had_time_to_r
         let held = cluster.send(Ask { gateway: 1, ..first(11) });
 
         let dropped = cluster.running.pop().unwrap();
-        let turn = cluster.gateways[0].turn(dropped.1).unwrap();
-        let mut cache = CacheUse::default();
-        cache.sessions.push(SessionReport::new(turn.owner, turn.announcement().unwrap(), Some(0)));
-        cache.sessions[0].turn.keep_s = 0;
-        cache.session_ranks.push(turn.rank);
-        cluster.broadcast(&cache);
-        cluster.pass(SECOND);
+        cluster.pass(6 * SECOND);
         assert!(!cluster.is_admitted(held));
 
         cluster.running.extend(is_retried.then_some(dropped));
@@ -557,12 +574,33 @@ fn a_stalled_gateway_keeps_the_room_of_a_first_turn_that_has_moved_to_another() 
         cluster.start(first(chain));
     }
     let original = cluster.send(first(10));
+    cluster.pass(TICK);
     let held = cluster.send(first(11));
+    let copy = cluster.send(Ask { gateway: 1, ..first(10) });
+    cluster.running.push(copy);
     cluster.pass(2 * SECOND);
 
     cluster.close(original);
-    cluster.pass(SECOND);
-    assert!(!cluster.is_admitted(held));
     cluster.pass(15 * SECOND);
-    assert!(cluster.is_admitted(held), "no copy was heard of");
+    assert!(!cluster.is_admitted(held));
+}
+
+#[test]
+fn a_queued_turn_keeps_its_room_when_its_copy_is_cancelled() {
+    let mut cluster = Cluster::new();
+    for chain in 1..=9 {
+        cluster.start(first(chain));
+    }
+    let original = cluster.send(first(10));
+    let turn = cluster.gateways[0].turn(original.1).unwrap();
+    let report = SessionReport::new(turn.owner, turn.announcement().unwrap(), None);
+    let mut relayed = CacheUse::default();
+    relayed.queued_turns.push(QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 });
+    cluster.broadcast(&relayed);
+
+    let held = [1, 2].map(|gateway| cluster.send(Ask { gateway, ..first(10 + gateway as u64) }));
+    let copy = cluster.send(Ask { gateway: 1, ..first(10) });
+    cluster.close(copy);
+    cluster.pass(2 * SECOND);
+    assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 2]);
 }

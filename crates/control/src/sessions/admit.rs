@@ -85,8 +85,7 @@ impl Sessions {
 
     /// The turns that may begin whether or not they fit, until there is one for half of the nodes.
     pub fn spare_turns(&self) -> usize {
-        let nodes =
-            if self.unsure_until.is_some() || planted_queue(QueueBug::HeldBesideIdleNodes) { 0 } else { self.capacity.nodes };
+        let nodes = if self.capacity.is_stale || planted_queue(QueueBug::HeldBesideIdleNodes) { 0 } else { self.capacity.nodes };
         nodes.div_ceil(2).saturating_sub(self.usage.running as usize)
     }
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::RequestId;
+use millrace_core::ids::{NodeId, RequestId};
 use millrace_core::message::{CacheUse, QueuedTurn, SessionRank, SessionReport};
 use millrace_core::planted::{QueueBug, planted_queue};
 
 use super::{Arrival, Entry, FairQueue, Stage};
-use crate::sessions::{SessionStats, Turn};
+use crate::sessions::{NodeTurn, SessionStats, Turn};
 
 /// How often the other gateways hear again of a turn that still waits.
 const REPEAT_INTERVAL: Duration = Duration::from_micros(CacheUse::REPEAT_US / 2);
@@ -28,13 +28,19 @@ pub(crate) struct Reports {
     /// The turns that the node runs or has run.
     pub running: Vec<SessionReport>,
     ranks: Vec<SessionRank>,
+    requests: Vec<Option<RequestId>>,
     queued: Vec<QueuedTurn>,
 }
 
 impl Reports {
     pub fn take_from(cache: &mut CacheUse) -> Self {
         use std::mem::take;
-        Self { running: take(&mut cache.sessions), ranks: take(&mut cache.session_ranks), queued: take(&mut cache.queued_turns) }
+        Self {
+            running: take(&mut cache.sessions),
+            ranks: take(&mut cache.session_ranks),
+            requests: take(&mut cache.session_requests),
+            queued: take(&mut cache.queued_turns),
+        }
     }
 }
 
@@ -60,9 +66,11 @@ impl Entry {
 
 impl FairQueue {
     /// A node has reported turns.
-    pub fn hear_sessions(&mut self, now: Instant, reports: Reports) {
+    pub fn hear_sessions(&mut self, now: Instant, node: NodeId, reports: Reports) {
         for (at, report) in reports.running.into_iter().enumerate() {
-            self.sessions.hear(now, report, reports.ranks.get(at).copied().unwrap_or_default());
+            let rank = reports.ranks.get(at).copied().unwrap_or_default();
+            let request = reports.requests.get(at).copied().flatten();
+            self.sessions.hear(now, node, NodeTurn { report, rank, request });
         }
         for queued in reports.queued {
             self.sessions.hear_queued(now, queued);
@@ -71,6 +79,17 @@ impl FairQueue {
             self.admit_sessions(now);
             self.dispatch(now);
         }
+    }
+
+    /// The gateway runs and can hear its nodes, so this time counts for the sessions.
+    pub fn tick(&mut self, now: Instant) {
+        self.sessions.tick(now);
+    }
+
+    /// O(requests).
+    pub(super) fn check_sessions(&self) {
+        let turns = self.entries.values().filter(|entry| entry.turn.is_some()).count();
+        assert_eq!(self.sessions.local_requests(), turns as u64, "a session's open requests are those of the queue");
     }
 
     /// The turns of this queue that the other gateways are to hear of now. O(requests).
