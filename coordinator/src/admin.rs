@@ -31,6 +31,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use millrace_checkpoint::Checkpoint;
+use millrace_control::freshness::STALE_MAX;
 use millrace_control::history::Summary;
 use millrace_control::models::{Offer, Served};
 use millrace_control::quarantine::Quarantined;
@@ -43,7 +44,6 @@ use serde_json::{Value, json};
 use self::health::Refusals;
 use crate::config::ReplicaConfig;
 use crate::dispatch::{DEFAULT_TENANT, Dispatcher};
-use crate::freshness::STALE_MAX;
 use crate::http::ResponseStore;
 use crate::models::Checkpoints;
 use crate::propose::{NoAnswer, Proposer};
@@ -334,7 +334,7 @@ impl Admin {
         }
     }
 
-    /// Puts a change into the log, and returns once every gateway has applied it or refuses requests as stale.
+    /// Puts a change into the log, and returns once every gateway has applied it, or refuses requests or serves them as stale.
     async fn change_everywhere(&self, entry: &Entry) -> Result<(), String> {
         const RETRY_INTERVAL: Duration = Duration::from_millis(50);
         self.change_by(entry).await?;

@@ -174,7 +174,7 @@ impl Dispatcher {
 
     /// Whether this replica knows well enough who may ask, and which nodes there are.
     pub(crate) fn fresh(&self) -> Result<(), &'static str> {
-        self.0.lifecycle.freshness.check(Instant::now(), &self.0.raft.borrow())
+        self.0.lifecycle.check(Instant::now(), &self.0.raft.borrow())
     }
 
     pub(crate) fn journal(&self) -> &Arc<Journal> {
@@ -254,13 +254,9 @@ impl Dispatcher {
         if self.0.gateway.registry.stopping() {
             return Err("this replica is stopping".into());
         }
-        self.0.lifecycle.ready()?;
+        self.0.lifecycle.ready(Instant::now())?;
         self.fresh()?;
-        if self.0.gateway.cluster.read().tenant(DEFAULT_TENANT).is_none() {
-            return Err("the default tenant has no key yet".into());
-        }
-        let (gateway, now) = (&self.0.gateway, Instant::now());
-        if gateway.holds_requests(now) || gateway.can_serve(now) { Ok(()) } else { Err("no usable node".into()) }
+        Ok(self.0.gateway.ready(Instant::now())?)
     }
 
     /// What is served.

@@ -17,7 +17,6 @@ pub mod config;
 pub mod deltas;
 pub mod dispatch;
 mod duties;
-mod freshness;
 pub mod http;
 mod journal;
 mod lifecycle;

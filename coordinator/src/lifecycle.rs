@@ -1,37 +1,54 @@
-//! The two periods in which a replica is not ready although it may be able to serve: catching up after a start, and shutdown.
+//! The periods in which a replica is not ready although it may be able to serve: while it catches up or lags, and at shutdown.
 //!
-//! A rolling restart stops the next replica as soon as this one is ready, so by then this one must count towards the quorum. Once it
-//! has caught up, readiness does not depend on a leader: serving a request writes nothing to the log.
+//! The rules are in [`millrace_control::freshness`]. Readiness does not depend on a leader: serving a request writes nothing to the log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use millrace_log::RaftHandle;
-use tokio::time::{Instant, sleep, timeout};
+use millrace_control::freshness::{Freshness, Standing};
+use millrace_log::{RaftHandle, RaftStatus};
+use parking_lot::Mutex;
+use tokio::time::{sleep_until, timeout};
 
-use crate::freshness::Freshness;
-
-/// A replica that finds no leader for this long after starting assumes that the quorum is lost, and serves from its own log.
-pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A leader drops read requests until it has committed an entry of its own term.
-const READ_TIMEOUT: Duration = Duration::from_millis(500);
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The log gives a question up sooner, unless its own thread hangs.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Lifecycle {
-    catching_up: AtomicBool,
     terminating: AtomicBool,
-    pub(crate) freshness: Freshness,
+    /// `None` while nothing asks the leader, as in tests without a log.
+    freshness: Mutex<Option<Freshness>>,
 }
 
 impl Lifecycle {
-    pub(crate) fn ready(&self) -> Result<(), &'static str> {
-        match (self.terminating.load(Relaxed), self.catching_up.load(Relaxed)) {
-            (true, _) => Err("this replica is stopping"),
-            (_, true) => Err("this replica has not caught up with a leader since it started"),
-            _ => Ok(()),
+    pub(crate) fn ready(&self, now: Instant) -> Result<(), &'static str> {
+        if self.terminating.load(Relaxed) {
+            return Err("this replica is stopping");
         }
+        if self.freshness.lock().as_ref().is_some_and(|freshness| freshness.is_starting(now)) {
+            return Err("this replica has not caught up with a leader since it started");
+        }
+        Ok(())
+    }
+
+    /// Why clients must be refused, if they must.
+    pub(crate) fn check(&self, now: Instant, raft: &RaftStatus) -> Result<(), &'static str> {
+        if raft.failure.is_some() {
+            return Err("this replica's log has failed");
+        }
+        // Nothing can be committed without the only voter.
+        if raft.members.voters.len() == 1 && raft.members.is_voter(raft.id) && !raft.members.is_joint() {
+            return Ok(());
+        }
+        if raft.disk_full && raft.leader != Some(raft.id) {
+            return Err("the disk of this replica's log is full");
+        }
+        if self.standing(now) == Standing::Lagging { Err("this replica is not up to date with a leader") } else { Ok(()) }
+    }
+
+    pub(crate) fn standing(&self, now: Instant) -> Standing {
+        self.freshness.lock().as_ref().map_or(Standing::Fresh, |freshness| freshness.standing(now))
     }
 
     pub(crate) fn terminate(&self) {
@@ -41,33 +58,65 @@ impl Lifecycle {
     /// Withholds readiness until this replica has applied all that the leader had committed and, if `must_vote`, is a voter.
     /// Keeps its freshness confirmed for as long as the log runs.
     pub(crate) fn catch_up(self: Arc<Self>, raft: RaftHandle, must_vote: bool) {
-        self.catching_up.store(true, Relaxed);
-        self.freshness.doubt();
+        *self.freshness.lock() = Some(Freshness::new(Instant::now()));
         tokio::spawn(async move {
-            let catch_up = async {
-                self.caught_up(&raft, must_vote).await;
-                self.catching_up.store(false, Relaxed);
+            let mut status = raft.watch_status();
+            let follow = async {
+                while status.changed().await.is_ok() {
+                    self.note_applied(&raft, must_vote);
+                }
             };
             tokio::select! {
-                _ = async { tokio::join!(catch_up, self.freshness.confirm(&raft)) } => {}
-                () = raft.stopped() => {}
+                () = follow => {}
+                () = self.keep_asking(&raft, must_vote) => {}
             }
         });
     }
 
-    async fn caught_up(&self, raft: &RaftHandle, must_vote: bool) {
-        let mut leader_seen = Instant::now();
+    async fn keep_asking(&self, raft: &RaftHandle, must_vote: bool) {
         loop {
-            let status = raft.status();
-            if status.leader.is_some() {
-                leader_seen = Instant::now();
-                let eligible = !must_vote || status.members.is_voter(status.id);
-                if eligible && matches!(timeout(READ_TIMEOUT, raft.read_index()).await, Ok(Ok(_))) {
-                    return;
+            let asked = Instant::now();
+            match timeout(ANSWER_TIMEOUT, raft.commit_index()).await {
+                Ok(Ok(index)) => self.with_freshness(|freshness| freshness.answered(Instant::now(), asked, index)),
+                _ => {
+                    let has_leader = raft.status().leader.is_some();
+                    self.with_freshness(|freshness| freshness.unanswered(Instant::now(), has_leader));
                 }
             }
-            self.catching_up.store(leader_seen.elapsed() < LEADER_TIMEOUT, Relaxed);
-            sleep(RETRY_INTERVAL).await;
+            self.note_applied(raft, must_vote);
+            sleep_until(self.with_freshness(|freshness| freshness.next_question()).into()).await;
         }
+    }
+
+    fn note_applied(&self, raft: &RaftHandle, must_vote: bool) {
+        let status = raft.status();
+        self.with_freshness(|freshness| freshness.applied(status.applied, !must_vote || status.members.is_voter(status.id)));
+    }
+
+    fn with_freshness<T>(&self, act: impl FnOnce(&mut Freshness) -> T) -> T {
+        act(self.freshness.lock().as_mut().expect("it is set before the task starts"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_control::freshness::STALE_MAX;
+
+    use super::*;
+    use crate::dispatch::tests::status;
+
+    #[test]
+    fn a_replica_that_cannot_follow_the_log_refuses_clients() {
+        let now = Instant::now();
+        let mut freshness = Freshness::new(now);
+        freshness.answered(now, now, 1);
+        freshness.applied(1, true);
+        let lifecycle = Lifecycle { freshness: Mutex::new(Some(freshness)), ..Lifecycle::default() };
+
+        let accepts = |at, leader, disk_full| lifecycle.check(at, &RaftStatus { leader, disk_full, ..status() }).is_ok();
+        let leaders = [Some(status().id), Some(status().id + 1), None];
+        assert_eq!(leaders.map(|leader| accepts(now, leader, false)), [true; 3]);
+        assert_eq!(leaders.map(|leader| accepts(now, leader, true)), [true, false, false]);
+        assert_eq!(leaders.map(|leader| accepts(now + STALE_MAX, leader, false)), [false; 3]);
     }
 }

@@ -7,7 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from common import DATA, NODE, ClusterTest, client, pressure, reserve_port, serving
+from common import DATA, NODE, ClusterTest, client, pressure, reserve_port, serving, update_json
 
 
 class WeightsTest(ClusterTest):
@@ -21,12 +21,24 @@ class WeightsTest(ClusterTest):
         self.old = self.tokens()
         if new:
             self.add_nodes(new, self.tuned)
-            self.cluster.wait("the choice in the log", lambda: self.weights("serving")["cause"])
 
     def add_nodes(self, names, model):
         for name in names.split():
             self.cluster.start_node(name, f"{serving(model)} {NODE}")
-        self.cluster.wait_until_ready()
+        self.await_nodes()
+
+    def await_nodes(self):
+        """A node that stands by may not be ready."""
+        for gateway in self.cluster.named("coordinator", "proxy"):
+            self.cluster.wait("/readyz", lambda gateway=gateway: self.is_ready(gateway))
+        linked = len(self.cluster.named("coordinator")) * len(self.cluster.named("prefill", "decode"))
+        self.cluster.wait("usable nodes", lambda: self.cluster.metric("coordinator", "millrace_node_usable") == linked)
+
+    def is_ready(self, process):
+        return client.fetch(f"{process.url('health')}/readyz")[0] == 200
+
+    def cluster_version(self):
+        return self.cluster.query("cluster status")["cluster_version"]
 
     def weights(self, state):
         loaded = self.cluster.query("cluster status")["models"][0]["loaded_weights"]
@@ -38,7 +50,7 @@ class WeightsTest(ClusterTest):
 
     def restart(self):
         self.cluster.restart_stopped()
-        self.cluster.wait_until_ready()
+        self.await_nodes()
 
     @contextlib.contextmanager
     def load(self, users, tokens=8):
@@ -124,6 +136,68 @@ class Switches(WeightsTest):
             self.assertNotEqual(self.tokens(url=url), self.old)
             with client.send_ok(f"{url}/v1/completions", {"prompt": [5], "max_tokens": 1}, header) as response:
                 self.assertEqual(response.headers["x-millrace-fingerprint"], header["x-millrace-fingerprint"])
+
+    def test_requests_get_the_sampling_defaults_of_their_weights(self):
+        defaults = self.tuned / "generation_config.json"
+        if not defaults.exists():
+            defaults.write_text("{}")
+        update_json(defaults, max_new_tokens=3)
+        self.start(1, "decode-old", "decode-new", has_weights=True)
+
+        def length(headers=None):
+            chat = {"messages": [{"role": "user", "content": "a"}], "ignore_eos": True}
+            return client.ask(f"{self.cluster.url}/v1/chat/completions", chat, headers)["usage"]["completion_tokens"]
+
+        self.assertGreater(length(), 3)
+        self.assertEqual(length({"x-millrace-fingerprint": self.weights("standby")["fingerprint"]}), 3)
+        self.cluster.millctl("doctor")
+        self.cluster.millctl("model switch decode-new")
+        self.assertEqual(length(), 3)
+
+
+class Rollouts(WeightsTest):
+    def test_wrong_weights_are_not_ready_and_hold_no_request(self):
+        self.start(3, "decode-old", "decode-wrong", "--weights-timeout=0", has_weights=True)
+        wrong = self.cluster.processes["decode-wrong"]
+        self.cluster.wait("a standby", lambda: "standing by" in client.fetch(f"{wrong.url('health')}/readyz")[1])
+
+        self.terminate("decode-old")
+        self.cluster.wait("red probes", lambda: not any(map(self.is_ready, self.cluster.named("coordinator", "proxy"))))
+        self.assertEqual(client.fetch(f"{self.gateways[0]}/v1/completions", {"prompt": [5]})[0], 503)
+        self.assertEqual(self.cluster_version(), 3)
+
+        self.cluster.millctl("model switch decode-wrong")
+        self.cluster.wait_until_ready()
+        self.assertNotEqual(self.tokens(), self.old)
+
+    def test_a_fallback_ends_when_the_chosen_weights_return(self):
+        self.start(3, "decode-old", "decode-trial", "--weights-timeout=2")
+        self.assertEqual(self.cluster_version(), 3)
+        self.terminate("decode-old")
+        self.assertNotEqual(self.tokens(), self.old)
+        self.restart()
+        self.assertEqual([self.tokens(url=url) for url in self.gateways], [self.old] * 3)
+
+    def test_an_upgrade_switches_halfway_once_all_coordinators_have_the_weights(self):
+        self.start(3, "decode-old-1 decode-old-2 decode-old-3", flags="--weights-timeout=0", has_weights=True)
+        files = self.cluster.folder / "coordinators"
+        files.rename(self.cluster.folder / "before")
+        files.symlink_to(self.tuned)
+        with self.load(1) as answers:
+            for number in (3, 2, 1):
+                self.terminate(f"coordinator-{number}")
+                self.restart()
+                self.await_answer(answers)
+
+            serving_nodes = []
+            for number in (1, 2, 3):
+                self.add_nodes(f"decode-new-{number}", self.tuned)
+                self.cluster.wait_until_ready()
+                self.terminate(f"decode-old-{number}")
+                self.await_answer(answers)
+                serving_nodes.append(sorted(self.weights("serving")["nodes"]))
+        self.assert_changed_once(answers)
+        self.assertEqual(serving_nodes[:2], [["decode-old-2", "decode-old-3"], ["decode-new-1", "decode-new-2"]])
 
 
 class ReleasedProcedures(WeightsTest):

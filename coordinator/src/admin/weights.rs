@@ -1,6 +1,7 @@
 //! The weights that each model's nodes have loaded, and the operator's switch between them.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use data_encoding::HEXLOWER;
 use millrace_control::models::Served;
@@ -27,15 +28,20 @@ impl Admin {
         let serving = gateway.bind(served, None).ok().map(|bound| bound.fingerprint());
         // The caller may hold the lock.
         let cluster = self.proposer.cluster.read_recursive();
-        let cause = gateway.weights_choice(&cluster, served).map(|choice| choice.cause.as_str());
+        let loaded = gateway.loaded_weights(&cluster, served);
+        let has_alternative = loaded.len() > 1 || gateway.weights_choice(&cluster, served).is_some();
+        let cause = gateway.serving_weights(&cluster, served).filter(|_| has_alternative).map(|(_, cause)| cause.as_str());
+        let fallback_in_s = gateway.fallback_in(Instant::now(), &cluster, served).map(|left| left.as_secs() + 1);
+
         let view = |loaded: &Loaded| {
             let is_serving = serving == Some(loaded.model.fingerprint());
             json!({
                 "model": served.name(), "fingerprint": health::model(&loaded.model)["fingerprint"], "nodes": loaded.nodes,
                 "state": if is_serving { "serving" } else { "standby" }, "cause": cause.filter(|_| is_serving),
+                "fallback_in_s": fallback_in_s.filter(|_| !is_serving),
             })
         };
-        gateway.loaded_weights(&cluster, served).iter().map(view).collect()
+        loaded.iter().map(view).collect()
     }
 
     pub(super) async fn switch_weights(&self, switch: &Switch) -> Result<Value, String> {
@@ -61,7 +67,9 @@ impl Admin {
     /// Draining the last node of the serving weights switches to those that stand by.
     pub(super) async fn switch_before_drain(&self, node: &str) -> Result<(), String> {
         let nodes = [vec![node.to_owned()], self.group_names(node)].concat();
-        if let Some(entry) = self.dispatcher.gateway().switch_for_drain(&nodes) {
+        let entry = self.dispatcher.gateway().switch_for_drain(&nodes);
+        // While a coordinator may be unable to read the entry, a fallback takes its place.
+        if let Some(entry) = entry.filter(|entry| self.proposer.encode(entry).is_ok()) {
             self.change_by(&entry).await?;
         }
         Ok(())

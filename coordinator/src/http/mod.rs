@@ -49,6 +49,7 @@ use millrace_api::server::Server;
 use millrace_api::session;
 pub use millrace_api::{auth, front, request, stop};
 use millrace_api::{body, error, generation, listen};
+use millrace_control::freshness::Standing;
 use millrace_control::models::Served;
 use millrace_core::cluster::TenantSetting;
 use millrace_core::version::Version;
@@ -358,6 +359,7 @@ impl Gateway {
             takes_options: dispatcher.gateway().bind(served, None).map_or(true, |bound| bound.speaks(Version::V3)),
             token_cache: caller.key().filter(|_| self.prefix_caching).map(|key| (&dispatcher.journal().cache.tokens, key)),
             pool_tokens: dispatcher.gateway().pool_tokens_max(Instant::now(), served).unwrap_or(usize::MAX),
+            switched_defaults: None,
         }
     }
 
@@ -382,7 +384,7 @@ impl Gateway {
         }
         let images = self.take_images(Asker { api, caller: &caller, turns: &turns }, &mut bytes, resume_bytes).await?;
         let described = images.clone();
-        let (gateway, asker, required, size) = (self.clone(), caller.clone(), models::required_fingerprint(headers)?, bytes.len());
+        let (gateway, asker, required, size) = (self.clone(), caller.clone(), self.required_fingerprint(headers)?, bytes.len());
         let required_adapter = models::required_adapter(headers)?;
         let parse = move || {
             let resume = begin::resume(order, &mut bytes)?;
@@ -400,7 +402,8 @@ impl Gateway {
                 // Another model's vocabulary and context length must not fail a stream that the next gateway can resume.
                 gateway.app.dispatcher.bind(served, required)?;
             }
-            let context = gateway.context(&asker, served);
+            let defaults = gateway.switched_defaults(served, required);
+            let context = generation::Context { switched_defaults: defaults.as_ref(), ..gateway.context(&asker, served) };
             let keeps_states = gateway.prefix_caching && gateway.app.dispatcher.gateway().keeps_states(served);
             let excerpt = kept.as_ref().and_then(|_| millrace_api::pause::Excerpt::of(api, &mut body));
             let mut accepted = api.take(&context, &mut body, keeps_states)?;
@@ -439,7 +442,7 @@ impl Gateway {
         (mut clock, call): (Clock, &Arc<Call>),
     ) -> Result<Response, ApiError> {
         let ttft_max = ttft_max(headers)?;
-        let required = models::required_fingerprint(headers)?;
+        let required = self.required_fingerprint(headers)?;
         // The proxy takes a resumed stream to the next gateway instead.
         if required.is_none() {
             self.await_node(caller, &served, Wait { ttft_max, turns: &turns, bytes: begin.held_bytes() }).await?;
@@ -496,7 +499,8 @@ async fn ready(State(gateway): State<Gateway>, extensions: axum::http::Extension
         millrace_api::resources::hear(peer.ip(), &headers);
     }
 
-    let lacks_leader = gateway.app.raft.status().leader.is_none().then_some("true");
+    let is_unconfirmed = gateway.app.dispatcher.lifecycle().standing(Instant::now()) == Standing::Stale;
+    let lacks_leader = (is_unconfirmed || gateway.app.raft.status().leader.is_none()).then_some("true");
     let lacks_links = || gateway.app.dispatcher.gateway().lacks_links(Instant::now()).then_some("links");
     let stale = lacks_leader.or_else(lacks_links).map(|reason| [(STALE_HEADER, reason)]);
     (stale, padding_of(&headers), ready_response(gateway.ready())).into_response()

@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, StatusCode};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use millrace_api::adapters;
 use millrace_api::fields::Object;
+use millrace_checkpoint::GenerationDefaults;
 use millrace_control::models::{Models, Served};
 use millrace_control::types::{CACHE_SALT_BYTES_MAX, SubmitError};
 use millrace_core::identity::Fingerprint;
@@ -47,11 +48,6 @@ pub(super) async fn get(
 pub(super) async fn tokenizer(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     gateway.caller(&headers)?;
     adapters::tokenizer_info(&gateway.checkpoints[gateway.models().first().name()]).map(Json)
-}
-
-/// The value of [`FINGERPRINT_HEADER`] in a request.
-pub(super) fn required_fingerprint(headers: &HeaderMap) -> Result<Option<Fingerprint>, ApiError> {
-    Ok(digest(headers, FINGERPRINT_HEADER)?.map(Fingerprint))
 }
 
 /// The value of [`ADAPTER_HEADER`] in a request.
@@ -99,6 +95,26 @@ impl Target {
 impl Gateway {
     pub(super) fn models(&self) -> &Models {
         &self.app.dispatcher.gateway().models
+    }
+
+    /// The value of [`FINGERPRINT_HEADER`] in a request. The 16 digits that `millctl` prints stand for a node's whole fingerprint.
+    pub(super) fn required_fingerprint(&self, headers: &HeaderMap) -> Result<Option<Fingerprint>, ApiError> {
+        let Some(short) = headers.get(FINGERPRINT_HEADER).filter(|value| value.len() == 16) else {
+            return Ok(digest(headers, FINGERPRINT_HEADER)?.map(Fingerprint));
+        };
+        let start = HEXLOWER_PERMISSIVE.decode(short.as_bytes()).ok();
+        let gateway = self.app.dispatcher.gateway();
+        let cluster = gateway.cluster.read();
+        let loaded = self.models().iter().flat_map(|served| gateway.loaded_weights(&cluster, served));
+        let mut fingerprints = loaded.map(|loaded| loaded.model.fingerprint());
+        let found = start.and_then(|start| fingerprints.find(|fingerprint| fingerprint.0.starts_with(&start)));
+        found.map(Some).ok_or_else(|| ApiError::invalid(FINGERPRINT_HEADER, "no node has weights with this fingerprint"))
+    }
+
+    /// The sampling defaults of a request's weights, unless they are those of this gateway's files.
+    pub(super) fn switched_defaults(&self, served: &Arc<Served>, required: Option<Fingerprint>) -> Option<GenerationDefaults> {
+        let json = self.app.dispatcher.gateway().bind(served, required).ok()?.switched_sampling_defaults()?;
+        self.checkpoints[served.name()].generation_of(&json)
     }
 
     /// A request's `model`, which it may leave out if only one is served.

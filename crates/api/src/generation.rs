@@ -58,6 +58,8 @@ pub struct Context<'a> {
     pub token_cache: Option<(&'a TokenCache, TenantKey)>,
     /// The longest sequence that a node's KV pool holds.
     pub pool_tokens: usize,
+    /// The sampling defaults of weights that the model was switched to.
+    pub switched_defaults: Option<&'a millrace_checkpoint::GenerationDefaults>,
 }
 
 impl<'a> From<Rules<'a>> for Context<'a> {
@@ -69,6 +71,7 @@ impl<'a> From<Rules<'a>> for Context<'a> {
             takes_options: false,
             token_cache: None,
             pool_tokens: usize::MAX,
+            switched_defaults: None,
         }
     }
 }
@@ -76,6 +79,10 @@ impl<'a> From<Rules<'a>> for Context<'a> {
 impl<'a> Context<'a> {
     pub(crate) fn checkpoint(&self) -> &'a Checkpoint {
         self.rules.checkpoint
+    }
+
+    fn defaults(&self) -> &'a millrace_checkpoint::GenerationDefaults {
+        self.switched_defaults.unwrap_or(self.rules.checkpoint.generation())
     }
 }
 

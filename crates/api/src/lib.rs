@@ -61,4 +61,6 @@ pub mod transcript;
 #[doc(hidden)]
 pub use millrace_control::drain::DrainStatus;
 #[doc(hidden)]
+pub use millrace_control::failover;
+#[doc(hidden)]
 pub use millrace_control::rotation::{GatewayLoad, Rotation};

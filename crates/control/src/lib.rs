@@ -21,11 +21,15 @@ pub mod drain;
 #[doc(hidden)]
 pub mod drive;
 #[doc(hidden)]
+pub mod failover;
+#[doc(hidden)]
 pub mod failure;
 #[doc(hidden)]
 pub mod fallback;
 #[doc(hidden)]
 pub mod forget;
+#[doc(hidden)]
+pub mod freshness;
 #[doc(hidden)]
 pub mod gateway;
 #[doc(hidden)]

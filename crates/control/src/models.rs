@@ -4,6 +4,7 @@
 //! rooted in that fingerprint, so models share no entry of the KV index. See `docs/models.md`.
 
 pub mod choice;
+mod watch;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -50,6 +51,7 @@ pub struct Served {
     pub(crate) splitter: Mutex<millrace_core::route::split::Splitter>,
     pub(crate) io_waits: Mutex<crate::io_waits::IoWaits>,
     pub(crate) standby: Mutex<crate::standby::Standby>,
+    watch: Mutex<watch::Watch>,
     /// The digest of the config alone. Without it, only nodes with the declared weights are accepted.
     config: Option<[u8; 32]>,
     tokenizer_content: Option<[u8; 32]>,
@@ -76,6 +78,7 @@ impl Served {
             splitter: Mutex::default(),
             io_waits: Mutex::default(),
             standby: Mutex::default(),
+            watch: Mutex::default(),
             alias: None,
             other_names: Vec::new(),
             windows: None,
@@ -261,7 +264,13 @@ impl Models {
             }
             Weights::Nodes => differs_beside_weights(&served.declared, model),
         };
-        format!("the cluster serves {:?}, and {} of this node's {name:?} differs", served.name(), field.unwrap_or("config"))
+        let field = field.unwrap_or("config");
+        let remedy = match field {
+            "tokenizer" => "; that includes the chat template, so give it the tokenizer files and the template of the served model",
+            "config" => "; that includes the end tokens, so compare config.json and eos_token_id in generation_config.json",
+            _ => "",
+        };
+        format!("the cluster serves {:?}, and {field} of this node's {name:?} differs{remedy}", served.name())
     }
 
     /// Checks a coordinator of the first release, the only kind that greets with a model. It routes to every member, whatever its

@@ -10,6 +10,7 @@ use millrace_core::ids::Epoch;
 
 use crate::gateway::Gateway;
 use crate::models::Served;
+use crate::types::DEFAULT_TENANT;
 
 /// Requests that one gateway holds for one model. A tenant may add one while it has fewer than there are places left.
 pub const HELD_MAX: usize = 1024;
@@ -109,8 +110,8 @@ impl Gateway {
         let newest = {
             let cluster = self.cluster.read();
             let up = cluster.nodes().filter(|node| node.state.usable() && !self.nodes.is_indexing(&node.name, node.epoch));
-            let choice = self.weights_choice(&cluster, served);
-            let up = up.filter(|node| choice.is_none_or(|choice| choice.weights == node.model.weights));
+            let serving = self.serving_weights(&cluster, served);
+            let up = up.filter(|node| serving.is_none_or(|(weights, _)| weights == node.model.weights));
             up.filter(|node| self.models.of_node(&node.model).is_some_and(|own| Arc::ptr_eq(own, served)))
                 .map(|node| node.epoch)
                 .max()
@@ -124,6 +125,14 @@ impl Gateway {
     /// Whether requests for some model wait for its first node, so that the gateway is ready without one.
     pub fn holds_requests(&self, now: Instant) -> bool {
         self.models.iter().any(|served| self.availability(now, served) != Availability::Routed)
+    }
+
+    /// Whether a request for some model would be served, at once or after its wait.
+    pub fn ready(&self, now: Instant) -> Result<(), &'static str> {
+        if self.cluster.read().tenant(DEFAULT_TENANT).is_none() {
+            return Err("the default tenant has no key yet");
+        }
+        if self.holds_requests(now) || self.can_serve(now) { Ok(()) } else { Err("no usable node") }
     }
 
     /// Whether the autoscaler may remove all nodes of a model. Takes the state's lock.

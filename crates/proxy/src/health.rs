@@ -57,12 +57,12 @@ impl Health {
     }
 
     pub fn preference(&self, gateway: &Gateway) -> Preference {
-        self.rules().preference(Instant::now(), gateway)
+        self.rules().preference(Instant::now().into_std(), gateway.address, gateway.ready)
     }
 
     /// A connection to the gateway at `address` has timed out. Its probes use other connections, so they may pass.
     pub fn timed_out(&self, address: SocketAddr) {
-        if self.rules().timed_out(Instant::now(), address) {
+        if self.rules().timed_out(Instant::now().into_std(), address) {
             tracing::warn!(gateway = %address, seconds = AVOID.as_secs(), "the gateway acknowledges no bytes; avoiding it");
         }
     }
@@ -86,11 +86,11 @@ impl Health {
     pub async fn next_move(&self, waiter: Waiter) -> Move {
         loop {
             let changed = self.changed.notified();
-            let verdict = self.rules().judge(Instant::now(), waiter);
+            let verdict = self.rules().judge(Instant::now().into_std(), waiter);
             match verdict {
                 Verdict::Go(next) => return next,
                 Verdict::Stay => changed.await,
-                Verdict::StayUntil(due) => _ = timeout_at(due, changed).await,
+                Verdict::StayUntil(due) => _ = timeout_at(due.into(), changed).await,
                 Verdict::AwaitTurn => tokio::select! {
                     () = changed => {}
                     () = self.turn.notified() => {}
@@ -103,7 +103,7 @@ impl Health {
     pub async fn settled(&self, old: Waiter, new: Waiter) -> Keep {
         loop {
             let changed = self.changed.notified();
-            if let Some(keep) = self.rules().settle(Instant::now(), old, new) {
+            if let Some(keep) = self.rules().settle(Instant::now().into_std(), old, new) {
                 return keep;
             }
             changed.await;
@@ -111,7 +111,7 @@ impl Health {
     }
 
     fn note(&self, address: SocketAddr, began: Instant, state: State, error: Option<&str>) {
-        if self.rules().probed(Instant::now(), address, state) {
+        if self.rules().probed(Instant::now().into_std(), address, state) {
             tracing::info!(gateway = %address, ready = state.is_well(), stale = state == State::Stale, error, "gateway probed");
             self.changed.notify_waiters();
         }

@@ -6,7 +6,6 @@
 //! means it does not know; with a gateway it has in common how connections and bodies are taken, and `http::front`.
 
 mod bodies;
-mod failover;
 mod health;
 mod kept;
 mod load;
@@ -49,7 +48,7 @@ use self::kept::Kept;
 pub use self::kept::{Boundary, whole_events};
 use self::metrics::Metrics;
 #[doc(hidden)]
-pub use self::probe::is_ready;
+pub use self::probe::{is_ready, readiness_text};
 use self::span::ProxySpan;
 use self::stream::{FULL_WAIT_MAX, Live, MOVE_WAIT_MAX};
 use millrace_api::adapters::Api;
@@ -57,7 +56,7 @@ use millrace_api::error::ApiError;
 use millrace_api::front::{ADAPTER_HEADER, FINGERPRINT_HEADER, HEADER, NOTED, Order, TENTATIVE_HEADER};
 use millrace_api::listen;
 use millrace_api::server::Server;
-use millrace_api::{GatewayLoad, Rotation};
+use millrace_api::{GatewayLoad, Rotation, failover};
 
 /// Time to connect to a gateway.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -437,7 +436,7 @@ impl Front {
             let frame = tokio::select! {
                 biased;
                 frame = body.frame() => frame,
-                _ = self.0.health.next_move(Waiter::new(heard, address)) => return Err(send::GONE.to_owned()),
+                _ = self.0.health.next_move(Waiter::new(heard.into_std(), address)) => return Err(send::GONE.to_owned()),
             };
             match frame.transpose().map_err(|error| self.connection_failed(address, error))? {
                 Some(frame) => whole.extend_from_slice(&frame.into_data().unwrap_or_default()),

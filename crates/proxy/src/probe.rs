@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use millrace_api::probes::{PADDING_BYTES, PADDING_HEADER, STALE_HEADER};
 use millrace_api::timeout::while_running;
 use tokio::task::JoinSet;
@@ -58,12 +58,24 @@ pub async fn is_ready(client: &HttpClient, http: impl Display, wait_max: Duratio
     }
 }
 
-/// Whether two padded probes in a row time out. That blames the path only if the gateway answers small probes meanwhile.
+/// What a process answers to `/readyz`: `ready`, or why it is not.
+pub async fn readiness_text(client: &HttpClient, http: impl Display, wait_max: Duration) -> Option<String> {
+    let request = hyper::Request::get(format!("http://{http}/readyz")).body(Full::<Bytes>::default()).ok()?;
+    let body = async { client.request(request).await.ok()?.into_body().collect().await.ok() };
+    String::from_utf8(while_running(wait_max, body).await.ok()??.to_bytes().into()).ok()
+}
+
+/// Whether two padded probes in a row time out, while the gateway answers small ones.
 ///
 /// A gateway returns the padding, so this tests both directions. One of release 0.5.0 or older does not.
 async fn drops_large_packets(client: &HttpClient, http: SocketAddr) -> bool {
     let url = format!("http://{http}/readyz");
-    padded_probe_times_out(client, &url).await && padded_probe_times_out(client, &url).await
+    if !padded_probe_times_out(client, &url).await {
+        return false;
+    }
+    // A gateway that stands still answers neither kind.
+    let (times_out, small) = tokio::join!(padded_probe_times_out(client, &url), readiness(client, http, PADDED_WAIT_MAX / 2));
+    times_out && small.is_ok()
 }
 
 async fn padded_probe_times_out(client: &HttpClient, url: &str) -> bool {

@@ -33,7 +33,7 @@ impl Sent<'_> {
 impl Wanted {
     pub(crate) fn send<'a>(&'a self, front: &'a Front, gateway: Gateway, resume: Option<&'a [u8]>, tentative: bool) -> Sent<'a> {
         *self.load.lock() = front.0.loads.open(gateway.address);
-        let waiter = Waiter::new(Instant::now(), gateway.address);
+        let waiter = Waiter::new(Instant::now().into_std(), gateway.address);
         let answer = self.ask(front, gateway.address, resume, tentative).boxed();
         Sent { gateway, waiter, answer }
     }
@@ -84,7 +84,7 @@ impl Front {
                 self.note_unanswered(wanted, &own.gateway, SILENT);
                 own = other;
             }
-            own.waiter.note_try(Instant::now());
+            own.waiter.note_try(Instant::now().into_std());
         }
     }
 

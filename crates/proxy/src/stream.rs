@@ -126,7 +126,7 @@ impl Live {
     }
 
     async fn frame_after_silence(&mut self, heard: Instant) -> Result<Option<hyper::Result<hyper::body::Frame<Bytes>>>, String> {
-        let mut waiter = Waiter::new(heard, self.gateway.address);
+        let mut waiter = Waiter::new(heard.into_std(), self.gateway.address);
         let frame = loop {
             let health = &self.front.0.health;
             let better = tokio::select! {
@@ -137,7 +137,7 @@ impl Live {
                     Move::Try(address) => self.front.gateway_at(address),
                 },
             };
-            waiter.note_try(Instant::now());
+            waiter.note_try(Instant::now().into_std());
             let resume = match &self.kept {
                 Some(kept) if kept.stage() >= Stage::Closed => return Err(SILENT.into()),
                 Some(kept) if kept.can_resume() => kept.given().map(|given| json!(given).to_string()),
@@ -158,7 +158,7 @@ impl Live {
                 && let Some(response) = answer.ok().filter(is_noted_stream)
             {
                 self.wanted.span.lost(&self.gateway.name, SILENT);
-                waiter = Waiter::new(Instant::now(), better.address);
+                waiter = Waiter::new(Instant::now().into_std(), better.address);
                 self.resume_at(better, response);
             }
         };

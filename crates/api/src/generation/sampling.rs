@@ -12,7 +12,7 @@ use super::{CHOICE_BYTES, Context, Decoding, Generation, RESPONSE_SCORES_MAX, ca
 use crate::chat::Constraint;
 use crate::error::ApiError;
 use crate::fields::{Fields, strings};
-use crate::request::{Rules, STOP_BYTES_MAX, STOPS_MAX};
+use crate::request::{STOP_BYTES_MAX, STOPS_MAX};
 use crate::transcript::Finish;
 
 /// Entries of `logit_bias`, `bad_words` or `stop_token_ids`.
@@ -52,8 +52,8 @@ impl Generation {
     pub(crate) fn read(context: &Context, fields: Fields, prompts: Prompts, dialect: Dialect) -> Result<Self, ApiError> {
         fields.refuse(REFUSED)?;
         let (checkpoint, longest) = (context.checkpoint(), prompts.tokens.iter().map(Vec::len).max().unwrap_or(0));
-        let max_new = max_new(&context.rules, (longest, prompts.field), dialect)?;
-        let mut sampling = sampling(checkpoint, fields, max_new)?;
+        let max_new = max_new(context, (longest, prompts.field), dialect)?;
+        let mut sampling = sampling(context, fields, max_new)?;
         // A grammar may end with any of these.
         if !dialect.is_raw || prompts.grammar.is_some() {
             sampling.eos = checkpoint.chat_end_tokens();
@@ -102,8 +102,8 @@ pub(crate) fn is_flex(fields: Fields) -> bool {
     fields.get("service_tier").is_some_and(|tier| tier == "flex")
 }
 
-fn sampling(checkpoint: &Checkpoint, fields: Fields, max_new: u32) -> Result<Sampling, ApiError> {
-    let defaults = checkpoint.generation();
+fn sampling(context: &Context, fields: Fields, max_new: u32) -> Result<Sampling, ApiError> {
+    let (checkpoint, defaults) = (context.checkpoint(), context.defaults());
     let temperature = fields.number_in("temperature", 0.0..=2.0)?.or(defaults.temperature).unwrap_or(1.0) as f32;
     let top_p = fields.number_in("top_p", 0.0..=1.0)?.or(defaults.top_p).unwrap_or(1.0) as f32;
     // Both -1 and 0 keep all tokens.
@@ -121,7 +121,7 @@ fn sampling(checkpoint: &Checkpoint, fields: Fields, max_new: u32) -> Result<Sam
 }
 
 fn penalties(context: &Context, fields: Fields, logits: &mut LogitsOptions) -> Result<(), ApiError> {
-    let defaults = context.checkpoint().generation();
+    let defaults = context.defaults();
     let default = |value: Option<f64>| value.filter(|_| context.takes_options);
     logits.min_p = fields.number_in("min_p", 0.0..=1.0)?.or(default(defaults.min_p)).unwrap_or(0.0) as f32;
     logits.presence_penalty =
@@ -233,7 +233,8 @@ fn check_prompt_scores(generation: &Generation) -> Result<(), ApiError> {
 }
 
 /// Tokens to generate: what was asked, never past the context or the caller's limit.
-fn max_new(rules: &Rules, (prompt, field): (usize, &'static str), dialect: Dialect) -> Result<u32, ApiError> {
+fn max_new(request: &Context, (prompt, field): (usize, &'static str), dialect: Dialect) -> Result<u32, ApiError> {
+    let rules = &request.rules;
     let context = rules.checkpoint.config.max_positions;
     let own_max = if rules.answer_max == 0 { u32::MAX } else { rules.answer_max };
     let too_long = |param, problem: String| {
@@ -246,7 +247,7 @@ fn max_new(rules: &Rules, (prompt, field): (usize, &'static str), dialect: Diale
     let room = context - prompt;
     let fitting = room.min(rules.tokens_max.saturating_sub(prompt).max(1)).min(own_max as usize) as u32;
     let fitting = fitting.min(rules.checkpoint.request_defaults.new_tokens_max.unwrap_or(u32::MAX));
-    let model_default = rules.checkpoint.generation().max_new_tokens.filter(|tokens| *tokens > 0);
+    let model_default = request.defaults().max_new_tokens.filter(|tokens| *tokens > 0);
     match dialect.max_tokens {
         None => Ok(dialect.max_tokens_default.or(model_default).unwrap_or(u32::MAX).min(fitting)),
         Some((n, param)) if n < 1 => Err(ApiError::invalid(param, format!("{param} must be at least 1, got {n}"))),

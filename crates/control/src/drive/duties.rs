@@ -15,7 +15,6 @@ use super::{NewTenantKey, Proposed, missing_default_tenant};
 use crate::forget::{Forgetting, Retention};
 use crate::gateway::Gateway;
 use crate::leases::{LOG, Leases, Renewal};
-use crate::models::choice::WeightsWatch;
 use crate::quarantine::Quarantined;
 use crate::types::DEFAULT_TENANT;
 
@@ -42,7 +41,7 @@ enum Duty {
     Vouch,
     /// Say what the state came to after the last renewal, so that the replicas can compare.
     ReportChecksum,
-    /// Record which weights serve, and switch from those that have lost their nodes.
+    /// Record which weights serve, and switch them in a rollout.
     ChooseWeights,
 }
 
@@ -112,7 +111,6 @@ pub struct Duties {
     setup: DutiesSetup,
     leases: Leases,
     forgetting: Forgetting,
-    weights: WeightsWatch,
     status: LogStatus,
     /// What is left of this round.
     round: VecDeque<Duty>,
@@ -136,7 +134,6 @@ impl Duties {
             forgetting: Forgetting::new(gateway.cluster.clone(), gateway.nodes.clone(), setup.retention),
             gateway,
             setup,
-            weights: WeightsWatch::default(),
             status: LogStatus::default(),
             round: VecDeque::new(),
             awaited: None,
@@ -181,6 +178,7 @@ impl Duties {
         self.gateway.routing.quarantine.watch_log(now, applied);
         self.gateway.watch_leases(now);
         self.gateway.watch_outage(now);
+        self.gateway.watch_weights(now, self.status.versions.iter().flatten().all(|version| *version >= Version::V6));
         self.gateway.look_after_pauses(now);
         if self.sharing.is_none()
             && let Some(list) = self.gateway.routing.quarantine.due(now)
@@ -216,7 +214,7 @@ impl Duties {
         let command = match duty {
             Duty::RaiseVersion => return cluster.read().next_version(self.status.versions.iter().copied()),
             Duty::ChooseWeights => {
-                let entry = self.weights.due(&self.gateway, now, self.status.is_leader);
+                let entry = self.gateway.weights_entry(now, self.status.is_leader);
                 return entry.filter(|entry| cluster.read().encode_change(entry, self.status.versions.iter().copied()).is_ok());
             }
             Duty::CreateDefaultTenant => missing_default_tenant(cluster, self.setup.new_tenant_key)?,

@@ -109,6 +109,8 @@ pub struct NodeLink {
     told: Told,
     /// The node can report its sessions.
     reports_cache_use: bool,
+    /// The node knows [`Frame::Standby`].
+    takes_standby: bool,
     indexed: Option<Indexed>,
     streams: streams::Streams,
     /// When the last token came of which the table of nodes has not heard.
@@ -125,6 +127,7 @@ struct Told {
     wants_work: bool,
     wants_cache_use: bool,
     tenants: bool,
+    is_wanted: bool,
     /// Log index of the storage policy.
     policy: Option<u64>,
     successor: (Option<Source>, bool),
@@ -161,6 +164,7 @@ impl NodeLinks {
             joining: None,
             told: Told::default(),
             reports_cache_use: false,
+            takes_standby: false,
             indexed: None,
             streams: streams::Streams::default(),
             last_token: None,
@@ -230,6 +234,7 @@ impl NodeLink {
             Frame::NodeDetails(mut details) => {
                 self.shared.gateway.hear_zone(now, &mut details);
                 self.reports_cache_use = details.reports_cache_use;
+                self.takes_standby = details.takes_standby;
                 nodes.reported_details(name, self.id, details);
             }
             Frame::RoleReport(report) => {
@@ -354,6 +359,9 @@ impl NodeLink {
         }
         self.told.policy = self.send_policy(node, epoch, self.told.policy).or(self.told.policy);
         self.send_removed_adapters(epoch);
+        if self.takes_standby && !self.told.is_wanted && self.shared.gateway.is_wanted(node, epoch) {
+            self.told.is_wanted = self.send(Frame::Standby(false));
+        }
         let successor = self.shared.gateway.successor(now, node);
         if successor != self.told.successor {
             self.send(Frame::Successor(successor.0.clone(), successor.1));

@@ -321,28 +321,49 @@ impl Replica {
     }
 
     /// The weights that serve the model `m` after the leader's duties at this second.
-    fn weights_at(&self, watch: &mut choice::WeightsWatch, second: u64) -> u8 {
-        self.commit(watch.due(&self.gateway, self.now + std::time::Duration::from_secs(second), true));
+    fn weights_at(&self, second: u64) -> u8 {
+        let now = self.now + std::time::Duration::from_secs(second);
+        self.gateway.watch_weights(now, true);
+        self.commit(self.gateway.weights_entry(now, true));
         self.bind("m", None).unwrap().model.weights[0]
+    }
+
+    fn version(&self) -> u8 {
+        self.gateway.cluster.read().version().number()
     }
 }
 
 #[test]
-fn standby_weights_take_over_only_after_a_long_absence() {
+fn standby_weights_serve_only_during_a_long_absence_and_for_good_after_an_hour() {
     for (is_chosen, timeout_s) in [(false, 60), (true, 600)] {
         let replica = Replica::new(3, vec![weightless("m")]);
-        let watch = &mut choice::WeightsWatch::default();
         let node = replica.member("old", model("m", 1), CONFIG);
-        assert_eq!(watch.due(&replica.gateway, replica.now, true), None, "one set of weights needs no entry");
         replica.member("new", model("m", 2), CONFIG);
-        assert_eq!(replica.weights_at(watch, 0), 1);
+        assert_eq!((replica.weights_at(0), replica.version()), (1, 3), "a trial needs no entry");
         replica.commit(is_chosen.then(|| replica.gateway.served.switch_to([1; 32])));
 
+        for (start, absent_s, returned) in [(0, timeout_s, 1), (1000, 3600, 2)] {
+            replica.apply(&Command::SetState { node, state: NodeState::Draining });
+            assert!(replica.gateway.holds_requests(replica.now));
+            assert_eq!([0, timeout_s - 1, absent_s].map(|second| replica.weights_at(start + second)), [1, 1, 2]);
+            replica.apply(&Command::SetState { node, state: NodeState::Up });
+            assert_eq!(replica.weights_at(start + absent_s + 1), returned);
+        }
+    }
+}
+
+#[test]
+fn weights_that_come_after_the_last_node_has_left_serve_at_once() {
+    for is_chosen in [false, true] {
+        let replica = Replica::new(3, vec![weightless("m")]);
+        let node = replica.member("old", model("m", 1), CONFIG);
+        replica.commit(is_chosen.then(|| replica.gateway.served.switch_to([1; 32])));
+        assert_eq!(replica.weights_at(0), 1);
+
         replica.apply(&Command::SetState { node, state: NodeState::Draining });
-        assert!(replica.gateway.holds_requests(replica.now));
-        assert_eq!([0, timeout_s - 1, timeout_s].map(|second| replica.weights_at(watch, second)), [1, 1, 2]);
-        replica.apply(&Command::SetState { node, state: NodeState::Up });
-        assert_eq!(replica.weights_at(watch, 1000), 2);
+        replica.weights_at(1);
+        replica.member("new", model("m", 2), CONFIG);
+        assert_eq!((replica.weights_at(2), replica.version()), (2, if is_chosen { 6 } else { 3 }));
     }
 }
 
@@ -350,18 +371,18 @@ fn standby_weights_take_over_only_after_a_long_absence() {
 fn only_the_operator_leaves_a_coordinators_weights_or_breaks_a_tie() {
     for (served, others) in [(local("m", 1).with_digests([CONFIG; 32], None), 2..3), (weightless("m"), 2..4)] {
         let replica = Replica::new(3, vec![served]);
-        let watch = &mut choice::WeightsWatch::default();
         let node = replica.member("old", model("m", 1), CONFIG);
         for weights in others {
             assert_eq!(replica.refusal(model("m", weights), CONFIG), None);
             replica.member(&format!("trial-{weights}"), model("m", weights), CONFIG);
         }
-        assert_eq!(replica.weights_at(watch, 0), 1);
+        assert_eq!(replica.weights_at(0), 1);
 
         assert_eq!(replica.gateway.switch_for_drain(&["old".into()]), None);
         replica.apply(&Command::SetState { node, state: NodeState::Draining });
-        assert_eq!([1, 10_000].map(|second| replica.weights_at(watch, second)), [1, 1]);
+        assert_eq!([1, 10_000].map(|second| replica.weights_at(second)), [1, 1]);
+        assert!(!replica.gateway.holds_requests(replica.now));
         replica.commit(Some(replica.gateway.served.switch_to([2; 32])));
-        assert_eq!(replica.weights_at(watch, 10_001), 2);
+        assert_eq!(replica.weights_at(10_001), 2);
     }
 }

@@ -36,7 +36,7 @@ use super::{announce, binaries, orphans, place, state_dir, watch_for_stop};
 use crate::cluster_file::{load, save};
 use crate::dir_lock::DirLock;
 use crate::exit::Exit;
-use crate::front::{http_client, is_ready};
+use crate::front::{http_client, readiness_text};
 use crate::host::Host;
 use crate::running;
 
@@ -303,9 +303,15 @@ async fn wait_until_ready(crew: &Crew, wait: Duration, log: &Path) -> Result<()>
             return Err(failure(&state, log));
         }
         if let Some(health) = state.health
-            && is_ready(&client, health, PROBE_TIMEOUT).await == Ok(Ok(()))
+            && let Some(answer) = readiness_text(&client, health, PROBE_TIMEOUT).await
         {
-            return Ok(());
+            if answer == "ready" {
+                return Ok(());
+            }
+            if answer.starts_with("standing by") {
+                tell(&format!("note: {} is {answer}", state.name));
+                return Ok(());
+            }
         }
         if loading.elapsed() > wait {
             let message = format!("{} has not joined after {} s; the end of its log:{}", state.name, wait.as_secs(), log_tail(log));

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use millrace_core::cluster::Command;
 use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Join, Message};
+use millrace_core::message::{Frame, Join, Message};
 use millrace_core::version::Version;
 use tracing::{debug, info};
 
@@ -106,6 +106,10 @@ impl NodeLink {
         self.joining = None;
         self.shared.gateway.nodes.joined(&self.who.name, self.id, (node, epoch));
         info!(target: LOG, node = self.who.name, number = %node, %epoch, "node joined");
+        // This comes first, or the node would be ready for a moment.
+        if self.takes_standby && !self.shared.gateway.is_wanted(node, epoch) {
+            self.send(Frame::Standby(true));
+        }
         self.answer_join(Message::Joined { node, epoch });
         Applied::Yes
     }

@@ -74,8 +74,7 @@ fn a_late_gateway_gets_new_requests_last_and_keeps_the_proxy_ready() {
     let (mut rules, waiter) = world(&[Late, Ready, Unready]);
     rules.probed(waiter.heard, address(2), Late);
     assert!(!rules.timed_out(waiter.heard, address(0)));
-    let gateways = [0, 1, 2].map(|number| Gateway { name: String::new(), address: address(number), ready: false, leader: false });
-    let preferences = gateways.map(|gateway| rules.preference(waiter.heard, &gateway));
+    let preferences = [0, 1, 2].map(|number| rules.preference(waiter.heard, address(number), false));
     assert_eq!(preferences, [Preference::Late, Preference::Ready, Preference::Unusable]);
 }
 

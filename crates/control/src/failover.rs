@@ -5,11 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
-
-use tokio::time::Instant;
-
-use crate::Gateway;
+use std::time::{Duration, Instant};
 
 /// Requests that may move to a gateway for each probe that it answers in time. A gateway that they slow down gets no more.
 pub const MOVES_PER_PROBE: u32 = 16;
@@ -153,12 +149,12 @@ impl Failover {
     }
 
     /// Until a gateway's first probe ends, the list's word counts.
-    pub fn preference(&self, now: Instant, gateway: &Gateway) -> Preference {
-        let is_avoided = self.avoided_until.get(&gateway.address).is_some_and(|until| *until > now);
-        match self.state(gateway.address) {
-            Some(State::Late) if self.gateways[&gateway.address].was_ready => Preference::Late,
+    pub fn preference(&self, now: Instant, address: SocketAddr, is_listed_ready: bool) -> Preference {
+        let is_avoided = self.avoided_until.get(&address).is_some_and(|until| *until > now);
+        match self.state(address) {
+            Some(State::Late) if self.gateways[&address].was_ready => Preference::Late,
             Some(State::Late | State::Unready | State::Gone) => Preference::Unusable,
-            None if !gateway.ready => Preference::Unusable,
+            None if !is_listed_ready => Preference::Unusable,
             _ if is_avoided => Preference::Avoided,
             Some(State::Stale) => Preference::Stale,
             Some(State::Ready) | None => Preference::Ready,
