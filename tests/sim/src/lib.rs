@@ -33,6 +33,7 @@ pub mod migration;
 pub mod mutants;
 mod net;
 mod node;
+pub mod operations;
 mod operators;
 mod orders;
 pub mod pause;

@@ -41,6 +41,9 @@ struct Arguments {
     /// Run the worlds with a request that ends its nodes, and those with a run of lost nodes.
     #[arg(long)]
     poison: bool,
+    /// Run the worlds with rollouts, slow disks and stalls.
+    #[arg(long)]
+    operations: bool,
     /// Run the worlds that lose their quorum.
     #[arg(long)]
     no_quorum: bool,
@@ -92,6 +95,13 @@ fn main() -> ExitCode {
             None if tiers => format!("seed {seed}: {:?}", millrace_sim::tiers::run(seed, steps)),
             None if histories => format!("seed {seed}: {:?}", millrace_sim::tiers::histories::run(seed, trace)),
             None if arguments.places => format!("seed {seed}: {:?}", millrace_sim::tiers::places::run(seed)),
+            None if arguments.operations => {
+                for (name, scenario) in millrace_sim::operations::SCENARIOS {
+                    println!("seed {seed}, {name}");
+                    scenario(seed);
+                }
+                format!("seed {seed}: every invariant holds")
+            }
             None if poison => {
                 millrace_sim::poison::run_losses(seed);
                 let outcomes = [millrace_sim::poison::run(seed), millrace_sim::poison::run_without_quorum(seed)];

@@ -10,11 +10,12 @@ use std::panic::{self, PanicHookInfo, catch_unwind};
 
 use anstream::println;
 use millrace_core::planted::{
-    Bug, QueueBug, RoleBug, ScheduleBug, TierBug, plant, plant_queue, plant_role, plant_schedule, plant_tier,
+    Bug, OperationBug, QueueBug, RoleBug, ScheduleBug, TierBug, plant, plant_operation, plant_queue, plant_role, plant_schedule,
+    plant_tier,
 };
 
 use crate::fairness::deadlines;
-use crate::{Options, fairness, run};
+use crate::{Options, fairness, operations, run};
 
 /// Seeds for a bug of the queue. Their scenarios are long, and the first few cover every variant.
 const QUEUE_SEEDS: u64 = 6;
@@ -96,6 +97,7 @@ const fn misses_hits(bug: TierBug) -> bool {
             | TierBug::PausedHistoryDropped
             | TierBug::DrainEndsAtSilence
             | TierBug::RestartNotAwaited
+            | TierBug::DiskHistoryDropped
     ) || explains_falsely(bug)
 }
 
@@ -124,12 +126,31 @@ enum Mutant {
     Role(RoleBug),
     Queue(QueueBug),
     Schedule(ScheduleBug),
+    Operation(OperationBug),
+}
+
+/// The world that shows a bug of routine operations, and what it may break first.
+const fn operation_world(bug: OperationBug) -> (operations::Scenario, &'static [&'static str]) {
+    match bug {
+        OperationBug::SwitchWithoutNodes => (operations::rollout_without_a_gpu, &["I26"]),
+        OperationBug::SwitchAtLastNode => (operations::rollout, &["I26"]),
+        OperationBug::WrongWeightsReady | OperationBug::HeldWithoutFallback => (operations::wrong_weights, &["I27"]),
+        OperationBug::FallbackForGood => (operations::restart_beside_a_trial, &["I27"]),
+        OperationBug::UnconfirmedRefused => (operations::slow_quorum, &["I26"]),
+        OperationBug::LagIgnored | OperationBug::HungLeaderStays => (operations::hung_disk, &["I28"]),
+        OperationBug::HeartbeatsAwaitSync => (operations::slow_syncs, &["I28"]),
+        OperationBug::HeartbeatsByTicks => (operations::starved_leader, &["I28"]),
+        OperationBug::SilentLeaderKept => (operations::learner_without_a_quorum, &["I28"]),
+        OperationBug::OvertakenRequestKept => (operations::stalls, &["held.rs"]),
+        _ => (operations::stalls, &["I29"]),
+    }
 }
 
 impl Mutant {
     fn all() -> impl Iterator<Item = Self> {
         let (tiers, queues) = (TierBug::ALL.iter().copied().map(Self::Tier), QueueBug::ALL.iter().copied().map(Self::Queue));
         let queues = queues.chain(ScheduleBug::ALL.iter().copied().map(Self::Schedule));
+        let queues = queues.chain(OperationBug::ALL.iter().copied().map(Self::Operation));
         Bug::ALL.iter().copied().map(Self::Cluster).chain(tiers).chain(queues).chain(RoleBug::ALL.iter().copied().map(Self::Role))
     }
 
@@ -146,6 +167,7 @@ impl Mutant {
             Self::Role(bug) => (format!("{bug:?}"), bug.what()),
             Self::Queue(bug) => (format!("{bug:?}"), bug.what()),
             Self::Schedule(bug) => (format!("{bug:?}"), bug.what()),
+            Self::Operation(bug) => (format!("{bug:?}"), bug.what()),
         }
     }
 
@@ -172,6 +194,7 @@ impl Mutant {
             Self::Queue(_) => &["I14"],
             Self::Schedule(ScheduleBug::StoppedWithoutTarget) => &["I21"],
             Self::Schedule(_) => &["I19"],
+            Self::Operation(bug) => operation_world(bug).1,
         }
     }
 
@@ -179,6 +202,7 @@ impl Mutant {
     fn world(self) -> (&'static str, Option<fairness::Scenario>) {
         match self {
             _ if scripts::of(self).is_some() => (self.describe().1, None),
+            Self::Operation(bug) => (bug.what(), None),
             Self::Cluster(_) | Self::Role(_) => ("cluster", None),
             Self::Tier(bug) if misses_hits(bug) => ("histories", None),
             Self::Tier(TierBug::ReadOvertakesWrite) => ("storage driver", None),
@@ -242,6 +266,10 @@ impl Mutant {
                 plant_queue(planted.then_some(bug));
                 _ = self.world().1.expect("a bug of the queue has a scenario")(seed);
             }
+            Self::Operation(bug) => {
+                plant_operation(planted.then_some(bug));
+                operation_world(bug).0(seed);
+            }
             Self::Schedule(bug) => {
                 plant_schedule(planted.then_some(bug));
                 _ = self.world().1.expect("a bug of scheduling has a scenario")(seed);
@@ -275,7 +303,8 @@ fn find(bug: Mutant, what: &Search, clean: &mut BTreeMap<(&'static str, u64), bo
     let is_long = matches!(bug, Mutant::Tier(bug) if misses_hits(bug) || loses_states(bug));
     let seeds = if is_long { what.seeds.min(HISTORY_SEEDS) } else { what.seeds };
     let enough = |finding: &Finding| finding.seeds >= if finding.first.is_some() { seeds } else { what.seeds_max };
-    let seeds_max = if matches!(bug, Mutant::Queue(_) | Mutant::Schedule(_)) { QUEUE_SEEDS } else { u64::MAX };
+    let seeds_max =
+        if matches!(bug, Mutant::Queue(_) | Mutant::Schedule(_) | Mutant::Operation(_)) { QUEUE_SEEDS } else { u64::MAX };
     while !enough(&finding) && finding.seeds < seeds_max {
         let seed = what.seed + finding.seeds;
         finding.seeds += 1;

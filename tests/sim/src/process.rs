@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use millrace_control::models::Models;
 use millrace_core::ids::{ReplicaId, Time};
 use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta, Frame, Hello, Join, Message, Role};
 use millrace_core::node::{NodeInput, NodeSetup, PeerLink};
@@ -462,7 +463,7 @@ impl World {
     fn start_replica(&mut self, host: Host) {
         let setup = Setup {
             id: ReplicaId(host as u64 + 1),
-            model: self.plan.model.clone(),
+            models: Models::single(self.plan.model.clone()),
             version: self.hosts[host].version,
             replicas: REPLICAS as u64,
             disk: self.hosts[host].disk.clone(),

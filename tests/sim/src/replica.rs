@@ -17,10 +17,10 @@ use millrace_control::models::Models;
 use millrace_control::routing::Routing;
 use millrace_core::cluster::{Cluster, Command, Member, NodeState, ReplicaInfo};
 use millrace_core::ids::{ReplicaId, Time};
-use millrace_core::message::{Frame, Message, ModelIdentity};
+use millrace_core::message::{Frame, Message};
 use millrace_core::version::Version;
 use millrace_log::testing::simdisk::SimDisk;
-use millrace_log::{LogLimits, RaftConfig, RaftFailure, RaftStartError, RaftStatus, Role, Stepped, Stop};
+use millrace_log::{LogLimits, RaftConfig, RaftFailure, RaftHandle, RaftStartError, RaftStatus, Role, Stepped, Stop};
 use parking_lot::RwLockReadGuard;
 
 use applied::Applied;
@@ -29,7 +29,7 @@ pub use calls::{Asked, Outcome};
 use calls::{Asker, Calls};
 
 #[cfg(millrace_planted)]
-use millrace_core::planted::{Bug, planted};
+use millrace_core::planted::{Bug, OperationBug, planted, planted_operation};
 #[cfg(millrace_planted)]
 use millrace_log::Planted;
 
@@ -44,11 +44,11 @@ const TENANTS_US: u64 = 250_000;
 pub struct Setup {
     /// Which.
     pub id: ReplicaId,
-    /// The served model.
-    pub model: ModelIdentity,
+    /// The served models.
+    pub models: Models,
     /// The newest protocol version of its release.
     pub version: Version,
-    /// How many founded the cluster.
+    /// How many founded the cluster. A replica with a higher id joins it.
     pub replicas: u64,
     /// Outlives the process.
     pub disk: SimDisk,
@@ -89,10 +89,10 @@ impl Replica {
     /// # Errors
     /// The disk has no room, or holds what it should not.
     pub fn start(setup: Setup, now: Time) -> Result<Self, RaftStartError> {
-        let Setup { id, model, version, replicas, disk, base, seed, entries_max, ledger } = setup;
+        let Setup { id, models, version, replicas, disk, base, seed, entries_max, ledger } = setup;
         let cluster = SharedCluster::default();
         let machine = Applied::new(Arc::clone(&cluster), version, ledger);
-        let founders = (1..=replicas).collect();
+        let founders = (1..=replicas).filter(|_| id.0 <= replicas).collect();
         let log = LogLimits { entries_max, entries_kept: 8, ..LogLimits::default() };
         let config = RaftConfig { log, reserve_bytes: 1 << 16, ..RaftConfig::new(id.0, founders, "/raft".into(), "sim") };
         #[allow(unused_mut, reason = "only a planted bug changes it")]
@@ -101,11 +101,14 @@ impl Replica {
         raft.plant(match () {
             () if planted(Bug::StaleRead) => Planted::StaleRead,
             () if planted(Bug::EarlyAck) => Planted::EarlyAck,
+            () if planted_operation(OperationBug::HeartbeatsAwaitSync) => Planted::HeartbeatsAwaitSync,
+            () if planted_operation(OperationBug::HungLeaderStays) => Planted::HungLeaderStays,
+            () if planted_operation(OperationBug::HeartbeatsByTicks) => Planted::HeartbeatsByTicks,
+            () if planted_operation(OperationBug::SilentLeaderKept) => Planted::SilentLeaderKept,
             () => Planted::Nothing,
         });
         let started = base + Duration::from_micros(now.0);
-        let gateway =
-            Gateway::serving(id, Models::single(model), cluster, Arc::default(), Routing::new(started, Decisions::default()));
+        let gateway = Gateway::serving(id, models, cluster, Arc::default(), Routing::new(started, Decisions::default()));
         let info = ReplicaInfo { http_address: format!("gateway-{id}"), pid: 1, instance: seed.into() };
         let mut duties = DutiesSetup::new(info, || tenant_key(0));
         // Short, so that nodes return to a cluster that has forgotten them.
@@ -141,6 +144,15 @@ impl Replica {
     /// How the log is.
     pub fn status(&self) -> RaftStatus {
         self.raft.handle().status()
+    }
+
+    pub fn log(&self) -> &RaftHandle {
+        self.raft.handle()
+    }
+
+    /// See [`Stepped::delay_syncs`].
+    pub fn delay_syncs(&mut self, delay: Duration) {
+        self.raft.delay_syncs(delay);
     }
 
     /// Puts an event in the queue.
@@ -280,7 +292,7 @@ impl Replica {
         status.is_leader = raft.role == Role::Leader;
         status.has_leader = raft.leader.is_some();
         status.is_disk_full = raft.disk_full;
-        status.versions = raft.members.voters.iter().map(version).collect();
+        status.versions = raft.members.ids().iter().map(version).collect();
         let name = format!("coordinator-{}", self.id);
         status.member = Some(Member { address: name.clone(), name, log: Some(raft.log) });
         status

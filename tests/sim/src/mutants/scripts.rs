@@ -22,6 +22,7 @@ const fn of_tier_bug(bug: TierBug) -> Option<fn(u64)> {
         TierBug::LostNodePassedOver => Some(kill_a_holder),
         TierBug::PausedHistoryDropped => Some(drains::roll_during_a_pause),
         TierBug::DrainEndsAtSilence => Some(drains::drain_past_a_silent_successor),
+        TierBug::DiskHistoryDropped => Some(drains::drain_after_a_restart),
         TierBug::RestartNotAwaited => Some(drains::lose_power),
         _ => None,
     }

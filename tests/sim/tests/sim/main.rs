@@ -11,6 +11,7 @@ mod slow {
     mod histories;
     mod large;
     mod migration;
+    mod operations;
     mod pause;
     mod poison;
     mod quorum;

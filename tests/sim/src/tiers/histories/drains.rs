@@ -71,6 +71,20 @@ pub fn roll_during_a_pause(seed: u64) {
     assert_kept(&mut script, &mut agents);
 }
 
+/// A node is killed when its KV is written, and drained after its restart.
+pub fn drain_after_a_restart(seed: u64) {
+    let mut script = Script::new(&Setup { seed, model: MODELS[seed as usize % 3], write_delay_us: 0, ..Setup::default() });
+    let mut agents: Vec<Agent> = (1..=3).map(|id| Agent::start(&mut script, id, DECODE_1, 8_000)).collect();
+    script.wait(40.0);
+    script.endure(Trouble::Kill(DECODE_1), 1.0);
+    script.wait(3.0);
+
+    let moved_prefixes = script.drain(DECODE_1).moved_prefixes;
+    assert_eq!(moved_prefixes, 3, "I22: a drain passes on each history of its disk once");
+    script.stop(DECODE_1);
+    assert_kept(&mut script, &mut agents);
+}
+
 /// The first successor is frozen or unreachable as a drain begins, or for a short time both are.
 pub fn drain_past_a_silent_successor(seed: u64) {
     let (mut script, mut agents) = sessions_in_memory(seed);

@@ -10,6 +10,11 @@ fn paused_sessions_keep_their_histories_while_every_node_is_replaced() {
 }
 
 #[test]
+fn a_restarted_node_passes_on_the_histories_of_its_disk() {
+    (0..3).for_each(drains::drain_after_a_restart);
+}
+
+#[test]
 fn a_drain_goes_on_past_a_silent_successor() {
     [0, 1, 3, 5, 6].into_iter().for_each(drains::drain_past_a_silent_successor);
 }

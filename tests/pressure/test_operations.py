@@ -1,0 +1,97 @@
+"""Slow disks, stalls and stops, on real processes. The simulator's `--operations` has their variants."""
+
+import json
+import signal
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from common import ClusterTest, client, pressure
+
+MOCK = "--checksum-engine 0"
+
+
+class Operations(ClusterTest):
+    def findings(self):
+        checks = json.loads(self.cluster.millctl("doctor -o json", (0, 3, 4)))["checks"]
+        return [check for check in checks if check["verdict"] != "ok"]
+
+    def term(self):
+        return max(member["term"] for member in self.cluster.query("cluster status")["members"])
+
+    def serve_for(self, seconds):
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            seed = int(time.monotonic() * 1000)
+            self.assert_served(pressure.burst([self.cluster.url], [pressure.chat(seed, 100, 4)]))
+            time.sleep(0.2)
+
+    def start_with_slow_disks(self):
+        """Gives the file that sets the delay."""
+        library, setting = self.cluster.folder / "slow_sync.so", self.cluster.folder / "slow_sync"
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("slow_sync.c")], check=True)
+        served = f"--model={self.model} --served-model-name=model"
+        self.cluster.start_coordinators(3, served, {"LD_PRELOAD": str(library), "SLOW_SYNC": str(setting)})
+        self.cluster.start_node("decode-1", f"{served} {MOCK}")
+        self.cluster.start_proxy()
+        self.cluster.wait_until_ready()
+        return setting
+
+    def test_slow_syncs_refuse_no_request_and_doctor_names_them(self):
+        self.start_with_slow_disks().write_text("1200 100")
+        self.serve_for(15)
+        self.assertIn("log disk", [check["name"] for check in self.findings()])
+
+    def test_one_slow_sync_in_ten_causes_no_election(self):
+        setting = self.start_with_slow_disks()
+        term = self.term()
+        setting.write_text("1500 10")
+        self.serve_for(40)
+        setting.unlink()
+        self.assertEqual(self.term(), term)
+
+    def test_doctor_names_stalls_and_not_the_network(self):
+        pressure.three_gateways(self.cluster, self.model, "decode-1", MOCK)
+        stalled = self.cluster.processes["coordinator-2"].pid
+        with pressure.repeatedly(lambda: pressure.stall([stalled], 0.6), 0.5):
+            self.serve_for(8)
+            findings = self.findings()
+        self.assertTrue(any("coordinator-2 is short of CPU time" in check["detail"] for check in findings), findings)
+        self.assertEqual([check for check in findings if check["name"] == "network"], [])
+
+    def test_learners_serve_without_a_quorum(self):
+        served = f"--model={self.model} --served-model-name=model"
+        urls = self.cluster.start_coordinators(4, f"{served} --auto-join --voters=3")
+        self.cluster.start_node("decode-1", f"{served} {MOCK}")
+        self.cluster.wait_until_ready()
+        self.cluster.stop("coordinator-1")
+        self.cluster.stop("coordinator-2")
+
+        self.until_metric("millrace_raft_has_leader", 0)
+        self.cluster.url = urls[3]
+        self.serve_for(7)
+
+    def test_sessions_end_at_a_gateway_that_often_stalls(self):
+        pressure.serve(self.cluster, self.model, MOCK)
+        gateway = self.cluster.query("cluster status")["members"][0]["pid"]
+
+        def sessions():
+            return client.metric(self.cluster.url, "millrace_working_set_sessions")
+
+        with pressure.repeatedly(lambda: pressure.stall([gateway], 0.8), 2):
+            for seed in range(3):
+                chat = pressure.chat(seed, 3000, 4)
+                client.ask(f"{self.cluster.url}/v1/chat/completions", chat, {"x-session-id": f"agent-{seed}"})
+            self.assertGreater(sessions(), 0)
+            self.cluster.wait("the sessions' end", lambda: sessions() == 0)
+
+    def test_serve_finishes_its_queue_before_it_stops(self):
+        self.cluster.env["MILLRACE_CHECKSUM_TIMING"] = "llama-8b"
+        pressure.serve(self.cluster, self.model, f"{MOCK} --speculative-tokens 0 --max-num-seqs 4 --shutdown-timeout 60")
+        chats = [pressure.chat(seed, 100, 150) for seed in range(24)]
+        with ThreadPoolExecutor(1) as pool:
+            replies = pool.submit(pressure.burst, [self.cluster.url], chats)
+            self.cluster.wait("a queue", lambda: client.metric(self.cluster.url, "vllm:num_requests_waiting") >= 16)
+            self.assertEqual(self.cluster.processes["millctl"].stop(signal.SIGTERM), 0)
+            self.assert_served(replies.result())

@@ -1,0 +1,58 @@
+//! An operator's routine work. Six seeds cover the variants of each scenario.
+
+use millrace_sim::operations;
+
+#[test]
+fn a_rollout_keeps_half_of_the_pool_serving() {
+    (1..=6).for_each(operations::rollout);
+}
+
+#[test]
+fn a_pending_pod_leaves_the_old_weights_serving() {
+    (1..=6).for_each(operations::rollout_without_a_gpu);
+}
+
+#[test]
+fn wrong_weights_stop_a_rollout_and_hold_no_request() {
+    (1..=6).for_each(operations::wrong_weights);
+}
+
+#[test]
+fn a_fallback_ends_when_the_chosen_weights_return() {
+    (1..=6).for_each(operations::restart_beside_a_trial);
+}
+
+#[test]
+fn a_switch_outlasts_a_power_loss() {
+    (1..=6).for_each(operations::switch_and_power_loss);
+}
+
+#[test]
+fn slow_syncs_cause_no_election() {
+    (1..=6).for_each(operations::slow_syncs);
+}
+
+#[test]
+fn a_slow_quorum_serves_as_stale() {
+    (1..=6).for_each(operations::slow_quorum);
+}
+
+#[test]
+fn a_coordinator_whose_disk_hangs_gives_way() {
+    (1..=6).for_each(operations::hung_disk);
+}
+
+#[test]
+fn a_starved_leader_stays_and_a_dead_one_is_replaced() {
+    (1..=6).for_each(operations::starved_leader);
+}
+
+#[test]
+fn a_learner_serves_without_a_quorum() {
+    (1..=6).for_each(operations::learner_without_a_quorum);
+}
+
+#[test]
+fn sessions_end_under_stalls() {
+    (1..=6).for_each(operations::stalls);
+}
