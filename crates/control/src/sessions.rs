@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 
 use millrace_core::identity::Owner;
 use millrace_core::ids::{BlockHash, NodeId, RequestId};
-use millrace_core::message::{QueuedTurn, SessionRank, SessionReport, SessionTurn};
+use millrace_core::message::{CacheUse, QueuedTurn, SessionRank, SessionReport, SessionTurn};
 use millrace_core::planted::{OperationBug, planted_operation};
 use millrace_core::sampling::mix;
 
 use crate::queue::Capacity;
-use crate::stall::RunningTime;
+use crate::stall::Stalls;
 use crate::types::PRIORITY_MAX;
 use history::{History, Report, Source, Stage};
 pub(crate) use table::Place;
@@ -33,6 +33,8 @@ const HISTORIES_MAX: u64 = 1 << 16;
 const MARKS: [usize; 5] = [0, 1, 4, 16, 64];
 /// How long the KV index may lack the blocks of a turn that has ended.
 const INDEX_LAG: Duration = Duration::from_millis(500);
+/// Every open request is reported again within this time.
+const MOVED_KEEP_S: u32 = (CacheUse::REPEAT_US / 1_000_000) as u32;
 /// A prompt is short if it has under a quarter of the tokens of a typical history. That quarter is kept within these bounds.
 const SHORT_TOKENS: [u64; 2] = [2048, 8192];
 
@@ -164,7 +166,7 @@ pub(crate) struct Sessions {
     /// The highest [`SessionRank::began`] that this gateway has given out or heard of.
     clock: u64,
     /// The clock of all tables. A stall must not end the sessions whose reports wait to be read.
-    time: RunningTime,
+    stalls: Stalls,
     turns: u64,
     evicted: u64,
 }
@@ -174,7 +176,7 @@ impl Sessions {
     /// from [`Self::hold`] or [`Self::begin`]. O(blocks x log histories).
     pub fn recognise(&mut self, now: Instant, prompt: &Prompt) -> Option<Turn> {
         prompt.hashes.first()?;
-        let now = self.time.at(now);
+        let now = self.stalls.running_time(now);
         let mut turn = self.first_turn(prompt);
         let table = self.tenants.entry(prompt.owner).or_default();
         table.weight = prompt.weight;
@@ -213,7 +215,14 @@ impl Sessions {
     /// The turn has ended. `waited` is set if its prompt was never computed.
     pub fn end(&mut self, now: Instant, turn: &Turn, waited: Option<Duration>) {
         let has_run = waited.is_none() && !turn.is_short;
-        self.put(turn.owner, Report { waited, has_run, ..self.local(now, turn, Stage::Idle) });
+        // A request without KV leaves nothing to keep. But one that ends in a stall may have moved to another gateway unheard.
+        let may_have_moved = !turn.rank.is_outside && self.stalls.is_recovering(now);
+        let keep_s = match waited {
+            None => turn.record.keep_s,
+            Some(_) if may_have_moved => MOVED_KEEP_S,
+            Some(_) => 0,
+        };
+        self.put(turn.owner, Report { waited, has_run, keep_s, ..self.local(now, turn, Stage::Idle) });
     }
 
     /// A node has reported a turn that it runs or has run.
@@ -231,17 +240,18 @@ impl Sessions {
             report.stage = Stage::Held;
         }
         report.waited = Some(Duration::from_micros(queued.waited_us));
+        report.keep_s = 0;
         self.put(owner, report);
     }
 
-    /// The gateway runs and can hear its nodes. See [`RunningTime`].
+    /// The gateway runs and can hear its nodes. See [`Stalls::running_time`].
     pub fn tick(&mut self, now: Instant) {
-        self.time.tick(now);
+        self.stalls.tick(now);
     }
 
     /// Takes the nodes' state and each tenant's weight, and acts on the time.
     pub fn update(&mut self, now: Instant, capacity: Capacity, weights: &BTreeMap<Owner, u32>) {
-        let now = self.time.at(now);
+        let now = self.stalls.running_time(now);
         self.capacity = capacity;
         self.usage = Usage::default();
         self.tenants.retain(|owner, table| {
@@ -303,8 +313,9 @@ impl Sessions {
             record: turn.record.clone(),
             rank: turn.rank,
             stage,
-            at: self.time.at(now),
+            at: self.stalls.running_time(now),
             waited: None,
+            keep_s: 0,
             is_short: turn.is_short,
             has_run: false,
         }
@@ -312,13 +323,14 @@ impl Sessions {
 
     fn reported(&mut self, now: Instant, source: Source, report: SessionReport, rank: SessionRank) -> Report {
         self.clock = self.clock.max(rank.began);
-        let now = self.time.at(now);
+        let now = self.stalls.running_time(now);
         Report {
             source,
             rank,
             stage: if report.idle_us.is_some() { Stage::Idle } else { Stage::Running },
             at: now.checked_sub(Duration::from_micros(report.idle_us.unwrap_or(0))).unwrap_or(now),
             waited: None,
+            keep_s: report.turn.keep_s,
             is_short: self.is_short(history::prompt_blocks(&report.turn)),
             has_run: false,
             record: report.turn,

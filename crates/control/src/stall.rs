@@ -17,42 +17,30 @@ const RECOVERY: Duration = Duration::from_secs(2);
 pub(crate) struct Stalls {
     last_tick: Option<Instant>,
     recovered: Option<Instant>,
+    /// The time that [`Self::running_time`] has left out up to the last tick.
+    stalled: Duration,
 }
 
 impl Stalls {
-    fn tick(&mut self, now: Instant) {
-        if self.lacks_a_tick(now) {
+    pub fn tick(&mut self, now: Instant) {
+        if let Some(tick) = self.last_tick.filter(|_| self.lacks_a_tick(now)) {
             self.recovered = Some(now + RECOVERY);
+            self.stalled += now - (tick + GAP_MAX);
         }
         self.last_tick = Some(now);
     }
 
-    fn is_recovering(&self, now: Instant) -> bool {
+    pub fn is_recovering(&self, now: Instant) -> bool {
         self.lacks_a_tick(now) || self.recovered.is_some_and(|recovered| now < recovered)
+    }
+
+    /// A clock that stops [`GAP_MAX`] after a tick, until the next one.
+    pub fn running_time(&self, now: Instant) -> Instant {
+        self.last_tick.map_or(now, |tick| now.min(tick + GAP_MAX)) - self.stalled
     }
 
     fn lacks_a_tick(&self, now: Instant) -> bool {
         self.last_tick.is_some_and(|tick| now > tick + GAP_MAX)
-    }
-}
-
-/// A clock that stops [`GAP_MAX`] after a tick, until the next one. Before the first tick it shows the real time.
-#[derive(Debug, Default)]
-pub(crate) struct RunningTime {
-    last_tick: Option<Instant>,
-    /// The time that it has left out up to that tick.
-    stalled: Duration,
-}
-
-impl RunningTime {
-    pub fn tick(&mut self, now: Instant) {
-        if let Some(tick) = self.last_tick.replace(now) {
-            self.stalled += now.saturating_duration_since(tick + GAP_MAX);
-        }
-    }
-
-    pub fn at(&self, now: Instant) -> Instant {
-        self.last_tick.map_or(now, |tick| now.min(tick + GAP_MAX)) - self.stalled
     }
 }
 

@@ -528,6 +528,7 @@ fn a_turn_that_two_gateways_have_keeps_its_room_when_either_cancels_it() {
         cluster.running.retain(|sent| *sent != copies[cancelled]);
         cluster.report(copies[cancelled], Some(0));
         cluster.close(copies[cancelled]);
+        assert_eq!([0, 1, 2].map(|gateway| cluster.stats(gateway).cluster_active), [10; 3]);
         cluster.pass(15 * SECOND);
         assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 3], "{cancelled}, {added_blocks}");
     }
@@ -603,4 +604,21 @@ fn a_queued_turn_keeps_its_room_when_its_copy_is_cancelled() {
     cluster.close(copy);
     cluster.pass(2 * SECOND);
     assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 2]);
+}
+
+#[test]
+fn a_request_that_leaves_during_a_stall_keeps_its_room_until_it_could_be_heard_of() {
+    let mut cluster = Cluster::new();
+    for chain in 1..=9 {
+        cluster.start(first(chain));
+    }
+    let moved = cluster.send(first(10));
+    let held = cluster.send(first(11));
+
+    cluster.now += 2 * SECOND;
+    cluster.close(moved);
+    cluster.pass(3 * SECOND);
+    assert!(!cluster.is_admitted(held));
+    cluster.pass(2 * SECOND);
+    assert!(cluster.is_admitted(held));
 }

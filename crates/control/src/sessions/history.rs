@@ -74,6 +74,8 @@ pub(super) struct Report {
     pub at: Instant,
     /// How long the request has waited, if it is known not to have reached a node.
     pub waited: Option<Duration>,
+    /// How long the history counts if the request has ended.
+    pub keep_s: u32,
     pub is_short: bool,
     /// A node has had one of the history's long prompts.
     pub has_run: bool,
@@ -87,8 +89,8 @@ impl Report {
     /// Whether this takes the place of an earlier report.
     fn replaces(&self, earlier: &Lease) -> bool {
         match (self.source, earlier.source) {
-            // A node reports one request for each history.
-            (Source::Node(node, _), Source::Node(other, _)) if node == other => true,
+            // An older node reports only the last request of each history.
+            (Source::Node(node, None), Source::Node(other, _)) if node == other => true,
             (Source::Relay, Source::Node(..)) => false,
             (source, other) => match source.request().zip(other.request()) {
                 Some((request, other)) => request == other,
@@ -105,6 +107,7 @@ struct Lease {
     turn: u32,
     stage: Stage,
     heard: Instant,
+    keep_s: u32,
 }
 
 #[derive(Debug)]
@@ -198,13 +201,12 @@ impl History {
                 if self.leases.len() == REPORTED_MAX {
                     self.leases.remove(0);
                 }
-                self.leases.push(Lease { source, turn: report.record.turn, stage, heard: report.at });
+                self.leases.push(Lease { source, turn: report.record.turn, stage, heard: report.at, keep_s: report.keep_s });
             }
         }
 
         if report.stage == Stage::Idle {
-            // A request that no node has had leaves no KV to keep.
-            self.note_end(report.at, if report.waited.is_none() { report.record.keep_s } else { 0 });
+            self.note_end(report.at, report.keep_s);
         }
         if report.order() >= self.last.order() {
             self.last = report;
@@ -229,7 +231,7 @@ impl History {
             return self.expected_until.take().is_some();
         }
         let lease = self.leases.remove(0);
-        self.note_end(lease.heard, if lease.source == Source::Relay { 0 } else { self.last.record.keep_s });
+        self.note_end(lease.heard, lease.keep_s);
         true
     }
 

@@ -104,12 +104,13 @@ impl Node {
         let losses = self.take_loss_report();
         self.cache_use.was_all_written = losses.is_all_written;
         let queued_turns = core::mem::take(&mut self.cache_use.queued_turns);
+        let ended = self.sessions.take_ended();
         let drain = self.drain_progress();
         let traffic = self.cache_use.traffic.report(self.now);
 
         for (link, unreported) in self.cache_use.links.values_mut() {
-            let keys = from_fn(|| unreported.pop_first()).take(CacheUse::TURNS_MAX);
-            let mut report = CacheUse::default();
+            let keys = from_fn(|| unreported.pop_first()).take(CacheUse::TURNS_MAX - ended.sessions.len());
+            let mut report = ended.clone();
             report.load = load;
             report.shared_capacity_blocks = shared_capacity_blocks;
             report.storage_faults.clone_from(&storage_faults);

@@ -55,10 +55,22 @@ impl Session {
     }
 }
 
+/// An attempt of a session. A session has several while its turns overlap.
+#[derive(Debug)]
+struct Attempt {
+    key: SessionKey,
+    turn: SessionTurn,
+    rank: SessionRank,
+    /// Its request outlives it: it has failed, or its KV has moved to a decode node.
+    goes_on: bool,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     all: BTreeMap<SessionKey, Session>,
-    attempts: BTreeMap<AttemptId, SessionKey>,
+    attempts: BTreeMap<AttemptId, Attempt>,
+    /// The requests that have ended since the last report, with their last attempts.
+    ended: Vec<(RequestId, Attempt)>,
     by_mark: BTreeMap<BlockHash, SessionKey>,
     by_expiry: BTreeSet<(Time, SessionKey)>,
     /// The sessions of the working set, and some that have left it since the last look.
@@ -73,7 +85,7 @@ impl Sessions {
     }
 
     pub(super) fn running(&self) -> impl Iterator<Item = SessionKey> {
-        self.attempts.values().copied()
+        self.attempts.values().map(|attempt| attempt.key)
     }
 
     pub(super) fn report(&self, now: Time, key: SessionKey) -> Option<(SessionReport, SessionRank)> {
@@ -84,6 +96,19 @@ impl Sessions {
             Stage::Idle(ended) => Some(now.since(ended)),
         };
         Some((SessionReport::new(key.0, session.turn.clone(), idle_us), session.rank))
+    }
+
+    /// The ends of the requests that their session's report does not name, since another has begun or still runs.
+    pub(super) fn take_ended(&mut self) -> CacheUse {
+        let mut cache = CacheUse::default();
+        for (request, Attempt { key, turn, rank, .. }) in self.ended.drain(..) {
+            if self.all.get(&key).is_none_or(|session| session.request != Some(request)) {
+                cache.sessions.push(SessionReport::new(key.0, turn, Some(0)));
+                cache.session_ranks.push(rank);
+                cache.session_requests.push(Some(request));
+            }
+        }
+        cache
     }
 
     /// Adds a session to a report. A dropped attempt does not end its request, so it is left out until the gateways' lease has ended.
@@ -99,11 +124,16 @@ impl Sessions {
 
     /// An attempt has failed, or has lost its gateway.
     pub(super) fn dropped(&mut self, attempt: AttemptId) {
-        if let Some(session) = self.attempts.get(&attempt).and_then(|key| self.all.get_mut(key))
-            && session.stage == Stage::Running(attempt)
-        {
+        if let Some(session) = self.outlive(attempt) {
             session.is_dropped = true;
         }
+    }
+
+    /// Notes that an attempt's request goes on without it. Returns its session, if this is the attempt that it runs.
+    fn outlive(&mut self, id: AttemptId) -> Option<&mut Session> {
+        let attempt = self.attempts.get_mut(&id)?;
+        attempt.goes_on = true;
+        self.all.get_mut(&attempt.key).filter(|session| session.stage == Stage::Running(id))
     }
 
     /// O(active sessions).
@@ -127,9 +157,7 @@ impl Sessions {
 
     /// The decode node of an attempt has its KV.
     pub(super) fn transferred(&mut self, attempt: AttemptId) {
-        if let Some(session) = self.attempts.get(&attempt).and_then(|key| self.all.get_mut(key))
-            && session.stage == Stage::Running(attempt)
-        {
+        if let Some(session) = self.outlive(attempt) {
             session.stage = Stage::Transferred(attempt);
         }
     }
@@ -176,7 +204,7 @@ impl Node {
     pub(super) fn begin_turn(&mut self, attempt: AttemptId, owner: Owner, turn: SessionTurn, rank: SessionRank) {
         let key = (owner, turn.session);
         let is_decoded_elsewhere = self.splitting.contains_key(&attempt);
-        self.sessions.attempts.insert(attempt, key);
+        self.sessions.attempts.insert(attempt, Attempt { key, turn: turn.clone(), rank, goes_on: false });
         let session = Session { turn, rank, stage: Stage::Running(attempt), request: Some(attempt.request), is_dropped: false };
         self.sessions.insert(key, session);
         if is_decoded_elsewhere {
@@ -252,7 +280,14 @@ impl Node {
     /// Notes which turns have ended.
     pub(super) fn turn_sessions(&mut self) {
         let ended: Vec<_> = self.sessions.attempts.extract_if(.., |attempt, _| !self.gateways.contains_key(attempt)).collect();
-        for (attempt, key) in ended {
+        for (attempt, ended) in ended {
+            let key = ended.key;
+            // The gateways' leases end what does not fit.
+            if !ended.goes_on && self.cache_use.is_asked_for() && self.sessions.ended.len() < CacheUse::TURNS_MAX / 2 {
+                self.sessions.ended.push((attempt.request, ended));
+                self.cache_use.note_change(key);
+            }
+
             let Some(session) = self.sessions.all.get(&key) else { continue };
             if session.stage == Stage::Running(attempt) {
                 self.end_turn(key);
@@ -278,11 +313,13 @@ impl Node {
     fn end_turn(&mut self, key: SessionKey) {
         let Some(mut session) = self.sessions.remove(key) else { return };
         // Another sample of the prompt, or the request that this one was a copy of, may still run.
-        let mut others = self.sessions.attempts.iter().filter(|(attempt, of)| **of == key && !self.splitting.contains_key(attempt));
+        let mut others =
+            self.sessions.attempts.iter().filter(|(attempt, of)| of.key == key && !self.splitting.contains_key(attempt));
         if let Some((&attempt, _)) = others.next() {
             session.stage = Stage::Running(attempt);
             session.request = Some(attempt.request);
             session.is_dropped = false;
+            self.cache_use.note_change(key);
             return self.sessions.insert(key, session);
         }
 
