@@ -21,6 +21,7 @@ INSTALL = {
 # A Python suite takes the programs of BUILD.
 MAKE = 'make BIN="$CARGO_TARGET_DIR/local"'
 REAL_MODEL_CASE = "test_real_model.py::test_agents_sdk_with_granite[responses-typed]"
+FINE_TUNE_CASES = "test_a_restart_moves test_three_models test_after_a_load Rollouts"
 PRESSURE_CASES = (
     "test_3000_chats_through_serve test_stops_admit_no_held_session "
     "Containers Fields Reports test_a_reset test_a_step_may_have_more test_slow_syncs_refuse test_serve_finishes"
@@ -36,7 +37,7 @@ STAGES = (
         "chart": "make test-chart",
         "clients": f"{MAKE} test-clients PYTEST_ARGS='test_sdks.py {REAL_MODEL_CASE}'",
         "packages": f"{MAKE} test-packages TESTS=test_an_install_can_be_repeated_and_serves",
-        "fine-tunes": f"{MAKE} test-fine-tunes TESTS='test_a_restart_moves test_three_models test_after_a_load Rollouts'",
+        "fine-tunes": f"{MAKE} test-fine-tunes TESTS='{FINE_TUNE_CASES}'",
         "pressure": f"{MAKE} test-pressure TESTS='{PRESSURE_CASES}'",
     },
     {"cuda": f"{MAKE} test-cuda TESTS='to_two_ranks_and_from_host_and_disk test_a_step_is_seven_host_calls'"},

@@ -88,7 +88,8 @@ class Operations(ClusterTest):
 
     def test_serve_finishes_its_queue_before_it_stops(self):
         self.cluster.env["MILLRACE_CHECKSUM_TIMING"] = "llama-8b"
-        pressure.serve(self.cluster, self.model, f"{MOCK} --speculative-tokens 0 --max-num-seqs 4 --shutdown-timeout 60")
+        flags = f"{MOCK} --speculative-tokens 0 --max-num-seqs 4 --shutdown-timeout 60"
+        pressure.serve(self.cluster, self.model, flags)
         chats = [pressure.chat(seed, 100, 150) for seed in range(24)]
         with ThreadPoolExecutor(1) as pool:
             replies = pool.submit(pressure.burst, [self.cluster.url], chats)
