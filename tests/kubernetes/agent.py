@@ -19,6 +19,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 import httpx2
 import mock_answers
 import mock_model
+import mock_text
 from scripted_agent import Agent, Script
 
 # Few, because the mock engine hashes the whole history for each.
@@ -76,8 +77,8 @@ class Conversation:
         except (httpx2.TransportError, self.sdk.APIConnectionError):
             broken_stream_began = self.requests[-1]
             answer = self.read(self.send(), times)
-        prompt = mock_model.prompt_ids(self.messages)
-        expected = mock_model.text_of(mock_answers.answer(prompt, ANSWER_TOKENS))
+        prompt = mock_text.prompt_ids(self.messages)
+        expected = mock_text.text_of(mock_answers.answer(prompt, ANSWER_TOKENS))
         if answer != expected:
             sys.exit(f"the answer to {len(prompt)} tokens is {answer!r}, not {expected!r}")
         self.messages.append({"role": "assistant", "content": answer})
@@ -105,7 +106,7 @@ def main() -> None:
     conversation = Conversation(args)
     tokens = agent.history
     while not select.select([sys.stdin], [], [], agent.pause_s())[0]:
-        print(json.dumps(conversation.take_turn(mock_model.text_of(tokens))), flush=True)
+        print(json.dumps(conversation.take_turn(mock_text.text_of(tokens))), flush=True)
         tokens = agent.tool_result()
 
 

@@ -34,6 +34,7 @@ import lost_machine
 import memory
 import mock_model
 import placement
+import rollouts
 import routes
 import sandbox
 import scenarios
@@ -69,6 +70,10 @@ SCENARIOS = {
     "https": scenarios.https,
     "errors": configuration.errors,
     "replace-model": scenarios.replace_model,
+    "wrong-weights": rollouts.wrong_weights,
+    "unschedulable": rollouts.unschedulable,
+    "new-weights": rollouts.from_volume,
+    "new-hub-weights": rollouts.from_hub,
     "memory": memory.limits,
     "settings": scenarios.settings,
 }
@@ -83,7 +88,7 @@ ON_THREE_MACHINES = {
 SHORT = ("chart", "notes", "files", "metrics", "forget", "kill", "restart")
 # These use the container runtime, images, volumes or ports of the private cluster.
 PRIVATE_ONLY = {"release-size", "notes", "forget", "kill", "hung-start", "upgrade", "https", "errors", "memory"}
-PRIVATE_ONLY |= set(ON_THREE_MACHINES)
+PRIVATE_ONLY |= {"wrong-weights", "unschedulable", "new-weights", "new-hub-weights", *ON_THREE_MACHINES}
 VALUES = Path(__file__).with_name("values.yaml")
 MOCK_VALUES = Path(__file__).with_name("mock-values.yaml")
 
@@ -202,10 +207,14 @@ def with_real_model(args: argparse.Namespace, hub: Hub, names: list[str]) -> Non
     if "replace-model" in names:
         files = (CACHE / "models/gpt2").iterdir()
         hub.repositories["openai-community/gpt2"] = {file.name: file.read_bytes() for file in files}
-    model = "smollm2-135m-instruct"
+    model = rollouts.BASE
     folder = args.inside / "models"
     shutil.copytree(CACHE / "models" / model, folder / model)
     shutil.copytree(memory.FIXTURES / memory.MODEL, folder / memory.MODEL)
+    rollouts.write_tuned(folder)
+    if "new-hub-weights" in names:
+        for name in (rollouts.BASE, rollouts.TUNED):
+            hub.repositories[f"test/{name}"] = {file.name: file.read_bytes() for file in (folder / name).iterdir()}
     cluster.create(cluster.volume("models", folder))
 
     release = new_release(args, hub, VALUES)
