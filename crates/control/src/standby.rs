@@ -97,7 +97,7 @@ impl Gateway {
         let _ = self.routing.scale_to_zero.set(settings);
     }
 
-    /// Takes the state's lock. O(nodes) with scale from zero or a choice of weights, else O(1).
+    /// Takes the state's lock. O(nodes).
     pub fn availability(&self, now: Instant, served: &Arc<Served>) -> Availability {
         let weights_wait = self.weights_wait(&self.cluster.read_recursive(), served);
         let start_wait = self.routing.scale_to_zero.get().map(|settings| settings.timeout);

@@ -353,6 +353,18 @@ fn standby_weights_serve_only_during_a_long_absence_and_for_good_after_an_hour()
 }
 
 #[test]
+fn a_restart_right_after_a_trial_node_has_joined_holds_requests_for_the_serving_weights() {
+    let replica = Replica::new(3, vec![weightless("m")]);
+    let node = replica.member("old", model("m", 1), CONFIG);
+    assert_eq!(replica.weights_at(0), 1);
+
+    replica.member("trial", model("m", 2), CONFIG);
+    replica.apply(&Command::SetState { node, state: NodeState::Draining });
+    assert!(replica.gateway.holds_requests(replica.now), "before the duties have seen either change");
+    assert_eq!([1, 60, 61].map(|second| replica.weights_at(second)), [1, 1, 2]);
+}
+
+#[test]
 fn weights_that_come_after_the_last_node_has_left_serve_at_once() {
     for is_chosen in [false, true] {
         let replica = Replica::new(3, vec![weightless("m")]);

@@ -29,11 +29,9 @@ pub(super) struct Watch {
     first: Option<WeightsDigest>,
     /// No coordinator is known to be too old for a choice in the log.
     may_record: bool,
-    /// The chosen weights, if others stood by when they last had a node.
-    contested: Option<WeightsDigest>,
+    /// Whether other weights stood by at the last look; `None` if the chosen ones had no node then.
+    had_standby: Option<bool>,
     absence: Option<Absence>,
-    /// Other weights could take over.
-    has_standby: bool,
     /// The serving weights and the number of loaded ones, as they were last logged.
     logged: Option<(WeightsDigest, usize)>,
 }
@@ -77,11 +75,15 @@ impl Gateway {
         Some(fallback.map_or(chosen, |weights| (weights, Cause::Timeout)))
     }
 
-    /// How long requests wait for a node of the chosen weights; `None` unless a fallback can follow.
+    /// How long requests wait for a node of the chosen weights; `None` unless a fallback can follow. O(nodes).
     pub fn weights_wait(&self, cluster: &Cluster, served: &Served) -> Option<Duration> {
-        let has_standby = served.watch.lock().has_standby;
-        let (_, cause) = self.chosen(cluster, served).filter(|_| has_standby)?;
-        Some(self.weights_timeout(cause) + HOLD_MARGIN)
+        let (chosen, cause) = self.chosen(cluster, served)?;
+        self.nodes_of(cluster, served).find(|node| node.model.weights != chosen)?;
+
+        let has_standby = self.tally(cluster, served).largest_beside(chosen).is_some();
+        let may_follow = cluster.weights_choice(&served.key).is_some() || served.watch.lock().may_record;
+        let is_held = (has_standby || planted_operation(OperationBug::HeldWithoutFallback)) && may_follow;
+        is_held.then(|| self.weights_timeout(cause) + HOLD_MARGIN)
     }
 
     /// The time until a fallback that requests are waiting for.
@@ -196,26 +198,21 @@ impl Gateway {
     }
 
     fn watch_absence(&self, now: Instant, cluster: &Cluster, served: &Served) {
-        let Some((chosen, cause)) = self.chosen(cluster, served) else {
-            served.watch.lock().has_standby = false;
-            return;
-        };
+        let Some((chosen, cause)) = self.chosen(cluster, served) else { return };
         let tally = self.tally(cluster, served);
         let standby = tally.largest_beside(chosen);
-        let has_others = self.nodes_of(cluster, served).any(|node| node.model.weights != chosen);
+        let has_standby = tally.0.iter().any(|(weights, _)| *weights != chosen);
 
         let mut watch = served.watch.lock();
-        let is_recorded = cluster.weights_choice(&served.key).is_some();
-        let could_follow = standby.is_some() || has_others && planted_operation(OperationBug::HeldWithoutFallback);
-        watch.has_standby = could_follow && (is_recorded || watch.may_record);
         if self.up_with(cluster, served, chosen).next().is_some() {
-            watch.contested = tally.0.iter().any(|(weights, _)| *weights != chosen).then_some(chosen);
+            watch.had_standby = Some(has_standby);
             watch.absence = None;
             return;
         }
 
         // The wait keeps a restart from moving traffic to trial nodes. Nodes that come after the last one has left replace it.
-        let had_standby = watch.contested.take() == Some(chosen);
+        // One that has come since the last look may have been there first.
+        let had_standby = watch.had_standby.take().is_some_and(|had_standby| had_standby || has_standby);
         let fallback_from = if had_standby { now + self.weights_timeout(cause) } else { now };
         let begun = Absence { weights: chosen, since: now, had_standby, fallback_from, fallback: None };
         let mut absence = watch.absence.filter(|absence| absence.weights == chosen).unwrap_or(begun);
@@ -225,6 +222,7 @@ impl Gateway {
         watch.absence = Some(absence);
 
         // One set of weights after the other needs no entry.
+        let is_recorded = cluster.weights_choice(&served.key).is_some();
         if served.own_files().is_none() && !is_recorded && (!absence.had_standby || tally.0.is_empty()) {
             watch.first = None;
             watch.absence = None;
