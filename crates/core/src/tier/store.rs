@@ -221,9 +221,9 @@ impl Store {
         load
     }
 
-    /// The lost drives, and the last files that were found damaged.
+    /// The lost drives, the last files that were found damaged, and a file system that is full.
     pub fn faults(&self, now: Time) -> impl Iterator<Item = StorageFault> {
-        self.base.faults.report(now)
+        self.base.faults.report(now).chain(self.base.full_file_system())
     }
 
     /// The blocks without a window that the tier can hold; 0 while it is not in use.

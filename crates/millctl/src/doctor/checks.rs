@@ -484,6 +484,10 @@ mod tests {
             assert_eq!(found(kind, 130), [named]);
             assert!(found(kind, 90_000).is_empty());
         }
+        assert_eq!(
+            found("full", 0),
+            ["storage: the file system of the disk tier of d-1 is full, so the tier holds 128 blocks fewer"]
+        );
         assert_eq!(found("lost_drive", 90_000), ["storage: d-1 has lost the drive /kv/a (EIO), which cost at least 128 blocks"]);
     }
 

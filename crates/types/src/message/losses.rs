@@ -157,6 +157,8 @@ numbered! {
         Unreadable = 4, "unreadable";
         /// A whole drive of the disk tier cannot be used.
         LostDrive = 5, "lost_drive";
+        /// The file system is full before the tier is. The fault has no path, and its blocks are those that the tier cannot hold.
+        Full = 6, "full";
     }
 }
 

@@ -6,6 +6,8 @@ use alloc::vec::Vec;
 
 use super::base::Base;
 use crate::ids::{BlockHash, Time};
+use crate::message::{FaultKind, StorageFault};
+use crate::tier::Medium;
 
 /// If evicting did not let a single write through, writes pause for this long. Some file systems free space in the background.
 const PAUSE_US: u64 = 1_000_000;
@@ -73,6 +75,15 @@ impl Base {
     /// The size that applies now.
     pub fn bytes_max(&self) -> u64 {
         self.space.lowered.map_or(self.limits.bytes, |lowered| lowered.bytes)
+    }
+
+    /// The fault of a tier that has had to lower its size.
+    pub fn full_file_system(&self) -> Option<StorageFault> {
+        let lost_bytes = self.limits.bytes.saturating_sub(self.space.lowered?.bytes);
+        let mut fault = StorageFault::new(FaultKind::Full, String::new(), String::new());
+        fault.is_shared = self.medium == Medium::Shared;
+        fault.blocks = lost_bytes / self.sizes.bare().max(1);
+        Some(fault)
     }
 
     /// A write found no space. These blocks are written again when the tier has shrunk.

@@ -64,6 +64,18 @@ fn add_fault(topic: &mut Topic, node: &str, fault: &Value) {
         );
         return;
     }
+    let tier = text(&fault["tier"]);
+    if kind == "full" {
+        topic.warn(
+            format_args!(
+                "the file system of the {tier} tier of {node} is full, so the tier holds {} blocks fewer",
+                fault["blocks"]
+            ),
+            format_args!("free space there, or lower --kv-{tier}-size; the tier grows again without a restart"),
+        );
+        return;
+    }
+
     let age_s = fault["age_s"].as_u64().unwrap_or(0);
     if age_s > DAMAGE_AGE_MAX_S {
         return;
@@ -75,7 +87,6 @@ fn add_fault(topic: &mut Topic, node: &str, fault: &Value) {
         "corrupt" => ("corrupt", "unless the machine lost power, check the health of the drive"),
         _ => ("damaged", "see the node's log"),
     };
-    let tier = text(&fault["tier"]);
     topic.warn(
         format_args!("{node} found the file {path} of its {tier} tier {state}{error} {} min ago{loss}", age_s / 60),
         format_args!("{advice}; the node computes and stores the blocks again when they are needed"),
