@@ -192,7 +192,7 @@ impl Gateway {
         if shares_prompt {
             self.routing.queues.shares_prompt(now, request.id());
         }
-        let survey = Survey { names, holdings, plan: route.reads.sources() };
+        let survey = Survey { names, holdings, plan: route.reads.sources(), fingerprint: self.fingerprint() };
         Ok(Placement { prefill, assignment, route, survey })
     }
 
@@ -496,7 +496,7 @@ impl Gateway {
         let key = spec.key_in(&self.cluster.read())?;
         let names = self.block_hashes(key, spec, &spec.tokens);
         let holdings = self.candidates(now, &self.cluster.read(), &names).0.iter().map(Holding::of).collect();
-        Some(Survey { names, holdings, plan: None })
+        Some(Survey { names, holdings, plan: None, fingerprint: self.fingerprint() })
     }
 }
 

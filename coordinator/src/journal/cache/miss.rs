@@ -127,7 +127,7 @@ pub(crate) fn place_of_change(same_tokens: u32) -> String {
 
 pub(crate) fn part_name(part: Part) -> String {
     match part {
-        Part::Model => "the model or adapter".into(),
+        Part::Model => "the model, its weights or the adapter".into(),
         Part::Salt => "cache_salt".into(),
         Part::Tools => "the tools".into(),
         Part::System => "the system prompt".into(),

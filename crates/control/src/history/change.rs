@@ -23,7 +23,7 @@ const COMMON_START_TOKENS_MAX: u32 = 256;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Part {
-    /// Or its adapter.
+    /// Or its weights, or its adapter.
     Model,
     Salt,
     Tools,
@@ -210,8 +210,9 @@ impl Summary {
         let same_tokens = if is_continued { earlier.whole_tokens() } else { by_marks.max(hit) };
         let has_diverged = !is_continued && earlier.whole_tokens() > same_tokens;
         let same_messages = self.same_messages(earlier);
+        let has_other_weights = self.weights.zip(earlier.weights).is_some_and(|(own, earlier)| own != earlier);
         let part = match () {
-            () if (&self.model, self.adapter) != (&earlier.model, earlier.adapter) => Part::Model,
+            () if has_other_weights || (&self.model, self.adapter) != (&earlier.model, earlier.adapter) => Part::Model,
             () if self.salt != earlier.salt => Part::Salt,
             () if self.tools != earlier.tools => Part::Tools,
             () if self.system != earlier.system => Part::System,

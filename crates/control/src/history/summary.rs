@@ -41,6 +41,8 @@ pub struct Survey {
     pub holdings: Vec<Holding>,
     /// What the router expected the request's node to find or to load.
     pub plan: Option<Reach>,
+    /// The weights that the names are rooted in.
+    pub(crate) fingerprint: Fingerprint,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -137,6 +139,8 @@ pub struct Summary {
     pub(super) marks: Vec<u64>,
     pub(super) end: u64,
     pub(super) ending: u64,
+    /// The start of its fingerprint. Gateways before 0.8 do not send it.
+    pub(super) weights: Option<u64>,
     pub(super) adapter: u64,
     pub(super) salt: u64,
     pub(super) tools: u64,
@@ -166,6 +170,7 @@ impl Summary {
             block_tokens: block_tokens.into(),
             end: survey.names.last().map_or(0, short),
             ending: short(&parts.tail(&spec.tokens[spec.tokens.len().saturating_sub(ENDING_TOKENS)..])),
+            weights: survey.fingerprint.0.first_chunk().map(|start| u64::from_le_bytes(*start)),
             adapter: spec.options.adapter.as_ref().map_or(0, |adapter| short(&chain(&adapter.digest.0).tail(&[]))),
             salt: short(&chain(&spec.cache_salt).tail(&[])),
             marks: depths(block_tokens.into()).map_while(|depth| survey.names.get(depth as usize - 1)).map(short).collect(),

@@ -27,6 +27,7 @@ const GAP_MS: u64 = 10_000;
 struct Chat {
     tenant: u8,
     salt: &'static str,
+    fingerprint: Fingerprint,
     /// The tokens of the system prompt, and of each message.
     system: Vec<u32>,
     messages: Vec<Vec<u32>>,
@@ -87,10 +88,10 @@ impl Chat {
         spec.tenant_key = Some(key);
         spec.cache_salt = self.salt.into();
         spec.outline = Some(outline.into());
-        let mut names = block_names(&Chain::new(key, &Fingerprint::default(), &spec.cache_salt), &spec.tokens, BLOCK.into());
+        let mut names = block_names(&Chain::new(key, &self.fingerprint, &spec.cache_salt), &spec.tokens, BLOCK.into());
         names.truncate(spec.tokens.len() / usize::from(BLOCK));
         let holdings = [HERE, THERE].into_iter().zip(self.held).map(|(node, blocks)| self.holding(node, blocks));
-        let survey = Survey { names, holdings: holdings.collect(), plan: self.plan };
+        let survey = Survey { names, holdings: holdings.collect(), plan: self.plan, fingerprint: self.fingerprint };
         let summary = Summary::of(&spec, "m", BLOCK, &survey).unwrap();
         (spec, summary, survey)
     }
@@ -170,6 +171,14 @@ fn a_turn_that_another_node_has_continued_is_not_blamed_on_its_first_node() {
         let expected = format!("evicted {} on 1, new 165", system_tokens + 320);
         assert_eq!(after(&chat(&[1]).on(THERE), continued_and_evicted, &last), expected);
     }
+}
+
+#[test]
+fn a_switch_of_weights_is_not_blamed_on_the_template() {
+    let mut history = History::default();
+    Chat::of(&[1, 2]).run(&mut history);
+    let switched = Chat { fingerprint: Fingerprint([1; 32]), ..Chat::of(&[1, 2, 3]) }.run(&mut history);
+    assert_eq!(switched.change.map(|change| change.part), Some(Part::Model));
 }
 
 #[test]
