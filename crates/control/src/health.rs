@@ -98,11 +98,18 @@ impl Report<'_> {
             times.sort_unstable();
             let expected_us = *times.get(times.len() / 2)?;
             let is_slow = took_us >= expected_us.saturating_mul(factor).max(SLOW_STEP_MIN_US);
+            let is_slow = is_slow && !self.has_faster_step(phase, took_us);
             is_slow.then(|| Trouble::EngineSlow { node: self.node.name.clone(), phase: phase.into(), took_us, expected_us })
         };
         let decode = || slow("decode", self.load.decode_step_us, SLOW_DECODE, &|peer| peer.step_us_with(self));
         let prefill = || slow("prefill", self.load.prefill_ns_per_token, SLOW_PREFILL, &|peer| peer.load.prefill_ns_per_token);
         (self.load.running > 0).then(decode).flatten().or_else(|| (self.load.queued_tokens > 0).then(prefill).flatten())
+    }
+
+    /// Whether a step of its present size took less than half as long. One stall of the process raises the mean, but not every step.
+    fn has_faster_step(&self, phase: &str, mean_us: u64) -> bool {
+        let mut steps = self.details.recent_steps.iter().map(shown_time);
+        steps.find(|(own, _)| *own == phase).is_some_and(|(_, fastest_us)| fastest_us < mean_us / 2)
     }
 
     /// Compares recent steps of like size, so it needs no work at this instant. The ranks of a data-parallel group wait for one another,
@@ -115,10 +122,9 @@ impl Report<'_> {
         let peers = all.iter().filter(|other| other.node.node != self.node.node && has_steps(other) && self.is_like(other));
         let peers: Vec<&[RecentStep]> = peers.take(PEERS_MAX).map(|peer| &peer.details.recent_steps[..]).collect();
         let (step, expected_us) = slow_step(&self.details.recent_steps, &peers)?;
-        let (phase, thousandths) = if step.prompt_tokens == 0 { ("decode", 1_000) } else { ("prefill", step.prompt_tokens) };
-        let shown = |us: u64| (us.saturating_mul(1_000) / thousandths).max(1);
-        let node = self.node.name.clone();
-        Some(Trouble::EngineSlow { node, phase: phase.into(), took_us: shown(step.elapsed_us), expected_us: shown(expected_us) })
+        let (phase, took_us) = shown_time(&step);
+        let (_, expected_us) = shown_time(&RecentStep { elapsed_us: expected_us, ..step });
+        Some(Trouble::EngineSlow { node: self.node.name.clone(), phase: phase.into(), took_us, expected_us })
     }
 
     fn is_like(&self, other: &Self) -> bool {
@@ -141,6 +147,12 @@ impl Report<'_> {
         (work.sequences, work.context_tokens) = (0, 0);
         Some(work.token_us(1, 1))
     }
+}
+
+/// A step's phase, and its time as [`Trouble::EngineSlow`] has it: for a prefill, that of a thousand tokens.
+fn shown_time(step: &RecentStep) -> (&'static str, u64) {
+    let (phase, tokens) = if step.prompt_tokens == 0 { ("decode", 1_000) } else { ("prefill", step.prompt_tokens) };
+    (phase, (step.elapsed_us.saturating_mul(1_000) / tokens).max(1))
 }
 
 /// The first of `own` that is slow beside the median of the peers that ran its like, with their time.
