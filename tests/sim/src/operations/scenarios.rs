@@ -10,6 +10,7 @@ use std::task::{Context, Waker};
 
 use millrace_control::failover::State;
 use millrace_control::leases::HEARING_WAIT_MAX;
+use millrace_core::cluster::{Command, Entry, NodeState};
 use millrace_core::version::Version;
 use millrace_log::Change;
 
@@ -21,7 +22,7 @@ use crate::event::ReplicaEvent;
 pub type Scenario = fn(u64);
 
 /// Every kind, with its name. Six seeds cover the variants of each.
-pub const SCENARIOS: [(&str, Scenario); 11] = [
+pub const SCENARIOS: [(&str, Scenario); 12] = [
     ("rollout", rollout),
     ("rollout without a GPU", rollout_without_a_gpu),
     ("wrong weights", wrong_weights),
@@ -33,6 +34,7 @@ pub const SCENARIOS: [(&str, Scenario); 11] = [
     ("starved leader", starved_leader),
     ("learner without a quorum", learner_without_a_quorum),
     ("stalls", stalls),
+    ("drain", drain),
 ];
 
 /// As the chart installs it.
@@ -56,6 +58,17 @@ impl World {
 
     fn ready_pods(&self, weights: u8) -> usize {
         self.pods.iter().filter(|pod| pod.is_ready() && pod.weights() == weights).count()
+    }
+
+    /// `millctl nodes drain` or `uncordon`.
+    fn set_state(&mut self, name: &str, state: NodeState) {
+        let replica = &self.coordinators().next().expect("a coordinator runs").replica;
+        let node = replica.cluster().node_named(name).expect("the node is a member").node;
+        let switch = replica.gateway.switch_for_drain(&[name.to_owned()]).filter(|_| state != NodeState::Up);
+        for entry in switch.into_iter().chain([Entry::Command(Command::SetState { node, state })]) {
+            self.push(0, ReplicaEvent::Propose(entry));
+            self.run_for(1.0);
+        }
     }
 
     fn kill_pods(&mut self, weights: u8) {
@@ -145,6 +158,27 @@ pub fn switch_and_power_loss(seed: u64) {
     world.may_fail.clear();
     world.run_for(8.0);
     assert_eq!(world.served_by, NEW, "I27: the operator's choice is lost");
+}
+
+/// The operator drains the serving weights node by node, beside one that stands by, and then readmits them.
+pub fn drain(seed: u64) {
+    let mut world = World::new(seed, Shape { has_files: false, weights_timeout_s: 60, ..small(seed) });
+    let serving = world.pods.iter().filter(|pod| pod.weights() == OLD);
+    let names = Vec::from_iter(serving.map(|pod| pod.join.name.clone()));
+    world.add_pod(MAIN, NEW, 0);
+    world.run_for(3.0);
+
+    for name in &names {
+        assert_eq!(world.served_by, OLD, "I27: a drain switches while the serving weights have a node");
+        world.set_state(name, NodeState::Draining);
+        world.run_for(2.0);
+    }
+    assert_eq!(world.served_by, NEW, "I26: a drain of the last node does not switch");
+
+    for name in &names {
+        world.set_state(name, NodeState::Up);
+    }
+    world.run_with(5.0, |world| assert_eq!(world.served_by, NEW, "I27: the switch of a drain does not last"));
 }
 
 /// Every sync takes 0.7 s, or one in ten takes 1.5 s.

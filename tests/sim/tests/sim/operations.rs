@@ -56,3 +56,8 @@ fn a_learner_serves_without_a_quorum() {
 fn sessions_end_under_stalls() {
     (1..=6).for_each(operations::stalls);
 }
+
+#[test]
+fn a_drain_of_the_last_node_switches_for_good() {
+    (1..=6).for_each(operations::drain);
+}
