@@ -13,7 +13,7 @@ use millrace_net::pki::{ALPN, Leaf};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::views::{is_silent, replica_cuts};
+use super::views::is_silent;
 use super::{Findings, Replica};
 use crate::certs::RENEW_DAYS;
 use crate::cluster::Member;
@@ -174,7 +174,7 @@ fn quorum(findings: &Findings) -> Vec<Check> {
         topic.warn(detail, "the one with the lower term is cut off and steps down by itself; look at its network");
     }
     let leader = status.leader.as_deref().unwrap_or("nobody");
-    let cuts = replica_cuts(&findings.replicas);
+    let cuts = network::cut_replicas(findings);
     for voter in findings.members().filter(|member| member.role != "learner" && member.name != leader) {
         if cuts.iter().any(|(a, b)| [a, b].contains(&&voter.name) && (a == leader || b == leader)) {
             let detail = format!("{} is cut off from the leader {leader}, so it does not vote", voter.name);

@@ -56,9 +56,15 @@ fn stalls(findings: &Findings, name: &str) -> bool {
     findings.replicas.iter().any(|replica| replica.name == name && replica.member_json["frequent_stalls"].is_u64())
 }
 
-fn replicas(topic: &mut Topic, findings: &Findings) {
+/// The pairs of replicas that have no link, although neither stalls.
+pub(super) fn cut_replicas(findings: &Findings) -> BTreeSet<Pair> {
     let mut cuts = replica_cuts(&findings.replicas);
     cuts.retain(|(first, second)| !stalls(findings, first) && !stalls(findings, second));
+    cuts
+}
+
+fn replicas(topic: &mut Topic, findings: &Findings) {
+    let mut cuts = cut_replicas(findings);
     let count = |cuts: &BTreeSet<Pair>, name: &String| cuts.iter().filter(|(a, b)| a == name || b == name).count();
     while let Some(name) = cuts.iter().flat_map(|(a, b)| [b, a]).max_by_key(|name| count(&cuts, name)).cloned() {
         let own: Vec<Pair> = cuts.extract_if(.., |(a, b)| *a == name || *b == name).collect();
@@ -110,9 +116,12 @@ fn traffic(topic: &mut Topic, findings: &Findings, faults: &BTreeMap<Pair, Fault
             continue;
         }
         let probed = both_ways.iter().map(|pair| findings.probes.paths.get(pair).and_then(PathProbe::bytes_per_s)).min().flatten();
+        // Hosts that are too busy to measure a path also slow its KV, so its rate says nothing of the link.
+        let answer_probes = [&pair.0, &pair.1].iter().all(|node| findings.probes.nodes.contains_key(*node));
+        let are_busy = probed.is_none() && answer_probes && !findings.probes.coverage.sampled;
         match seen.get("bytes_per_s").and_then(Value::as_u64) {
             None if !findings.probes.paths.contains_key(&pair) => _ = unreachable.insert(pair),
-            Some(rate) if probed.is_none_or(|probed| probed / RECOVERED_FACTOR < rate) => _ = slow.insert(pair, rate),
+            Some(rate) if !are_busy && probed.is_none_or(|probed| probed / RECOVERED_FACTOR < rate) => _ = slow.insert(pair, rate),
             _ => {}
         }
     }
@@ -192,6 +201,11 @@ mod tests {
         let expected =
             ["quorum: c-3 is cut off from the leader c-1, so it does not vote", "network: c-3 has no link with c-1, c-2"];
         assert_eq!(sick(&findings), expected);
+
+        let sound = std::mem::replace(&mut findings.replicas[2].member_json, json!({"frequent_stalls": 9}));
+        assert!(sick(&findings).is_empty(), "its stalls are a finding of their own");
+        findings.replicas[2].member_json = sound;
+
         for replica in &mut findings.replicas {
             replica.later_status = findings.status.clone();
         }
@@ -242,5 +256,10 @@ mod tests {
         assert_eq!(sick(&findings), [slow]);
         findings.probes = measured(4, |_, _| passed(900_000_000)).await;
         assert!(sick(&findings).is_empty());
+
+        findings.probes = measured(4, |_, _| passed(0)).await;
+        let answer = || crate::doctor::probes::NodeProbe { skew_ms: 0, error_ms: 1, certificate_until_s: None };
+        findings.probes.nodes = names(4).into_iter().map(|name| (name, answer())).collect();
+        assert!(sick(&findings).is_empty(), "the hosts are too busy to measure it");
     }
 }
