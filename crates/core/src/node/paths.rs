@@ -20,13 +20,15 @@ pub struct PathState {
     pub window_bytes: u64,
     /// Its shortest round trip.
     pub rtt_us: u64,
+    /// The link's data connections; 0 counts as one.
+    pub data_connections: u32,
 }
 
 impl PathState {
     /// A path with this window and round trip.
     #[must_use]
     pub const fn new(window_bytes: u64, rtt_us: u64) -> Self {
-        Self { window_bytes, rtt_us }
+        Self { window_bytes, rtt_us, data_connections: 1 }
     }
 }
 
@@ -55,9 +57,10 @@ impl Paths {
         (path.sent, path.bytes, self.has_samples) = (now, path.bytes + bytes, true);
     }
 
-    /// How many times the link's window is as large as on a short path.
+    /// How many times the link carries as much at once as one data connection on a short path.
     pub(super) fn scale(&self, link: LinkNo) -> u32 {
-        self.by_link.get(&link).map_or(1, |path| (path.state.window_bytes / ON_THE_WAY_MAX).max(1) as u32)
+        let state = self.by_link.get(&link).map(|path| path.state).unwrap_or_default();
+        (state.window_bytes / ON_THE_WAY_MAX).max(1) as u32 * state.data_connections.max(1)
     }
 
     pub(super) fn forget(&mut self, link: LinkNo) {
@@ -111,5 +114,7 @@ mod tests {
         }
         assert_eq!((paths.by_link[&link].bytes, paths.by_link[&link].busy_us), (8_000, 80_000));
         assert_eq!([link, LinkNo(2)].map(|link| paths.scale(link)), [3, 1]);
+        paths.by_link.get_mut(&link).unwrap().state.data_connections = 8;
+        assert_eq!(paths.scale(link), 24);
     }
 }

@@ -22,7 +22,7 @@ use crate::transfer::{SPAN_BYTES_MAX, Skip, Span};
 const SERVED_MAX: usize = 256;
 /// The pieces of one fetch at a time: one is read while the one before it is sent.
 const PIECES_MAX: usize = 2;
-/// Streams of one fetch in flight, on a short path. While a request's own KV transfer is sending, there is one.
+/// Streams of one fetch in flight, for each data connection on a short path. While a request's own KV transfer is sending, there is one.
 const STREAMS_MAX: u32 = 4;
 /// A fetch by layer sends small layers together, in streams of about this size.
 const LAYERS_BYTES: usize = 256 << 10;
