@@ -1,4 +1,4 @@
-"""A tokenizer and a chat template for mock nodes. Each token is one letter, so a client knows the tokens of any text."""
+"""A tokenizer and a chat template for mock nodes. Each token is one letter, so a client knows a text's tokens."""
 
 from __future__ import annotations
 

@@ -12,6 +12,7 @@ import resource
 import signal
 import string
 import struct
+import subprocess
 import threading
 import time
 from dataclasses import dataclass
@@ -114,6 +115,13 @@ def pids(cluster: Cluster) -> list[int]:
         return own
     status = cluster.query("cluster status")
     return own + [process["pid"] for process in status["members"] + status["nodes"]]
+
+
+def slow_syncs(folder: Path) -> tuple[Path, dict[str, str]]:
+    """Builds slow_sync.c. Gives the file that sets the delay, and the environment of a process that obeys it."""
+    library, setting = folder / "slow_sync.so", folder / "slow_sync"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("slow_sync.c")], check=True)
+    return setting, {"LD_PRELOAD": str(library), "SLOW_SYNC": str(setting)}
 
 
 def stall(processes: Sequence[int], seconds: float) -> None:

@@ -62,11 +62,10 @@ class Outcome:
 
 
 class Agents:
-    """Six agents. With `session_tokens_max`, one whose history is longer starts a new session."""
+    """Six agents."""
 
-    def __init__(self, cluster: Hosts, script: Script = STEADY, session_tokens_max: int | None = None) -> None:
+    def __init__(self, cluster: Hosts, script: Script = STEADY) -> None:
         self.cluster = cluster
-        self.session_tokens_max = session_tokens_max
         self.all = [Agent(cluster, f"agent-{at}", tokens, script) for at, tokens in enumerate(HISTORY_TOKENS, 1)]
         self.stopping = False
         self.newcomer = Agent(cluster, "newcomer", HISTORY_TOKENS[0])
@@ -142,8 +141,6 @@ class Agents:
     def converse(self, agent: Agent) -> None:
         agent.wake.clear()
         while not self.stopping:
-            if self.session_tokens_max and len(agent.history) > self.session_tokens_max:
-                agent.start_session()
             agent.take_turn()
             agent.wake.wait(agent.pause_s())
             agent.wake.clear()

@@ -26,6 +26,8 @@ about.cuda-capacity = the KV tokens of DeepSeek-V3 on 16 null H100s, data parall
 run.cuda-capacity = MILLRACE_BIN="$(bin)" python3 -B tests/cuda/capacity.py $(ARGS)
 about.cuda-counts = launches and copies in a decode step on the null device (ARGS=models; fetches 2.8 GB once)
 run.cuda-counts = cargo build --release --workspace --example steps && MILLRACE_BIN="$(release)" python3 -B tests/cuda/counts.py $(ARGS)
+about.day = failed requests, lost history, doctor's findings and memory, while an operator does every routine job (TRACES=folder)
+run.day = $(call script,day/main,--traces $(traces) --out "$(target_dir)/day")
 about.disk = a node with up to 30 million blocks on its disk, and its disk rates beside fio's (needs fio; writes 7 GB)
 run.disk = cargo build --release --example fill_disk && \
 	$(call script,disk,--fill "$(release)/examples/fill_disk" --model '$(demo_model)')
@@ -77,8 +79,6 @@ run.sizing = cargo build --release --bin millload && \
 	python3 -B tests/load/sizing.py --bin "$(release)" --traces $(traces) --out "$(target_dir)/sizing" $(SIZING_ARGS) $(ARGS)
 about.sparse = a decode step with sparse attention against the dense step
 run.sparse = $(call example,sparse)
-about.soak = wrong answers, memory and open files in 45 minutes of random faults on separate hosts (needs root)
-run.soak = tests/hosts/install-tools && python3 -B tests/hosts/soak.py --bin "$(bin)" $(ARGS)
 about.speculation = speculative against plain decoding, with SmolLM2-1.7B (fetches 3.4 GB once)
 run.speculation = $(call script,speculation,$(SPECULATION_ARGS))
 about.sweep = memory and time of a sweep of shared storage, over a synthetic listing (RECORDS=)
@@ -119,7 +119,7 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity disk dozen engines goodput isolation migration mock-cluster overload parallel): programs
-$(addprefix bench-,dualpath fleet layouts moe-timing soak speculation tokens tracing turns wan weights): programs
+$(addprefix bench-,day dualpath fleet layouts moe-timing speculation tokens tracing turns wan weights): programs
 $(addprefix bench-,disk draft-head fleet goodput lora matmul sparse sweep tokens turns): setup
 $(addprefix bench-,cluster kv-quality routing tracing): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
