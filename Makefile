@@ -313,6 +313,7 @@ endif
 matrix: setup-q4 #- inject every fault of the failure matrix into real processes (REPEATS=, MATRIX_ARGS=)
 	cargo build --profile $(PROFILE)
 	"$(built)/millmatrix" --repeats $(REPEATS) --model-migrate-each 1 $(MATRIX_ARGS)
+	MILLRACE_KV_TRANSPORT=auto "$(built)/millmatrix" --repeats $(REPEATS) $(MATRIX_ARGS)
 
 fuzz: #- fuzz the parsers for SECONDS=n in all (TARGETS=, SEED=)
 	cargo run --profile $(PROFILE) --bin millrace-fuzz -- run $(TARGETS) --seed $(SEED) --seconds $(or $(SECONDS),600)

@@ -24,7 +24,8 @@ REAL_MODEL_CASE = "test_real_model.py::test_agents_sdk_with_granite[responses-ty
 FINE_TUNE_CASES = "test_a_restart_moves test_three_models test_after_a_load Rollouts"
 PRESSURE_CASES = (
     "test_3000_chats_through_serve test_stops_admit_no_held_session "
-    "Containers Fields Reports test_a_reset test_a_step_may_have_more test_slow_syncs_refuse test_serve_finishes"
+    "Containers Fields Reports test_a_reset test_a_step_may_have_more test_slow_syncs_refuse test_serve_finishes "
+    "test_the_record_and_doctor"
 )
 # The stages run one after the other, and the steps of a stage two at a time.
 STAGES = (

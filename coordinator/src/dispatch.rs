@@ -301,8 +301,8 @@ impl Dispatcher {
     }
 
     /// A KV transfer is counted here and not by its request, which may have ended.
-    pub(crate) fn count_transfer(&self, stats: &HandoverStats) {
-        self.0.journal.transferred(Instant::now(), stats);
+    pub(crate) fn count_transfer(&self, stats: &HandoverStats, transport: &'static str) {
+        self.0.journal.transferred(Instant::now(), stats, transport);
         self.0.transfers.get().into_iter().for_each(|count| count(stats));
     }
 

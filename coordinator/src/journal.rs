@@ -170,6 +170,8 @@ struct Attempt {
     /// Cached tokens on the prefill node by tier, if any were loaded.
     tiers: Vec<(&'static str, u64)>,
     transferred: Option<(Instant, HandoverStats)>,
+    /// What carried the pages of that KV transfer.
+    transport: &'static str,
     /// The first sign that it decodes.
     decoding: Option<Instant>,
     output_tokens: u32,
@@ -215,7 +217,7 @@ impl Journal {
     }
 
     /// Adds a KV transfer to the record of its request, which may have ended. O(newer records).
-    pub(crate) fn transferred(&self, now: Instant, stats: &HandoverStats) {
+    pub(crate) fn transferred(&self, now: Instant, stats: &HandoverStats, transport: &'static str) {
         self.transfers.lock().add(stats);
         let records = self.records.lock();
         let mut newest = records.iter().rev().map(|record| record.lock());
@@ -228,6 +230,7 @@ impl Journal {
         let Some(attempt) = record.attempts.iter_mut().find(|attempt| attempt.id == stats.attempt) else { return };
         // The transfer was over by the decode node's first token, however late the report is.
         attempt.transferred = Some((attempt.decoding.unwrap_or(now), stats.clone()));
+        attempt.transport = transport;
         if attempt.ended.is_none() {
             attempt.decoding.get_or_insert(now);
         }

@@ -60,6 +60,7 @@ SCENARIOS = {
     "hung-start": scenarios.hung_start,
     "upgrade": scenarios.upgrade,
     "kv-disk": scenarios.kv_disk,
+    "shared-memory": scenarios.shared_memory,
     "ranks": scenarios.ranks,
     "scale": scenarios.scale,
     "wipe": scenarios.wipe,
@@ -88,7 +89,8 @@ ON_THREE_MACHINES = {
 SHORT = ("chart", "notes", "files", "metrics", "forget", "kill", "restart")
 # These use the container runtime, images, volumes or ports of the private cluster.
 PRIVATE_ONLY = {"release-size", "notes", "forget", "kill", "hung-start", "upgrade", "https", "errors", "memory"}
-PRIVATE_ONLY |= {"wrong-weights", "unschedulable", "new-weights", "new-hub-weights", *ON_THREE_MACHINES}
+PRIVATE_ONLY |= {"shared-memory", "wrong-weights", "unschedulable", "new-weights", "new-hub-weights"}
+PRIVATE_ONLY |= set(ON_THREE_MACHINES)
 VALUES = Path(__file__).with_name("values.yaml")
 MOCK_VALUES = Path(__file__).with_name("mock-values.yaml")
 

@@ -136,6 +136,14 @@ def kv_disk(release: Release) -> None:
         check_disk_survives(release, list(range(first, first + 100)))
 
 
+def shared_memory(release: Release) -> None:
+    """Pods of one machine pass KV through shared memory, although each has its own network and processes."""
+    release.upgrade({"kvSharedMemory.volume": release.create_claim("kv-sockets")})
+    release.check_golden()
+    checks = wait_for("health", lambda: release.millctl("doctor"))["checks"]
+    check(any(each["detail"].startswith("shared memory from") for each in checks), f"KV took QUIC: {checks}")
+
+
 def ranks(release: Release) -> None:
     """A prefill pod of two pipeline ranks sends KV to a decode pod of three tensor ranks: SmolLM2 has nine heads."""
     sizes = {"prefill.pipelineParallelSize": 2, "decode.tensorParallelSize": 3}

@@ -40,11 +40,11 @@ def run(*words: object) -> None:
     subprocess.run(list(map(str, words)), stdout=subprocess.DEVNULL, check=True)
 
 
-def write_model(folder: Path, context: int = 131072, layers: int = 3) -> None:
+def write_model(folder: Path, context: int = 131072, layers: int = 3, head_dim: int = HEAD_DIM) -> None:
     """The tiny model with smaller heads and a long context. The mock engine never reads its weights."""
     folder.mkdir()
     config = json.loads((TINY / "config.json").read_text())
-    config.update(head_dim=HEAD_DIM, max_position_embeddings=context, num_hidden_layers=layers)
+    config.update(head_dim=head_dim, max_position_embeddings=context, num_hidden_layers=layers)
     (folder / "config.json").write_text(json.dumps(config))
     weights = (TINY / "model.safetensors").read_bytes()
     tiny = json.loads(weights[8 : 8 + struct.unpack_from("<Q", weights)[0]])
@@ -57,7 +57,7 @@ def write_model(folder: Path, context: int = 131072, layers: int = 3) -> None:
     for name, tensor in tensors.items():
         if "self_attn" in name:
             axis = -1 if "o_proj.weight" in name else 0
-            tensor["shape"][axis] = tensor["shape"][axis] * HEAD_DIM // TINY_HEAD_DIM
+            tensor["shape"][axis] = tensor["shape"][axis] * head_dim // TINY_HEAD_DIM
         begin, end = end, end + 4 * math.prod(tensor["shape"])
         tensor.update(dtype="F32", data_offsets=[begin, end])
     header = json.dumps(tensors).encode()

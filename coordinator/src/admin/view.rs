@@ -173,6 +173,7 @@ impl Admin {
             "capabilities": capabilities,
         "kv_offload": details.kv_offload.is_some(),
         "context_flags": details.context_flags,
+        "shared_memory_peers": details.shared_memory_peers,
         "warnings": Vec::from_iter(details.warnings.iter().map(|(warning, cure)| json!({"warning": warning, "cure": cure}))),
             "adapter_failures": adapter_failures,
             "id": node.node.0,

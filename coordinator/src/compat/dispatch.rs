@@ -88,7 +88,7 @@ impl Dispatcher {
         if self.gateway().hear(Instant::now(), from, &event)
             && let NodeEvent::Transferred(stats) = &event
         {
-            self.count_transfer(stats);
+            self.count_transfer(stats, "quic");
         }
         self.deliver(from, event);
     }

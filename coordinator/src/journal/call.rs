@@ -167,6 +167,7 @@ impl Call {
             prefilled: None,
             tiers: Vec::new(),
             transferred: None,
+            transport: "",
             decoding: None,
             output_tokens: 0,
             reported: None,

@@ -74,7 +74,10 @@ impl Record {
     pub(crate) fn attempts(&self, routing: impl Fn(&Route) -> Value) -> Vec<Value> {
         let view = |attempt: &Attempt| {
             let transfer = attempt.transferred.as_ref().map(|(_, stats)| {
-                json!({"bytes": stats.bytes, "blocks": stats.blocks_sent, "transfer_us": stats.transfer_us, "exposed_us": stats.exposed_us})
+                json!({
+                    "bytes": stats.bytes, "blocks": stats.blocks_sent, "transfer_us": stats.transfer_us,
+                    "exposed_us": stats.exposed_us, "transport": attempt.transport,
+                })
             });
             json!({
                 "choice": attempt.choice,

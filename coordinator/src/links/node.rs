@@ -75,7 +75,7 @@ impl Served {
         let (links, node) = (&self.links, &self.link.peer().name);
         match output {
             LinkOutput::Event(from, event) => links.dispatcher.deliver(from, event),
-            LinkOutput::Transferred(stats) => links.dispatcher.count_transfer(&stats),
+            LinkOutput::Transferred(stats) => links.dispatcher.count_transfer(&stats, self.machine.transport_to(&stats.node)),
             LinkOutput::Losses(process, report) => links.dispatcher.journal().cache.lost(process, &report),
             LinkOutput::Report(reported) => {
                 if links.reports.try_send(reported).is_err() {

@@ -1,13 +1,16 @@
 //! How much memory this process may still take, and a budget that shares it between tenants.
 //!
 //! A failed allocation aborts the process and a full cgroup gets it killed, so code asks here before it allocates a size that a client
-//! has chosen. Limits and usage are read from the kernel each time, because both change while the process runs.
+//! has chosen. Limits and usage are read from the kernel each time, because both change while the process runs. The crate
+//! also has the shared memory that carries KV between two processes.
 
 mod allocator;
 mod budget;
 mod cgroup;
 mod fair_cache;
 mod limit;
+#[doc(hidden)]
+pub mod ring;
 
 #[doc(hidden)]
 pub use allocator::{fit_allocator_to_limits, keep_request_buffers};

@@ -192,7 +192,7 @@ fn engines(Findings { replicas, probes, .. }: &Findings) -> Vec<Check> {
         resources::checks(members, &living),
         delays::checks(members),
     ];
-    ranks(&living).into_iter().chain(checks.into_iter().flatten()).collect()
+    ranks(&living).into_iter().chain(kv_transport(&living)).chain(checks.into_iter().flatten()).collect()
 }
 
 /// The findings about the GPUs of `nodes`, each with its cure, for the output of `serve`.
@@ -205,6 +205,20 @@ fn ranks(living: &[&Value]) -> Option<Check> {
     let split: Vec<String> =
         living.iter().filter_map(|node| Some(format!("{}: {}", node["name"].as_str()?, super::nodes::ranks(node)?))).collect();
     (!split.is_empty()).then(|| Check { name: "ranks".into(), verdict: Verdict::Ok, detail: split.join("; "), cure: None })
+}
+
+/// Lists the nodes that have sent KV through shared memory. A cluster that has only used QUIC has no such check.
+fn kv_transport(living: &[&Value]) -> Option<Check> {
+    let is_living = |name: &&str| living.iter().any(|node| node["name"] == *name);
+    let pairs = |node: &&Value| {
+        let mut peers = Vec::from_iter(list(&node["shared_memory_peers"]).iter().filter_map(Value::as_str).filter(is_living));
+        peers.sort_unstable();
+        let name = node["name"].as_str().filter(|_| !peers.is_empty())?;
+        Some(format!("from {name} to {}", peers.join(", ")))
+    };
+    let pairs = Vec::from_iter(living.iter().filter_map(pairs));
+    let detail = format!("shared memory {}; QUIC on any other path", pairs.join("; "));
+    (!pairs.is_empty()).then(|| Check { name: "kv transport".into(), verdict: Verdict::Ok, detail, cure: None })
 }
 
 async fn look(reach: &Reach) -> Result<Findings> {

@@ -176,7 +176,8 @@ fn attempt(page: Page, attempt: &Value, several_choices: bool) -> Page {
     let (transfer, routing) = (&attempt["transfer"], &attempt["routing"]);
     if let Some(bytes) = transfer["bytes"].as_u64().map(bytesize::ByteSize) {
         let (took, exposed) = (millis(&transfer["transfer_us"]), millis(&transfer["exposed_us"]));
-        page = page.line(format_args!("KV moved: {bytes} in {took}, of which {exposed} after prefill"));
+        let path = if transfer["transport"] == "shared_memory" { "through shared memory" } else { "over QUIC" };
+        page = page.line(format_args!("KV moved: {bytes} in {took}, of which {exposed} after prefill, {path}"));
     }
     if routing.is_null() {
         return page;

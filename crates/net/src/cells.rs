@@ -3,19 +3,27 @@
 //! The sender hands over reference-counted buffers: no copy until packets are made. The receiver gives out each cell as the
 //! pieces it came in, to be copied once, straight to its place. Digests travel in the header and are compared by the caller, who
 //! knows the block's name; places, generations and credit are `millrace-core`'s.
+//!
+//! Between nodes of one host the cells are in a ring of shared memory instead. The stream then has their place before its header, and
+//! never ends: the receiver stops it when it has copied them, which frees the place.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::Bytes;
+use millrace_memory::ring;
 use millrace_types::message::{CellsHeader, STREAM_CELLS_MAX};
 use quinn::{RecvStream, SendStream, VarInt};
 
 use crate::frame::{Assembler, FrameError, FrameKind, encode_cells_header};
+use crate::lane::{Arriving, Lane};
 
 /// Pieces taken from QUIC at a time.
 const BATCH_PIECES: usize = 32;
 /// Code of a stream that its sender gave up.
 const RESET: VarInt = VarInt::from_u32(1);
+/// Begins a stream whose cells are in the ring, where any other has the magic of a frame.
+const IN_RING: [u8; 4] = *b"MRrg";
 
 /// A KV stream failed.
 #[derive(Debug, thiserror::Error)]
@@ -91,6 +99,41 @@ pub async fn send_cells(
     Ok(())
 }
 
+impl Lane {
+    /// [`send_cells`], through shared memory if the link has it. Either way, the buffers are dropped when the peer has the cells.
+    ///
+    /// # Errors
+    /// [`CellsError`]; the stream is reset.
+    #[doc(hidden)]
+    pub async fn send_cells(&self, header: &CellsHeader, payload: Vec<Bytes>, priority: i32) -> Result<(), CellsError> {
+        check(header)?;
+        let reserved = match self.rings.outgoing.get() {
+            Some(ring) => ring.reserve(payload.iter().map(Bytes::len).sum()).await,
+            None => None,
+        };
+        let Some(mut reserved) = reserved else { return send_cells(&self.quic, header, payload, priority).await };
+
+        let mut offset = 0;
+        for cell in &payload {
+            reserved.claim.write(offset, cell);
+            offset += cell.len();
+        }
+
+        // The peer reads the ring only after the last of these bytes, so a stream that is reset before then frees its place safely.
+        let announcement = [&IN_RING[..], &reserved.claim.mask().to_le_bytes(), &encode_cells_header(header)?].concat();
+        let mut guard = Unfinished(Some(self.quic.open_uni().await?));
+        let stream = guard.0.as_mut().expect("put there by the line above");
+        stream.write_all(&announcement).await?;
+        let stopped = stream.stopped();
+        tokio::spawn(async move {
+            // An error means that the connection is lost, and the ring with it.
+            let _ = stopped.await;
+            drop((guard, reserved, payload));
+        });
+        Ok(())
+    }
+}
+
 /// One received cell, still in the pieces it came in.
 pub struct Cell<'a> {
     /// Its layer.
@@ -99,7 +142,13 @@ pub struct Cell<'a> {
     pub block: u32,
     /// What [`millrace_types::identity::cell_digest`] must give for its bytes.
     pub digest: u64,
-    pieces: &'a [Bytes],
+    source: Source<'a>,
+}
+
+enum Source<'a> {
+    Pieces(&'a [Bytes]),
+    /// These bytes of the stream's place in the ring.
+    Ring(&'a ring::Message, Range<usize>),
 }
 
 impl Cell<'_> {
@@ -108,8 +157,16 @@ impl Cell<'_> {
     /// # Panics
     /// When `place` has another length.
     pub fn copy_to(&self, place: &mut [u8]) {
+        let pieces = match &self.source {
+            Source::Pieces(pieces) => *pieces,
+            Source::Ring(message, bytes) => {
+                assert_eq!(place.len(), bytes.len(), "the place is as long as the cell");
+                return message.read(bytes.start, place);
+            }
+        };
+
         let mut rest = place;
-        for piece in self.pieces {
+        for piece in pieces {
             let (here, later) = rest.split_at_mut(piece.len());
             here.copy_from_slice(piece);
             rest = later;
@@ -127,6 +184,7 @@ pub struct CellsReader {
     arrived: VecDeque<Bytes>,
     arrived_bytes: usize,
     pieces: Vec<Bytes>,
+    in_ring: Option<ring::Message>,
 }
 
 impl CellsReader {
@@ -134,17 +192,40 @@ impl CellsReader {
     ///
     /// # Errors
     /// [`CellsError`] for a header that is none, or whose numbers do not fit.
-    pub async fn open(mut stream: RecvStream, cell_bytes: usize) -> Result<Self, CellsError> {
+    pub async fn open(stream: RecvStream, cell_bytes: usize) -> Result<Self, CellsError> {
+        Self::open_after(Bytes::new(), stream, cell_bytes).await
+    }
+
+    /// As [`Self::open`], also for a stream whose cells are in shared memory.
+    ///
+    /// # Errors
+    /// The same, and [`CellsError::Count`] for a place in the ring that does not fit the header.
+    #[doc(hidden)]
+    pub async fn accept(Arriving { mut stream, ring, .. }: Arriving, cell_bytes: usize) -> Result<Self, CellsError> {
+        let Some(ring) = ring else { return Self::open(stream, cell_bytes).await };
+        let magic = read_array(&mut stream).await?;
+        if magic != IN_RING {
+            return Self::open_after(Bytes::copy_from_slice(&magic), stream, cell_bytes).await;
+        }
+
+        let mask = u128::from_le_bytes(read_array(&mut stream).await?);
+        let reader = Self::open(stream, cell_bytes).await?;
+        let want = reader.header.digests.len();
+        let message = ring.message(mask, want * cell_bytes).ok_or(CellsError::Count { got: 0, want })?;
+        Ok(Self { in_ring: Some(message), ..reader })
+    }
+
+    /// `rest` has been read from the stream already.
+    async fn open_after(mut rest: Bytes, mut stream: RecvStream, cell_bytes: usize) -> Result<Self, CellsError> {
         assert!(cell_bytes > 0, "a cell has bytes");
         let mut assembler = Assembler::new(FrameKind::Cells);
-        let mut rest = Bytes::new();
         while !assembler.feed(&mut rest)? {
             rest = stream.read_chunk(usize::MAX, true).await?.ok_or(FrameError::Truncated)?.bytes;
         }
         let header = assembler.take_cells_header()?;
         check(&header)?;
         let (arrived_bytes, arrived, pieces) = (rest.len(), VecDeque::from([rest]), Vec::new());
-        Ok(Self { stream, header, cell_bytes, next: 0, arrived, arrived_bytes, pieces })
+        Ok(Self { stream, header, cell_bytes, next: 0, arrived, arrived_bytes, pieces, in_ring: None })
     }
 
     /// What the stream carries.
@@ -160,13 +241,30 @@ impl CellsReader {
     pub async fn next_cell(&mut self) -> Result<Option<Cell<'_>>, CellsError> {
         let want = self.header.digests.len();
         if self.next == want {
-            let at_end = self.arrived_bytes == 0 && self.stream.read_chunk(1, true).await?.is_none();
+            let at_end = self.arrived_bytes == 0 && (self.in_ring.is_some() || self.stream.read_chunk(1, true).await?.is_none());
             return if at_end { Ok(None) } else { Err(CellsError::Trailing) };
         }
+        if self.in_ring.is_none() {
+            self.receive_cell().await?;
+        }
+
+        let index = self.next;
+        self.next += 1;
+        let source = match &self.in_ring {
+            Some(message) => Source::Ring(message, index * self.cell_bytes..self.next * self.cell_bytes),
+            None => Source::Pieces(&self.pieces),
+        };
+        let blocks = self.header.blocks as usize;
+        let (layer, block) = (self.header.layer + (index / blocks) as u16, self.header.block + (index % blocks) as u32);
+        Ok(Some(Cell { layer, block, digest: self.header.digests[index], source }))
+    }
+
+    /// Reads the next cell from the stream into `pieces`.
+    async fn receive_cell(&mut self) -> Result<(), CellsError> {
         while self.arrived_bytes < self.cell_bytes {
             let mut batch = [const { Bytes::new() }; BATCH_PIECES];
             let Some(n) = self.stream.read_chunks(&mut batch).await? else {
-                return Err(CellsError::Count { got: self.next, want });
+                return Err(CellsError::Count { got: self.next, want: self.header.digests.len() });
             };
             for piece in batch.into_iter().take(n) {
                 self.arrived_bytes += piece.len();
@@ -174,12 +272,7 @@ impl CellsReader {
             }
         }
         self.cut();
-        let blocks = self.header.blocks as usize;
-        let (layer, block) = (self.next / blocks, self.next % blocks);
-        let digest = self.header.digests[self.next];
-        self.next += 1;
-        let (layer, block) = (self.header.layer + layer as u16, self.header.block + block as u32);
-        Ok(Some(Cell { layer, block, digest, pieces: &self.pieces }))
+        Ok(())
     }
 
     /// Moves one cell's worth of what has arrived to `pieces`.
@@ -196,5 +289,14 @@ impl CellsReader {
             self.pieces.push(piece);
         }
         self.arrived_bytes -= self.cell_bytes;
+    }
+}
+
+async fn read_array<const N: usize>(stream: &mut RecvStream) -> Result<[u8; N], CellsError> {
+    let mut bytes = [0; N];
+    match stream.read_exact(&mut bytes).await {
+        Ok(()) => Ok(bytes),
+        Err(quinn::ReadExactError::ReadError(error)) => Err(error.into()),
+        Err(quinn::ReadExactError::FinishedEarly(_)) => Err(FrameError::Truncated.into()),
     }
 }

@@ -301,6 +301,16 @@ impl Endpoint {
         Ok(Self { port, me: Arc::new(identity.me), leaf, lane_port, callers: Arc::default(), revoked: Revoked::default() })
     }
 
+    /// Lets new links pass KV pages through shared memory, if the peer is on this host and has called this too. They meet on Unix
+    /// sockets in `dir`, or else on abstract ones, which serve one network namespace.
+    ///
+    /// # Errors
+    /// No socket can be bound in `dir`.
+    #[doc(hidden)]
+    pub fn share_memory(&self, dir: Option<std::path::PathBuf>) -> io::Result<()> {
+        self.lane_port.as_ref().map_or(Ok(()), |port| port.share_memory(dir))
+    }
+
     /// The statistics of its data connections; `None` for a process without KV.
     #[must_use]
     pub fn data_paths(&self) -> Option<Arc<crate::lane::Paths>> {
@@ -326,6 +336,13 @@ impl Endpoint {
     #[must_use]
     pub fn leaf(&self) -> Option<Leaf> {
         self.leaf.lock().clone()
+    }
+
+    /// When that certificate expires, in seconds since 1970.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn certificate_expiry_s(&self) -> Option<u64> {
+        Some(self.leaf()?.valid_until.duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())
     }
 
     /// Says which nodes' certificates are revoked as of log entry `index`. Their links end, with their data connections, and new ones

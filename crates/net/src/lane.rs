@@ -11,6 +11,7 @@ mod fragment;
 #[cfg(test)]
 mod long_paths;
 mod paths;
+mod rings;
 mod sizing;
 mod socket;
 #[cfg(test)]
@@ -21,10 +22,12 @@ use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use millrace_memory::ring::Reader;
 use millrace_types::version::Version;
 use parking_lot::Mutex;
 use quinn::{ConnectionError, RecvStream, VarInt};
@@ -35,6 +38,7 @@ use tokio::time::timeout;
 
 use self::dedicated::{Lease, Sockets};
 pub use self::paths::{PathStats, Paths};
+use self::rings::{Rendezvous, Rings};
 use self::sizing::Sizer;
 pub(crate) use self::sizing::Sizers;
 pub(crate) use self::socket::{fragmenting, packet_max};
@@ -78,6 +82,8 @@ pub(crate) struct LanePort {
     budget: Arc<Budget>,
     /// Links that we accepted, by what their lanes must know.
     accepted: Mutex<HashMap<Secret, Weak<Lanes>>>,
+    /// Unset while all KV takes QUIC.
+    rendezvous: OnceLock<Rendezvous>,
 }
 
 impl fmt::Debug for LanePort {
@@ -100,14 +106,22 @@ impl LanePort {
         let bound = port.quic.local_addr().map_err(BindError::at(addr))?.port();
         let told = config.lanes_advertise.unwrap_or(bound);
         let sockets = Sockets::new(Arc::clone(&port));
-        let (paths, budget, accepted) = Default::default();
-        let this = Arc::new(Self { port: Arc::clone(&port), told, lanes, threads, sockets, paths, budget, accepted });
+        let (paths, budget, accepted, rendezvous) = Default::default();
+        let this = Arc::new(Self { port: Arc::clone(&port), told, lanes, threads, sockets, paths, budget, accepted, rendezvous });
         on.spawn(take_lanes(port, Arc::downgrade(&this)));
         Ok(this)
     }
 
     pub(crate) fn renew(&self, identity: &Identity) -> Result<(), PkiError> {
         self.port.renew(identity)
+    }
+
+    /// See [`crate::endpoint::Endpoint::share_memory`].
+    pub(crate) fn share_memory(&self, dir: Option<PathBuf>) -> std::io::Result<()> {
+        let rendezvous = Rendezvous { dir, lanes: self.lanes };
+        rendezvous.check()?;
+        self.rendezvous.get_or_init(|| rendezvous);
+        Ok(())
     }
 
     pub(crate) fn close(&self) {
@@ -210,6 +224,7 @@ pub struct Lane {
     pub thread: Handle,
     /// Shared by the clones, of which each stream in flight holds one: their count is the lane's load.
     shared: Arc<Option<Lease>>,
+    pub(crate) rings: Arc<Rings>,
 }
 
 impl Lane {
@@ -225,6 +240,8 @@ pub struct Arriving {
     /// The stream.
     pub stream: RecvStream,
     thread: Handle,
+    /// Where its pages may be, if its link has shared memory.
+    pub(crate) ring: Option<Arc<Reader>>,
 }
 
 impl Arriving {
@@ -234,6 +251,15 @@ impl Arriving {
         F: Future<Output: Send> + Send + 'static,
     {
         self.thread.spawn(read(self.stream))
+    }
+
+    /// As [`Self::read_by`], for [`crate::cells::CellsReader::accept`].
+    #[doc(hidden)]
+    pub fn spawn<F>(self, read: impl FnOnce(Self) -> F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        self.thread.clone().spawn(read(self))
     }
 }
 
@@ -247,6 +273,7 @@ pub(crate) struct Lanes {
     /// Whether we dialed the link, and so opened them.
     pub(crate) ours: bool,
     up: Mutex<Vec<Lane>>,
+    pub(crate) rings: Arc<Rings>,
     /// The largest send window among them.
     pub(crate) window_bytes: Arc<AtomicU64>,
     added: Notify,
@@ -272,6 +299,7 @@ impl Lanes {
             secret,
             ours: dialed,
             up: Mutex::default(),
+            rings: Arc::default(),
             window_bytes: Arc::new(KV_SEND_WINDOW.into()),
             added: Notify::new(),
             next: AtomicUsize::new(0),
@@ -295,6 +323,25 @@ impl Lanes {
             port.accepted.lock().remove(&self.secret);
         }
         Some(port.told)
+    }
+
+    /// Lets the dialer of a link that we accepted ask for shared memory. It must be called before the dialer hears of the lanes.
+    pub(crate) fn offer_rings(&self) {
+        if let Some(Err(error)) = self.rendezvous().map(|rendezvous| rendezvous.listen(&self.control, Arc::clone(&self.rings))) {
+            tracing::warn!(peer = %self.peer, %error, "cannot offer shared memory; KV takes QUIC");
+        }
+    }
+
+    /// Asks for shared memory on a link that we dialed.
+    pub(crate) async fn dial_rings(&self) {
+        let Some(rendezvous) = self.rendezvous() else { return };
+        if let Err(error) = rendezvous.dial(&self.control, &self.rings).await {
+            tracing::warn!(peer = %self.peer, %error, "no shared memory with a node of this host; KV takes QUIC");
+        }
+    }
+
+    fn rendezvous(&self) -> Option<&Rendezvous> {
+        self.port.as_ref()?.rendezvous.get()
     }
 
     /// Opens its lanes, up to `lanes_max`, where the peer takes them.
@@ -386,7 +433,7 @@ impl Lanes {
         if up.len() >= LANES_MAX {
             return Err(refuse(quic, format!("more than {LANES_MAX} lanes")));
         }
-        up.push(Lane { quic: quic.clone(), thread: Handle::current(), shared: Arc::new(lease) });
+        up.push(Lane { quic: quic.clone(), thread: Handle::current(), shared: Arc::new(lease), rings: Arc::clone(&self.rings) });
         drop(up);
         if let Some(port) = &self.port {
             let tuner = Tuner::new(Instant::now(), sizer, Arc::clone(&port.budget));
@@ -404,8 +451,9 @@ impl Lanes {
     async fn take_streams(&self, quic: quinn::Connection) {
         let _tracked = self.port.as_ref().map(|port| port.paths.track(&self.peer, &quic));
         while let Ok(stream) = quic.accept_uni().await {
+            let arriving = Arriving { stream, thread: Handle::current(), ring: self.rings.incoming.get().cloned() };
             tokio::select! {
-                sent = self.arriving.send(Arriving { stream, thread: Handle::current() }) => assert!(sent.is_ok(), "we hold the receiver"),
+                sent = self.arriving.send(arriving) => assert!(sent.is_ok(), "we hold the receiver"),
                 _ = quic.closed() => {}
             }
         }

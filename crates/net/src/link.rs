@@ -138,6 +138,11 @@ fn judge(ours: &Hello, theirs: &Hello, peer: &PeerIdentity) -> Result<(), String
     }
 }
 
+/// Whether a node that greets so will send or fetch KV.
+fn is_for_kv(hello: &Hello) -> bool {
+    !hello.is_for_probe() && !hello.is_for_weights()
+}
+
 struct Inner {
     connection: Connection,
     /// The certificate's identity; for a role certificate, with the name from `hello`.
@@ -189,6 +194,9 @@ impl Link {
         if link.0.lanes.carry() && matches!(link.peer().role, Role::Prefill | Role::Decode) {
             let lanes_max = if hello.is_for_probe() { 1 } else { lanes_max(link.version()) };
             receiver.open_lanes(lanes_max).await.inspect_err(|error| link.close(&error.to_string()))?;
+            if is_for_kv(hello) {
+                link.0.lanes.dial_rings().await;
+            }
         }
         Ok((link, receiver))
     }
@@ -199,6 +207,9 @@ impl Link {
     /// [`LinkError`].
     pub async fn accept(connection: Connection, hello: &Hello) -> Result<(Self, LinkReceiver), LinkError> {
         let (link, receiver) = Self::begin(connection, hello, false).await?;
+        if is_for_kv(link.hello()) && matches!(link.peer().role, Role::Prefill | Role::Decode) {
+            link.0.lanes.offer_rings();
+        }
         // One that cannot be told of lanes is ending, and says so itself.
         let _ = link.0.lanes.offer().map(|port| link.send_frame(&Message::Lanes { port }.into()));
         Ok((link, receiver))
@@ -337,6 +348,13 @@ impl Link {
     #[must_use]
     pub fn lane_count(&self) -> usize {
         self.0.lanes.count()
+    }
+
+    /// Whether the KV pages that this side sends go through shared memory. It is final on the side that dialed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shares_memory(&self) -> bool {
+        self.0.lanes.rings.outgoing.get().is_some()
     }
 
     /// Bytes that each of its data connections may have in flight. It grows with the path's bandwidth-delay product.

@@ -30,7 +30,7 @@ pub use self::engine::{DRAFT_TOKENS_MAX, Device, EngineFlags, FastPath, FastPath
 pub use self::help::with_summary;
 pub use self::hosts::HostFlags;
 pub use self::limits::LimitFlags;
-pub use self::node::{CLUSTER_MODEL, NodeFlags};
+pub use self::node::{CLUSTER_MODEL, KvTransport, NodeFlags};
 pub use self::pool::{GpuMemoryFlags, PoolSize};
 pub use self::prices::PriceList;
 pub use self::speculative::{SpeculativeConfig, SpeculativeMethod};

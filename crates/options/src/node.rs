@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use bytesize::ByteSize;
-use clap::Args;
+use clap::{Args, ValueEnum};
 use millrace_net::address::HostPort;
 use millrace_net::args::{parse_block_tokens, parse_coordinator, parse_data_connections, parse_step_tokens};
 use millrace_net::telemetry::LogFormat;
@@ -16,6 +16,16 @@ use crate::defaults::{CPU_STEP, PROMPT_STEP_MS, WAITING, step_help};
 
 /// As `--model`: the model that the cluster serves, from its nodes.
 pub const CLUSTER_MODEL: &str = "auto";
+
+/// The values of `--kv-transport`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[non_exhaustive]
+pub enum KvTransport {
+    /// Shared memory to the nodes of this host, and QUIC to all others
+    Auto,
+    /// QUIC to every node
+    Quic,
+}
 
 /// The flags of a node's process and scheduler, for `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
@@ -129,6 +139,12 @@ pub struct NodeFlags {
     /// Send and receive each QUIC packet of KV as one UDP datagram. Costs more CPU time at MTU 1500. Otherwise packets shrink only under loss
     #[arg(long, env = "MILLRACE_NO_KV_FRAGMENTS", help_heading = "Network", value_parser = clap::builder::BoolishValueParser::new())]
     pub no_kv_fragments: bool,
+    /// How KV pages reach other nodes
+    #[arg(long, env = "MILLRACE_KV_TRANSPORT", default_value = "auto", value_enum, help_heading = "Network")]
+    pub kv_transport: KvTransport,
+    /// A directory that the nodes of one host have in common, so that they share memory although their network namespaces differ
+    #[arg(long, env = "MILLRACE_KV_SOCKET_DIR", value_name = "PATH", help_heading = "Network")]
+    pub kv_socket_dir: Option<PathBuf>,
     /// Where the node keeps copies of adapters that were added at run time [default: ~/.cache/millrace/adapters/CLUSTER; under millctl, in its directory]
     #[arg(long, env = "MILLRACE_LORA_CACHE_DIR", value_name = "PATH", help_heading = "LoRA adapters")]
     pub lora_cache_dir: Option<PathBuf>,

@@ -58,6 +58,11 @@ huggingFace:
   # With peers: a writable volume source, such as a hostPath, that keeps the nodes' downloads beyond their pods.
   cacheVolume: {}
 
+kvSharedMemory:
+  # With a volume source that the pods of one machine have in common and can write to, such as {hostPath: {path: /dev/shm}}, they pass
+  # KV through shared memory instead of QUIC. The volume only holds Unix sockets.
+  volume: {}
+
 zones:
   # The pod label that names a node's zone. Kubernetes 1.35 and later copy this one, and topology.kubernetes.io/region, from the machine.
   # Empty puts all pools that set no zone of their own in one.

@@ -18,6 +18,7 @@ use crate::{WAIT_MAX, eventually};
 const KILLED_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Lines of each log that a failed test shows.
 const TAIL_LINES: usize = 60;
+const KV_TRANSPORT: &str = "MILLRACE_KV_TRANSPORT";
 
 type Listener = Box<dyn Fn(&str) + Send>;
 
@@ -29,7 +30,11 @@ pub struct Launch {
 }
 
 impl From<Command> for Launch {
-    fn from(command: Command) -> Self {
+    /// KV takes QUIC, as between hosts, unless the test or this process's environment says otherwise.
+    fn from(mut command: Command) -> Self {
+        if std::env::var_os(KV_TRANSPORT).is_none() {
+            command.env(KV_TRANSPORT, "quic");
+        }
         Self { command, listener: None }
     }
 }

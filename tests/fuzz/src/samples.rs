@@ -229,6 +229,7 @@ pub fn current_frames() -> Vec<Frame> {
         .chain(fetch_frames(ticket, token))
         .chain(adapter_copy_frames())
         .chain(standby_frames())
+        .chain([shared_memory_frame()])
         .collect()
 }
 
@@ -420,6 +421,12 @@ fn adapter_copy_frames() -> [Frame; 5] {
         Frame::AdapterCopied(7, AdapterCopy::NotKept("full".into())),
         Frame::AdapterCopied(7, AdapterCopy::Unreadable("missing".into())),
     ]
+}
+
+fn shared_memory_frame() -> Frame {
+    let mut details = NodeDetails::default();
+    details.shared_memory_peers = vec!["decode-1".into()];
+    Frame::NodeDetails(details)
 }
 
 fn standby_frames() -> [Frame; 3] {

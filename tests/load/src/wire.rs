@@ -33,6 +33,7 @@ const LOOPBACK: u16 = 65_488;
 /// A cell of a model of 8 billion parameters, and one of SmolLM2-135M, both in bf16.
 const CELL_BYTES: usize = 64 << 10;
 const SMALL_CELL_BYTES: usize = 12 << 10;
+const SHARED_MEMORY: &str = "ours, shared memory";
 
 /// One way of moving cells: two processes that wait.
 struct Pair {
@@ -157,6 +158,11 @@ pub fn measure(runs: usize, mib: usize, out: &dyn Fn(Row)) -> Result<()> {
         own(dir.path(), "ours, cells of 12 KiB", Setup { cell_bytes: SMALL_CELL_BYTES, ..ours })?,
         own(dir.path(), "ours, datagrams of 1452", Setup { datagram_max: ETHERNET, ..ours })?,
         own(dir.path(), "ours, datagrams of 65488", Setup { datagram_max: LOOPBACK, ..ours })?,
+        Pair::start(SHARED_MEMORY, |role, address| {
+            let mut command = end_command(dir.path(), ours, role, address)?;
+            command.env(end::SHARED_MEMORY_VARIABLE, "1");
+            Ok(command)
+        })?,
     ];
     match std::env::var_os(PEERS_PYTHON) {
         Some(python) => pairs.push(mooncake(Path::new(&python), bytes)?),
@@ -173,9 +179,11 @@ fn report(pairs: &[Pair], out: &dyn Fn(Row)) {
     pairs.iter().flat_map(Pair::rows).for_each(out);
     let [ours, tls, tcp, bare, ..] = pairs else { return };
     let others = [tls, tcp].into_iter().chain(pairs.iter().skip(4).filter(|pair| !pair.name.starts_with("ours")));
-    for other in others {
-        out(ours.ratio(other, "GB/s", |r| r.gb_per_s));
-        out(ours.ratio(other, "CPU s a GB", |r| r.cpu_s_per_gb));
+    for own in [ours].into_iter().chain(pairs.iter().find(|pair| pair.name == SHARED_MEMORY)) {
+        for other in others.clone() {
+            out(own.ratio(other, "GB/s", |r| r.gb_per_s));
+            out(own.ratio(other, "CPU s a GB", |r| r.cpu_s_per_gb));
+        }
     }
     out(Row::new("wire, ours, seconds in digests of the busier end / seconds in all", ours.values(|r| r.digest_share)));
     out(ours.ratio(bare, "CPU s a GB", |r| r.cpu_s_per_gb));

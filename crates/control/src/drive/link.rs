@@ -111,6 +111,7 @@ pub struct NodeLink {
     reports_cache_use: bool,
     /// The node knows [`Frame::Standby`].
     takes_standby: bool,
+    shared_memory_peers: Vec<String>,
     indexed: Option<Indexed>,
     streams: streams::Streams,
     /// When the last token came of which the table of nodes has not heard.
@@ -165,6 +166,7 @@ impl NodeLinks {
             told: Told::default(),
             reports_cache_use: false,
             takes_standby: false,
+            shared_memory_peers: Vec::new(),
             indexed: None,
             streams: streams::Streams::default(),
             last_token: None,
@@ -235,6 +237,7 @@ impl NodeLink {
                 self.shared.gateway.hear_zone(now, &mut details);
                 self.reports_cache_use = details.reports_cache_use;
                 self.takes_standby = details.takes_standby;
+                self.shared_memory_peers.clone_from(&details.shared_memory_peers);
                 nodes.reported_details(name, self.id, details);
             }
             Frame::RoleReport(report) => {
@@ -264,6 +267,13 @@ impl NodeLink {
             Frame::Tiers(tiers) => nodes.reported_tiers(name, self.id, tiers),
             _ => debug!(target: LOG, node = name, "unexpected frame from a node"),
         }
+    }
+
+    /// How the node sends KV to the node of this name, as request records say it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn transport_to(&self, peer: &str) -> &'static str {
+        if self.shared_memory_peers.iter().any(|name| name == peer) { "shared_memory" } else { "quic" }
     }
 
     /// The node sends its sessions only once, so this waits until the applied state has the node and its model.

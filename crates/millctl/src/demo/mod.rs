@@ -65,8 +65,8 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     screen.title(&args.model, args.dtype);
     let progress = screen.clone();
     let say: Say = Arc::new(move |line| progress.dim(line));
-    // What `local up` starts by default, at any free port and with a disk tier.
-    let usual = UpArgs::parse_from(["up", "--http", "127.0.0.1:0", "--model", ".", "--kv-disk-size", "1GiB"]);
+    // What `local up` starts by default, at any free port and with a disk tier. KV takes QUIC, as between hosts.
+    let usual = UpArgs::parse_from(["up", "--http=127.0.0.1:0", "--model=.", "--kv-disk-size=1GiB", "--kv-transport=quic"]);
     let DemoArgs { dtype, kv_dtype, threads, .. } = args;
     let mut up = UpArgs { model, dtype, kv_dtype, ..usual };
     up.nodes.threads = threads;

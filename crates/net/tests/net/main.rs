@@ -11,3 +11,4 @@ mod links;
 mod options;
 mod renew;
 mod revoked;
+mod rings;

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use millrace_core::batch::BatchConfig;
 use millrace_core::ids::ReplicaId;
 use millrace_core::message::{ModelIdentity, Role};
@@ -64,13 +64,24 @@ pub(super) fn bind(flags: &NodeFlags, role: Role, identity: Identity) -> Result<
     ensure!(replicas.len() == flags.coordinators.len(), "--coordinators names a replica twice");
     let dialed = flags.advertise.clone().unwrap_or(flags.listen.into());
     ensure!(!dialed.is_unspecified(), "{dialed} is not an address that other nodes can dial; set --advertise");
+    let has_unused_dir = flags.kv_socket_dir.is_some() && flags.kv_transport == millrace_options::KvTransport::Quic;
+    ensure!(!has_unused_dir, "--kv-socket-dir is for shared memory, which --kv-transport quic turns off");
     let (lanes_port, lanes_advertise) = (flags.lanes_port, flags.advertise_lanes_port);
     let mut default = EndpointConfig::default();
     if flags.no_kv_fragments {
         default.datagram_max = millrace_net::lane::UNFRAGMENTED_DATAGRAM_MAX;
     }
     let config = EndpointConfig { lanes: flags.data_connections.unwrap_or(default.lanes), lanes_port, lanes_advertise, ..default };
-    Ok(Endpoint::bind(flags.listen, identity, config)?)
+    let endpoint = Endpoint::bind(flags.listen, identity, config)?;
+
+    if flags.kv_transport == millrace_options::KvTransport::Auto {
+        let dir = flags.kv_socket_dir.clone();
+        let shown = dir.clone().unwrap_or_default();
+        endpoint
+            .share_memory(dir)
+            .with_context(|| format!("--kv-socket-dir {}: cannot bind a Unix socket there", shown.display()))?;
+    }
+    Ok(endpoint)
 }
 
 /// The node's configuration for a model of `positions` tokens of context.

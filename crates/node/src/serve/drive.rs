@@ -27,6 +27,9 @@ use super::storage::Storage;
 use crate::link::Link;
 use crate::shutdown::Shutdown;
 
+/// The peers on this host that a node names to the gateways. Their names change with each rollout, so the oldest are forgotten.
+const SHARED_MEMORY_PEERS_MAX: usize = 64;
+
 /// Events told before the machine has its turn: keeps a flood of layer events from delaying tokens.
 const EVENTS_PER_TURN: usize = 256;
 /// The shortest wait for the machine's deadline.
@@ -185,6 +188,20 @@ impl Drive {
         }
     }
 
+    /// Gateways hear of a new link's transport before they hear of any KV transfer on it.
+    fn report_transport(&mut self, peer: &str, shares_memory: bool) {
+        let peers = &mut self.details.shared_memory_peers;
+        if peers.iter().any(|name| name == peer) == shares_memory {
+            return;
+        }
+        peers.retain(|name| name != peer);
+        if shares_memory {
+            peers.truncate(SHARED_MEMORY_PEERS_MAX - 1);
+            peers.insert(0, peer.to_owned());
+        }
+        self.send_details();
+    }
+
     fn send_details(&self) {
         let uplinks = self.links.iter().filter(|(_, link)| link.peer().role == millrace_core::message::Role::Coordinator);
         uplinks.for_each(|(no, _)| self.send(*no, Frame::NodeDetails(self.details.clone())));
@@ -235,6 +252,9 @@ impl Drive {
             Event::Up(no, link, replica) => {
                 let (name, epoch, ours) = (link.peer().name.clone(), link.hello().epoch, link.is_ours());
                 let (version, data_connections) = (link.version(), link.lane_count());
+                if ours && replica.is_none() {
+                    self.report_transport(&name, link.shares_memory());
+                }
                 self.links.insert(no, link);
                 match replica {
                     Some(replica) => {
@@ -291,7 +311,9 @@ impl Drive {
             }
             Event::Node(input @ NodeInput::SpanDrained { link: no, .. }) => {
                 if let Some(link) = self.links.get(&no) {
-                    self.tell(NodeInput::Path(no, PathState::new(link.window_bytes(), link.min_rtt().as_micros() as u64)))?;
+                    let mut path = PathState::new(link.window_bytes(), link.min_rtt().as_micros() as u64);
+                    path.data_connections = link.lane_count() as u32;
+                    self.tell(NodeInput::Path(no, path))?;
                 }
                 input
             }

@@ -247,7 +247,7 @@ impl Links {
 /// Reads the KV streams of a link until it ends. QUIC bounds how many run at once.
 async fn read_cells(streams: StreamContext, no: LinkNo, link: Link) {
     while let Some(arriving) = link.accept_cells().await {
-        arriving.read_by(|stream| receive_stream(streams.clone(), no, stream));
+        arriving.spawn(|stream| receive_stream(streams.clone(), no, stream));
     }
 }
 

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use super::event::Event;
 use super::pages::Pages;
 use crate::cells::CellsReader;
+use crate::lane::Arriving;
 
 /// The gate of an attempt. Its lock is held neither during a copy nor across a wait.
 type Entry = Arc<Mutex<OpenGate>>;
@@ -153,14 +154,14 @@ impl StreamContext {
 
 /// Reads one KV stream to its end, or to the first reason not to. A stream that may not write is dropped, which stops its
 /// sender; the hand-over itself is judged by the machine.
-pub(super) async fn receive_stream(context: StreamContext, link: LinkNo, stream: quinn::RecvStream) {
+pub(super) async fn receive_stream(context: StreamContext, link: LinkNo, stream: Arriving) {
     if let Err(reason) = copy_cells(&context, link, stream).await {
         tracing::debug!(%reason, "KV stream refused");
     }
 }
 
-async fn copy_cells(context: &StreamContext, link: LinkNo, stream: quinn::RecvStream) -> Result<(), String> {
-    let mut reader = CellsReader::open(stream, context.pages.model.cell_bytes()).await.map_err(|e| e.to_string())?;
+async fn copy_cells(context: &StreamContext, link: LinkNo, stream: Arriving) -> Result<(), String> {
+    let mut reader = CellsReader::accept(stream, context.pages.model.cell_bytes()).await.map_err(|e| e.to_string())?;
     let header = reader.header();
     let (attempt, generation) = (header.attempt, header.generation);
     let span = Span { layer: header.layer, layers: header.layers, block: header.block, blocks: header.blocks };

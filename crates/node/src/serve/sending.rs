@@ -25,7 +25,6 @@ use super::event::Event;
 use super::pages::Pages;
 use super::receiving::StreamContext;
 use super::weights::KvTraffic;
-use crate::cells::send_cells;
 use crate::endpoint::CloseCode;
 use crate::lane::Lane;
 use crate::link::Link;
@@ -116,7 +115,7 @@ async fn send_span(job: &SpanJob, lane: Lane, mut stop: watch::Receiver<()>, con
     let Span { layer, layers, block, blocks } = span;
     let header = CellsHeader { attempt, generation, layer, layers, block, blocks, digests };
     let sent = tokio::select! {
-        sent = send_cells(&lane.quic, &header, payload, priority) => sent.map_err(|e| e.to_string()),
+        sent = lane.send_cells(&header, payload, priority) => sent.map_err(|e| e.to_string()),
         _ = stop.changed() => Err("the KV transfer has ended".to_owned()),
     };
     if sent.is_ok() {

@@ -71,6 +71,9 @@ pub struct NodeDetails {
     /// See [`crate::engine::Engine::sampling_defaults`].
     #[doc(hidden)]
     pub sampling_defaults: String,
+    /// The nodes to which its newest link sends KV through shared memory, and not over QUIC.
+    #[doc(hidden)]
+    pub shared_memory_peers: Vec<String>,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

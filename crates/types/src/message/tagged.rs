@@ -142,6 +142,7 @@ tables! {
         226 optional: copies_adapters,
         231 optional: takes_standby,
         232 optional: sampling_defaults,
+        240 optional: shared_memory_peers,
     }
     CacheUse {
         162 optional: load,

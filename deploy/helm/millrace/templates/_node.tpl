@@ -124,6 +124,9 @@ spec:
         {{- if $shared.volume }}
         - {name: kv-shared, mountPath: /kv-shared}
         {{- end }}
+        {{- if (.root.Values.kvSharedMemory | default dict).volume }}
+        - {name: kv-sockets, mountPath: /kv-sockets}
+        {{- end }}
         {{- if gt (mul .ranks .hosts) 1 }}
         - {name: shm, mountPath: /dev/shm}
         {{- end }}
@@ -145,6 +148,10 @@ spec:
 {{- end }}
 {{- with (.kvShared | default dict).volume }}
 - name: kv-shared
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with (.root.Values.kvSharedMemory | default dict).volume }}
+- name: kv-sockets
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- if include "millrace.fetchesModel" . }}
@@ -194,6 +201,9 @@ spec:
 - --lanes-port=7001
 {{- with $values.dataConnections }}
 - --data-connections={{ . }}
+{{- end }}
+{{- if (.root.Values.kvSharedMemory | default dict).volume }}
+- --kv-socket-dir=/kv-sockets
 {{- end }}
 - --certs=/certs
 - {{ printf "--model=%s" (include "millrace.fetchesModel" . | empty | ternary .model.location .model.huggingFace) | quote }}

@@ -16,7 +16,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-kernels", &["millrace-files", "millrace-simd"]),
     ("millrace-memory", &[]),
     ("millrace-checkpoint", &["millrace-types", "millrace-files", "millrace-memory"]),
-    ("millrace-net", &["millrace-types", "millrace-files"]),
+    ("millrace-net", &["millrace-types", "millrace-files", "millrace-memory"]),
     ("millrace-options", &["millrace-checkpoint", "millrace-types", "millrace-net"]),
     ("millrace-control", &["millrace-core", "millrace-memory"]),
     ("millrace-api", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-memory"]),
@@ -405,8 +405,13 @@ fn files_say_what_they_are_and_finish_what_they_begin() {
 
 #[test]
 fn code_that_the_compiler_does_not_check_is_in_the_kernels_in_c10d_and_where_memory_is_managed() {
-    let allowed =
-        ["crates/checkpoint/src/mapping.rs", "crates/memory/src/allocator.rs", "crates/api/src/listen/liveness.rs"].map(Path::new);
+    let allowed = [
+        "crates/checkpoint/src/mapping.rs",
+        "crates/memory/src/allocator.rs",
+        "crates/memory/src/ring.rs",
+        "crates/api/src/listen/liveness.rs",
+    ]
+    .map(Path::new);
     let mut found = Vec::new();
     for (path, text) in sources().into_iter().filter(|(path, _)| !path.starts_with("kernels") && !path.starts_with("crates/c10d")) {
         let lines = text.lines().enumerate().filter(|(_, line)| is_unsafe(line));
@@ -414,5 +419,9 @@ fn code_that_the_compiler_does_not_check_is_in_the_kernels_in_c10d_and_where_mem
     }
     let elsewhere: Vec<_> = found.iter().filter(|(path, _)| !allowed.contains(&path.as_path())).collect();
     assert!(elsewhere.is_empty(), "{elsewhere:#?}");
-    assert_eq!(found.len(), 4, "to map a file, to give its pages back, to trim the heap, and to read TCP_INFO: {found:#?}");
+    assert_eq!(
+        found.len(),
+        6,
+        "to map a file, to give its pages back, to trim the heap, to write and read a ring, and to read TCP_INFO: {found:#?}"
+    );
 }

@@ -28,6 +28,8 @@ pub(super) const MEMORY_BYTES: usize = 128 << 20;
 pub(super) const ADDRESS_VARIABLE: &str = "MILLBENCH_ADDRESS";
 /// The number of data connections, as for a node.
 pub(super) const CONNECTIONS_VARIABLE: &str = "MILLRACE_DATA_CONNECTIONS";
+/// If it is set, pages go through shared memory, as between nodes of one host.
+pub(super) const SHARED_MEMORY_VARIABLE: &str = "MILLBENCH_SHARED_MEMORY";
 
 /// Where this end listens.
 pub(super) fn local_address() -> Result<SocketAddr> {
@@ -117,7 +119,11 @@ impl Bench {
         if let Ok(lanes) = std::env::var(CONNECTIONS_VARIABLE) {
             config.lanes = lanes.parse()?;
         }
-        Ok(Endpoint::bind(local_address()?, self.identity()?, config)?)
+        let endpoint = Endpoint::bind(local_address()?, self.identity()?, config)?;
+        if std::env::var_os(SHARED_MEMORY_VARIABLE).is_some() {
+            endpoint.share_memory(None)?;
+        }
+        Ok(endpoint)
     }
 
     fn digest_s(&self) -> f64 {

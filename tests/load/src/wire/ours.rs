@@ -10,9 +10,9 @@ use millrace_core::ids::{AttemptId, Epoch, Generation, NodeId};
 use millrace_core::message::{CellsHeader, Frame, Hello, Message, Role};
 use millrace_core::transfer::SPAN_BYTES_MAX;
 use millrace_kernels::slab::SharedCell;
-use millrace_node::cells::{CellsReader, send_cells};
+use millrace_node::cells::CellsReader;
 use millrace_node::endpoint::{Endpoint, Target};
-use millrace_node::lane::Lane;
+use millrace_node::lane::{Arriving, Lane};
 use millrace_node::link::{Link, LinkReceiver};
 use tokio::runtime::Runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -139,7 +139,7 @@ async fn send_span(bench: Arc<Bench>, lane: Lane, slots: Vec<usize>, permit: Own
     drop(permit);
     let (attempt, generation) = (AttemptId::default(), Generation(1));
     let header = CellsHeader { attempt, generation, layer: 0, layers: 1, block, blocks, digests };
-    send_cells(&lane.quic, &header, cells, 0).await?;
+    lane.send_cells(&header, cells, 0).await?;
     Ok(())
 }
 
@@ -159,13 +159,13 @@ pub(super) fn receiver(bench: &Arc<Bench>, announce: &dyn Fn(SocketAddr)) -> Res
 async fn read_streams(bench: Arc<Bench>, link: Link, count: mpsc::UnboundedSender<Result<usize>>) {
     while let Some(arriving) = link.accept_cells().await {
         let (bench, count) = (Arc::clone(&bench), count.clone());
-        arriving.read_by(|stream| async move { count.send(read_stream(&bench, stream).await) });
+        arriving.spawn(|stream| async move { count.send(read_stream(&bench, stream).await) });
     }
 }
 
 /// Cells placed, once all of a stream are.
-async fn read_stream(bench: &Bench, stream: quinn::RecvStream) -> Result<usize> {
-    let mut reader = CellsReader::open(stream, bench.setup.cell_bytes).await?;
+async fn read_stream(bench: &Bench, stream: Arriving) -> Result<usize> {
+    let mut reader = CellsReader::accept(stream, bench.setup.cell_bytes).await?;
     while let Some(cell) = reader.next_cell().await? {
         let slot = cell.block as usize;
         let mut place = bench.slab.write(slot, 0);
