@@ -16,6 +16,7 @@ pub(crate) struct App {
     pub(crate) cluster: SharedCluster,
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) raft: RaftHandle,
+    pub(crate) endpoint: millrace_net::endpoint::Endpoint,
     pub(crate) responses: Option<Arc<crate::http::ResponseStore>>,
     /// Begins when the process is to end: take no new connections, end the open ones soon.
     pub(crate) shutdown: Shutdown,

@@ -230,7 +230,7 @@ fn start(
     }
     tokio::spawn(links.accept(endpoint.clone()));
     millrace_api::resources::watch();
-    let app = App { config, dispatcher, cluster, nodes, raft, responses, shutdown };
+    let app = App { config, dispatcher, cluster, nodes, raft, endpoint: endpoint.clone(), responses, shutdown };
     Ok((Arc::new(app), admin, endpoint, listener))
 }
 

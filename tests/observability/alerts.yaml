@@ -78,6 +78,24 @@ tests:
     input_series:
       - {series: 'millrace_raft_disk_full{job="millrace", instance="a"}', values: 0x40}
     alert_rule_test: [{eval_time: 29m, alertname: MillraceRaftDiskFull}]
+  - name: MillraceCertificateExpiresSoon fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_certificate_expiry_timestamp_seconds{job="millrace", instance="a"}', values: 1200000x40}
+      - {series: 'millrace_node_certificate_expiry_timestamp_seconds{job="millrace", instance="b", node="n"}', values: 0x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceCertificateExpiresSoon
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, instance: a}
+            exp_annotations: {summary: "The certificate of a expires within 14 days."}
+          - exp_labels: {job: millrace, severity: warning, instance: b}
+            exp_annotations: {summary: "The certificate of b expires within 14 days."}
+  - name: MillraceCertificateExpiresSoon is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_certificate_expiry_timestamp_seconds{job="millrace", instance="a"}', values: 1220000x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceCertificateExpiresSoon}]
   - name: MillraceReplicasDiverged fires
     interval: 1m
     input_series:

@@ -5,7 +5,6 @@ import signal
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from common import ClusterTest, client, pressure
 
@@ -29,10 +28,9 @@ class Operations(ClusterTest):
 
     def start_with_slow_disks(self):
         """Gives the file that sets the delay."""
-        library, setting = self.cluster.folder / "slow_sync.so", self.cluster.folder / "slow_sync"
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("slow_sync.c")], check=True)
+        setting, env = pressure.slow_syncs(self.cluster.folder)
         served = f"--model={self.model} --served-model-name=model"
-        self.cluster.start_coordinators(3, served, {"LD_PRELOAD": str(library), "SLOW_SYNC": str(setting)})
+        self.cluster.start_coordinators(3, served, env)
         self.cluster.start_node("decode-1", f"{served} {MOCK}")
         self.cluster.start_proxy()
         self.cluster.wait_until_ready()
@@ -50,6 +48,20 @@ class Operations(ClusterTest):
         self.serve_for(40)
         setting.unlink()
         self.assertEqual(self.term(), term)
+
+    def test_followers_wait_for_the_election_timeout(self):
+        self.cluster.start_coordinators(3, f"--model={self.model} --election-timeout=2000")
+        leader = self.cluster.wait("a leader", lambda: json.loads(self.status_text() or "{}").get("leader"))
+        term = self.term()
+        # The default would replace it after 0.64 s at the latest.
+        pressure.stall([self.cluster.processes[leader].pid], 1)
+        self.assertEqual(self.term(), term)
+
+        self.cluster.stop(leader)
+        self.until_metric("millrace_raft_is_leader", 1)
+
+    def status_text(self):
+        return self.cluster.millctl("cluster status -o json", (0, 3, 4))
 
     def test_doctor_names_stalls_and_not_the_network(self):
         pressure.three_gateways(self.cluster, self.model, "decode-1", MOCK)
@@ -96,3 +108,22 @@ class Operations(ClusterTest):
             self.cluster.wait("a queue", lambda: client.metric(self.cluster.url, "vllm:num_requests_waiting") >= 16)
             self.assertEqual(self.cluster.processes["millctl"].stop(signal.SIGTERM), 0)
             self.assert_served(replies.result())
+
+    def test_serve_renews_certificates_that_expire_soon(self):
+        pressure.serve(self.cluster, self.model, MOCK)
+        certs = self.cluster.folder / "cluster/certs"
+        metric = "millrace_certificate_expiry_timestamp_seconds"
+        first_expiry = client.metric(self.cluster.url, metric)
+        self.assertAlmostEqual(first_expiry, time.time() + 365 * 86400, delta=2 * 86400)
+
+        # `serve` judges by the operator's certificate. Expiry is in whole seconds.
+        time.sleep(1)
+        admin = certs / "admin/cert.pem"
+        sign = f"openssl x509 -in {admin} -key {certs}/admin/cert.key -days 5 -out {admin}.new"
+        subprocess.run(sign.split(), check=True)
+        admin.with_suffix(".pem.new").replace(admin)
+        self.cluster.wait("new certificates", lambda: client.metric(self.cluster.url, metric) > first_expiry)
+
+        # The nodes connect again after such a stall.
+        pressure.stall([self.cluster.query("cluster status")["members"][0]["pid"]], 2.5)
+        self.serve_for(2)

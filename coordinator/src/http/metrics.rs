@@ -67,6 +67,7 @@ const RAFT_LOG_ENTRIES: Metric = ("millrace.raft.log_entries", "Entries that thi
 const RAFT_SNAPSHOT: Metric = ("millrace.raft.snapshot_index", "Last entry in this replica's snapshot");
 const RAFT_VOTERS: Metric = ("millrace.raft.voters", "Voting members");
 const RAFT_PEERS_DOWN: Metric = ("millrace.raft.peers_down", "Members that the leader does not hear; 0 on other replicas");
+const CERTIFICATE_EXPIRY: Metric = ("millrace.certificate.expiry_timestamp_seconds", "When this coordinator's certificate expires");
 const RAFT_DISK_FULL: Metric = ("millrace.raft.disk_full", "1 while the log's disk is full");
 const RAFT_DROPPED: Metric = ("millrace.raft.sends_dropped", "Raft messages dropped because a queue was full");
 const INDEX_CAPACITY: Metric = ("millrace.index.capacity", "Locations that the index can hold");
@@ -301,6 +302,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
         meter.u64_observable_counter(name).with_description(what).with_callback(observe(read)).build();
     };
     gauge(RUNNING, |app| one(app.dispatcher.running() as u64));
+    gauge(CERTIFICATE_EXPIRY, |app| app.endpoint.certificate_expiry_s().map(one).unwrap_or_default());
     gauge(RAFT_APPLIED, |app| one(app.raft.status().applied));
     gauge(RAFT_TERM, |app| one(app.raft.status().term));
     gauge(RAFT_LEADER, |app| one(u64::from(app.raft.status().role == Role::Leader)));

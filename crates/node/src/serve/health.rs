@@ -17,6 +17,8 @@ use prometheus::{Gauge, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, 
 use tokio::sync::watch;
 
 use super::metrics::Metrics;
+use millrace_net::endpoint::Endpoint;
+
 use super::process::resident_bytes_max;
 use crate::shutdown::Shutdown;
 
@@ -86,6 +88,7 @@ impl Status {
 
 pub(super) struct NodeProbe {
     pub(super) name: String,
+    pub(super) endpoint: Endpoint,
     pub(super) status: watch::Receiver<Status>,
     pub(super) shutdown: Shutdown,
 }
@@ -158,6 +161,11 @@ impl NodeProbe {
             blocks.with_label_values(&[state]).set(count.into());
         }
         registry.register(Box::new(blocks))?;
+        if let Some(expiry_s) = self.endpoint.certificate_expiry_s() {
+            let expiry = Gauge::new("certificate_expiry_timestamp_seconds", "When the node's certificate expires")?;
+            expiry.set(expiry_s as f64);
+            registry.register(Box::new(expiry))?;
+        }
         register_background(&registry, &self.status.borrow().background)?;
         register_flex(&registry, &self.status.borrow().flex, f64::from(in_use) / f64::from(load.total_blocks.max(1)))?;
         let tiers = self.status.borrow().tiers.clone();

@@ -65,7 +65,7 @@ impl Probes {
         };
         let since_1970 = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let wall_ms = since_1970(SystemTime::now()).as_millis() as u64;
-        let certificate_until_s = self.endpoint.leaf().map(|leaf| since_1970(leaf.valid_until).as_secs());
+        let certificate_until_s = self.endpoint.certificate_expiry_s();
         ProbeReport { id: order.id, wall_ms, certificate_until_s, path }
     }
 

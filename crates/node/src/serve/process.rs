@@ -101,7 +101,12 @@ fn run_to_end(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) -
     let endpoint = runtime.block_on(async { bind(args, role, identity) })?;
     runtime.block_on(async { shutdown.on_signals() }).context("signal handlers")?;
     let health = runtime.block_on(HealthServer::bind(args.health))?;
-    let probe = Arc::new(NodeProbe { name: args.name.clone(), status: status.subscribe(), shutdown: shutdown.clone() });
+    let probe = Arc::new(NodeProbe {
+        name: args.name.clone(),
+        endpoint: endpoint.clone(),
+        status: status.subscribe(),
+        shutdown: shutdown.clone(),
+    });
     health.attach(probe.clone());
     otlp::export_prometheus(move || probe.gather().unwrap_or_default());
     let loading = runtime.spawn(exit_on_signal(shutdown.clone()));

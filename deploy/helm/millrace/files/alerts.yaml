@@ -31,6 +31,16 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of the Raft log on {{ $labels.instance }} is full."
+      - alert: MillraceCertificateExpiresSoon
+        expr: |-
+          min by (job, instance) (
+            millrace_certificate_expiry_timestamp_seconds{job="millrace"}
+            or millrace_node_certificate_expiry_timestamp_seconds{job="millrace"}
+          ) - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 14 days."
       - alert: MillraceReplicasDiverged
         expr: max by (job) (millrace_replicas_differing{job="millrace"}) > 0
         for: 1m
