@@ -26,7 +26,7 @@ TRUE_OF_JOB = {
     "fill_kv_disk": "^storage: .*disk tier of decode-1",
     "fill_raft_disk": "coordinator-2 .*(is full|entries behind)",
     "slow_syncs": "^log disk: ",
-    "stalls": "short of CPU time|^elections: ",
+    "stalls": "short of CPU time|^elections: |^quorum: there is none",
 }
 
 
