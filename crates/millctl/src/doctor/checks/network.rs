@@ -56,10 +56,11 @@ fn stalls(findings: &Findings, name: &str) -> bool {
     findings.replicas.iter().any(|replica| replica.name == name && replica.member_json["frequent_stalls"].is_u64())
 }
 
-/// The pairs of replicas that have no link, although neither stalls.
+/// The pairs of replicas that have no link, although neither stalls nor has a full disk, on which its Raft thread waits.
 pub(super) fn cut_replicas(findings: &Findings) -> BTreeSet<Pair> {
     let mut cuts = replica_cuts(&findings.replicas);
-    cuts.retain(|(first, second)| !stalls(findings, first) && !stalls(findings, second));
+    let is_full = |name: &str| findings.replicas.iter().any(|own| own.name == name && own.member_json["disk_full"] == true);
+    cuts.retain(|(first, second)| ![first, second].iter().any(|name| stalls(findings, name) || is_full(name)));
     cuts
 }
 
@@ -202,9 +203,11 @@ mod tests {
             ["quorum: c-3 is cut off from the leader c-1, so it does not vote", "network: c-3 has no link with c-1, c-2"];
         assert_eq!(sick(&findings), expected);
 
-        let sound = std::mem::replace(&mut findings.replicas[2].member_json, json!({"frequent_stalls": 9}));
-        assert!(sick(&findings).is_empty(), "its stalls are a finding of their own");
-        findings.replicas[2].member_json = sound;
+        for cause in [json!({"frequent_stalls": 9}), json!({"disk_full": true})] {
+            let sound = std::mem::replace(&mut findings.replicas[2].member_json, cause);
+            assert!(sick(&findings).is_empty(), "the cause is a finding of its own");
+            findings.replicas[2].member_json = sound;
+        }
 
         for replica in &mut findings.replicas {
             replica.later_status = findings.status.clone();
