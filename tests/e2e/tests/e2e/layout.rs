@@ -299,6 +299,7 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("coordinator/src/http/stored/tests.rs", "the same, in its tests"),
     ("crates/millload/src/trace.rs", "it only parses the dates of a log"),
     ("crates/net/src/pki.rs", "the validity of certificates"),
+    ("crates/net/src/endpoint.rs", "the same"),
     ("crates/net/src/renew.rs", "the same"),
     ("crates/net/src/telemetry/trace.rs", "the timestamps of spans"),
 ];
