@@ -17,7 +17,7 @@ const LAUNCHERS: [&str; 3] = ["serve m", "local up --model m", "join"];
 /// A GPU node can apply every flag, and some flags need shared storage.
 const CONTEXT: &str = "--device cuda:0 --kv-shared shared";
 /// For each flag, one of these must be a valid value other than its default. `--kv-disk-size` and others are forwarded as bytes.
-const VALUES: [&str; 10] = ["3", "32", "0.5", "never", "f32", "q8_0", "flash", "a=b", r#"{"a":1}"#, r#"{"method":"mtp"}"#];
+const VALUES: [&str; 11] = ["3", "32", "0.5", "never", "f32", "q8_0", "flash", "quic", "a=b", r#"{"a":1}"#, r#"{"method":"mtp"}"#];
 
 fn node() -> Command {
     NodeCommandLine::augment_args(Command::new("node")).no_binary_name(true).args_override_self(true)
