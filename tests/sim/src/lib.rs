@@ -36,6 +36,7 @@ mod node;
 pub mod operations;
 mod operators;
 mod orders;
+pub mod outputs;
 pub mod pause;
 mod placements;
 mod plan;

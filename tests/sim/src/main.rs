@@ -23,6 +23,9 @@ struct Arguments {
     /// Print every event.
     #[arg(long)]
     trace: bool,
+    /// Print a digest of the nodes' outputs after each seed, to compare two versions of the code.
+    #[arg(long)]
+    digest: bool,
     /// Run the worlds with storage tiers and fetches.
     #[arg(long)]
     tiers: bool,
@@ -114,6 +117,13 @@ fn main() -> ExitCode {
                 Vec::from_iter(all.map(|(name, scenario)| format!("seed {seed}, {name}: {}", scenario(seed)))).join("\n")
             }
             None => run(Options { seed, steps, trace }).to_string(),
+        };
+        let world = || {
+            if !arguments.digest {
+                return world();
+            }
+            let (outcome, digest) = millrace_sim::outputs::digest_of(world);
+            format!("{outcome}\nseed {seed}: outputs {digest:016x}")
         };
         match catch_unwind(world) {
             Ok(outcome) => println!("{outcome}"),

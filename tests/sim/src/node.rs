@@ -302,6 +302,7 @@ impl Node {
 
     fn act_on_all(&mut self) {
         while let Some(output) = self.machine.poll_output() {
+            crate::outputs::note(self.now, &output);
             self.act(output);
         }
     }

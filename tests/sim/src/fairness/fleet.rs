@@ -318,6 +318,7 @@ impl Fleet {
     fn turn(&mut self, node: usize) {
         self.hosts[node].machine.feed(self.now, NodeInput::Turn);
         while let Some(output) = self.hosts[node].machine.poll_output() {
+            crate::outputs::note(self.now, &output);
             match output {
                 NodeOutput::Send(link, frame) => self.schedule(LINK_US, Event::ToGateway { gateway: link.0 as usize, node, frame }),
                 NodeOutput::Step(step) => self.compute(node, &step),

@@ -76,6 +76,7 @@ impl Pod {
 
         let mut frames = Vec::new();
         while let Some(output) = self.machine.poll_output() {
+            crate::outputs::note(now, &output);
             match output {
                 NodeOutput::Send(link, frame) => frames.push((link, frame)),
                 NodeOutput::Step(step) => {
