@@ -15,17 +15,16 @@ mod batching;
 mod cache_use;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
+mod context;
 mod copies;
 mod details;
 mod doubts;
 mod engine_health;
+mod geometry;
 mod group;
-mod head;
 mod io;
 mod leaving;
-mod listing;
 mod loads;
-mod losses;
 mod migrating;
 mod note;
 mod overlap;
@@ -39,8 +38,10 @@ mod serving;
 mod sessions;
 mod setup;
 mod startup;
+mod storage;
+mod stores;
 mod succession;
-mod tiers;
+mod tier_reports;
 mod traffic;
 mod upkeep;
 mod uplinks;
@@ -61,7 +62,6 @@ pub use setup::NodeSetup;
 
 use crate::batch::{Batch, SchedulerInput};
 use crate::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, ReplicaId, SlotRef, Time};
-use crate::layout::KvLayout;
 use crate::message::{Assignment, Frame, Message, NodeDetails, RoleChange, Trial};
 use crate::transfer::pace::Pace;
 use crate::transfer::{Span, recv, send};
@@ -71,7 +71,6 @@ use leaving::{Leaving, Unconfirmed};
 use peers::Peers;
 use rates::Rates;
 use startup::Startup;
-use tiers::Tiers;
 use upkeep::Upkeep;
 use uplinks::Uplinks;
 
@@ -117,8 +116,7 @@ pub struct Node {
     name: String,
     /// What [`Self::details`] starts from.
     details: NodeDetails,
-    layout: KvLayout,
-    head: Option<crate::layout::HeadPages>,
+    geometry: geometry::Geometry,
     now: Time,
     batch: Batch,
     uplinks: Uplinks,
@@ -142,7 +140,14 @@ pub struct Node {
     precopies: precopies::Precopies,
     preloads: preloads::Preloads,
     upkeep: Upkeep,
-    tiers: Tiers,
+    stores: stores::Stores,
+    loads: loads::Loads,
+    serving: serving::Serving,
+    copies: copies::Copies,
+    succession: succession::Succession,
+    tier_reports: tier_reports::TierReports,
+    /// A load or a hold has ended since the last step was planned.
+    step_due: bool,
     rates: Rates,
     roles: Option<roles::Roles>,
     reports: work::WorkReports,
@@ -191,7 +196,7 @@ impl Node {
     /// Takes one input. What comes late, twice, or from nobody known has no effect.
     pub fn feed(&mut self, now: Time, input: NodeInput) {
         self.now = now;
-        self.watchdog.advance(now, self.tiers.overlap.as_ref().is_some_and(overlap::Overlap::may_wait));
+        self.watchdog.advance(now, self.loads.overlap.as_ref().is_some_and(overlap::Overlap::may_wait));
         match input {
             NodeInput::UplinkUp(replica, link) => {
                 self.uplinks.up(now, replica, link);
@@ -210,14 +215,14 @@ impl Node {
             NodeInput::Encoded(job) => self.batch.feed(now, SchedulerInput::Encoded(job)),
             NodeInput::AdapterLoaded(digest, result) => self.batch.feed(now, SchedulerInput::AdapterLoaded(digest, result)),
             NodeInput::SpanSent { attempt, span, digest_sum } => self.send_input(attempt, send::Input::Sent { span, digest_sum }),
-            NodeInput::SpanDrained { attempt, span, elapsed_us, error, .. } if self.tiers.serving.has(attempt) => {
+            NodeInput::SpanDrained { attempt, span, elapsed_us, error, .. } if self.serving.has(attempt) => {
                 self.on_served(attempt, span, error.is_none().then_some(elapsed_us));
             }
             NodeInput::SpanDrained { attempt, link, span, elapsed_us, error } => {
                 self.on_drained(attempt, link, span, elapsed_us, error);
             }
-            NodeInput::Standing(gate, standing) if self.tiers.loads.has_gate(gate) => self.on_fetched_pages(gate, &standing),
-            NodeInput::Stands(gate, stands) if self.tiers.loads.has_gate(gate) => self.on_part_stands(gate, &stands),
+            NodeInput::Standing(gate, standing) if self.loads.has_gate(gate) => self.on_fetched_pages(gate, &standing),
+            NodeInput::Stands(gate, stands) if self.loads.has_gate(gate) => self.on_part_stands(gate, &stands),
             NodeInput::Standing(attempt, standing) => self.recv_input(attempt, recv::Input::Standing(standing)),
             NodeInput::Stands(attempt, stands) => self.on_stands(attempt, &stands),
             NodeInput::StreamRefused => self.counts.stale_frames += 1,
@@ -246,14 +251,16 @@ impl Node {
         let stop = self.stopping.filter(|_| !self.has_drained()).map(|stopping| stopping.deadline(self.may_leave()));
         let parts = [self.batch.deadline(), self.peers.doubts.deadline(), self.upkeep.deadline(self.now), self.tiers_deadline()];
         let all = [Some(self.uplinks.deadline()), leaving, arriving, stop, self.watchdog.deadline()].into_iter().chain(parts);
-        let all = all.chain([self.reports.deadline(), self.cache_use.deadline(), self.migrating.deadline()]);
+        let all =
+            all.chain([self.reports.deadline(), self.cache_use.deadline(self.stores.has_losses()), self.migrating.deadline()]);
         all.flatten().min().unwrap_or(self.now)
     }
 
     /// Asserts every invariant of the node and of the machines in it. O(sequences + slots), for tests and the simulator.
     pub fn check(&self) {
         self.batch.check();
-        self.check_tiers();
+        self.stores.check();
+        self.check_loads();
         for (attempt, leaving) in &self.leaving {
             leaving.machine.check();
             assert!(!self.arriving.contains_key(attempt), "{attempt} leaves and arrives");
@@ -354,7 +361,7 @@ impl Node {
             (Frame::Message(_), None) => {}
             (Frame::Assignment(assignment), Some(replica)) => {
                 if let Some(blocks) = assignment.expected_blocks {
-                    let cached_tokens = u64::from(blocks) * u64::from(self.layout.block_tokens);
+                    let cached_tokens = u64::from(blocks) * u64::from(self.geometry.layout.block_tokens);
                     self.cache_use.traffic.add_prompt(cached_tokens..assignment.ticket.tokens.len() as u64);
                 }
                 self.on_assign(replica, assignment);
@@ -462,9 +469,9 @@ impl Node {
         if self.stopping.is_none() {
             self.stopping = Some(Stopping { last: self.now.after(self.shutdown_timeout_us), quiet: self.now });
             self.batch.stop_background(None);
-            self.tiers.stores.iter_mut().for_each(crate::tier::Store::flush);
+            self.stores.iter_mut().for_each(crate::tier::Store::flush);
             self.begin_drain();
-            if !self.is_empty() || self.tiers.succession.is_under_way() || self.group.is_some() {
+            if !self.is_empty() || self.succession.is_under_way() || self.group.is_some() {
                 self.uplinks.tell_all(&mut self.effects, |node, epoch| Message::Drain { node, epoch });
             }
         }

@@ -64,8 +64,10 @@ impl Node {
         }
         self.reports.note_change();
         self.gateways.insert(attempt, ticket.gateway);
-        self.asking
-            .insert(attempt, Asking { link, until: self.now.after(ticket.budget_us), has_head: self.shares_head(open.head) });
+        self.asking.insert(
+            attempt,
+            Asking { link, until: self.now.after(ticket.budget_us), has_head: self.geometry.shares_head(open.head) },
+        );
         self.claim_precopy(attempt.request);
         let owner = open.assignment.ticket.tenant_key.owner();
         let turn = open.assignment.session.clone();
@@ -89,12 +91,12 @@ impl Node {
         let Some(Asking { link, until, has_head }) = self.asking.remove(&attempt) else { return };
         let sender = self.peers.by_link.get(&link).cloned().expect("a link that is gone takes its questions with it");
         self.generation = Generation(self.generation.0.wrapping_add(1));
-        let (generation, grid) = (self.generation, self.grid(table.len(), has_head));
-        let skip = self.skip(self.batch.window_from(attempt));
+        let (generation, grid) = (self.generation, self.geometry.grid(table.len(), has_head));
+        let skip = self.geometry.skip(self.batch.window_from(attempt));
         let machine = Receiver::skipping(grid, &skip, have_blocks, generation, until);
         self.arriving.insert(attempt, Arriving { link, sender, has_head, machine });
         if !has_head {
-            self.clear_head(table[have_blocks as usize..].iter().copied());
+            self.effects.extend(self.geometry.clear_head(table[have_blocks as usize..].iter().copied()));
         }
         let gate = Box::new(Gate::new(grid, have_blocks, generation, table, names).skipping(skip));
         self.effects.push_back(NodeOutput::OpenGate(attempt, link, gate));

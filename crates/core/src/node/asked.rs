@@ -31,7 +31,7 @@ impl Node {
 
     /// A new incarnation greets with itself; links made under the old one end.
     fn on_joined(&mut self, node: NodeId, epoch: Epoch) {
-        let pool_is_empty = self.batch.pool_stats().cached == 0 && self.tiers.disk().is_none_or(|disk| disk.len() == 0);
+        let pool_is_empty = self.batch.pool_stats().cached == 0 && self.stores.disk().is_none_or(|disk| disk.len() == 0);
         if !self.uplinks.on_joined(node, epoch, pool_is_empty) {
             return;
         }
@@ -76,7 +76,7 @@ impl Node {
             return self.batch.feed(self.now, SchedulerInput::Add { assignment, keep_windows: false });
         }
         self.reports.note_change();
-        self.tiers.loads.clock.start(self.now, attempt);
+        self.loads.clock.start(self.now, attempt);
         if split {
             self.splitting.insert(attempt, assignment.clone());
         }

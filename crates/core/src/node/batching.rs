@@ -12,7 +12,7 @@ impl Node {
             while let Some(output) = self.batch.poll_output() {
                 self.on_batch(output);
             }
-            if self.sync_unwritten() {
+            if self.with_stores(|stores, cx| stores.sync_unwritten(cx)) {
                 continue;
             }
             // Only now, so that the gates of sequences that have ended close before another opens on their slots.
@@ -23,7 +23,7 @@ impl Node {
 
     fn on_batch(&mut self, output: SchedulerOutput) {
         match output {
-            SchedulerOutput::Pages(ops) => self.on_pages(ops),
+            SchedulerOutput::Pages(ops) => self.with_stores(|stores, cx| stores.on_pages(cx, ops)),
             SchedulerOutput::Step(step) => self.on_step(step),
             SchedulerOutput::Mask(job) => self.effects.push_back(NodeOutput::Mask(job)),
             SchedulerOutput::StepMasks(masks) => self.effects.push_back(NodeOutput::StepMasks(masks)),
@@ -49,7 +49,7 @@ impl Node {
                 self.count_failure(&failed);
             }
             SchedulerOutput::Trial(attempt, step) => self.tell_gateway(attempt, Frame::Trial(attempt, step)),
-            SchedulerOutput::Block(op) => self.on_block(op),
+            SchedulerOutput::Block(op) => self.with_stores(|stores, cx| stores.on_block(cx, op)),
         }
     }
 
@@ -66,7 +66,7 @@ impl Node {
             self.cache_use.traffic.add_answer(token.index + 1);
         }
         if token.prefill.is_some() {
-            scored.load_waits = self.tiers.loads.clock.stop(self.now, attempt);
+            scored.load_waits = self.loads.clock.stop(self.now, attempt);
             self.report_losses_now();
         }
         self.tell_gateway(attempt, Frame::ScoredToken(scored));
@@ -80,7 +80,7 @@ impl Node {
     /// Begins as many steps as the engine takes, if there is something to compute. What begins with it is heard of first, so that the layers of
     /// this very step find their hand-over.
     pub(super) fn begin_step(&mut self) {
-        self.tiers.step_due = false;
+        self.step_due = false;
         let meter = &self.rates.meter;
         self.batch.set_step_times((meter.fit.knows()[1]).then(|| meter.fit.curve()), meter.tokens_per_step());
         self.batch.admit_background(self.now, |hash| self.sessions.recent(self.now, hash));
@@ -118,14 +118,14 @@ impl Node {
     /// From now on the layers of the newest step in flight go to the KV transfers of its rows.
     pub(super) fn follow_layers(&mut self, step: &StepInput) {
         self.drain_batch();
-        let block_tokens = self.layout.block_tokens;
+        let block_tokens = self.geometry.layout.block_tokens;
         let ready = |row: &StepRow| Some((row.attempt, self.leaving.get(&row.attempt)?.blocks(row.end(), block_tokens)));
         let rows = step.rows.iter().filter_map(ready).collect();
         self.in_flight.push_back(rows);
     }
 
     pub(super) fn on_layer(&mut self, layer: u16) {
-        self.tiers.overlap.iter_mut().for_each(|overlap| overlap.computed_layers = layer + 1);
+        self.loads.overlap.iter_mut().for_each(|overlap| overlap.computed_layers = layer + 1);
         self.watchdog.progressed();
         let Some(rows) = self.in_flight.pop_front() else { return };
         rows.iter().for_each(|&(attempt, blocks)| self.send_input(attempt, send::Input::Ready { layer, blocks }));
@@ -134,7 +134,7 @@ impl Node {
 
     pub(super) fn on_stepped(&mut self, result: Result<StepOutput, EngineError>, elapsed_us: u64) {
         self.watchdog.ended(result.is_ok());
-        if self.tiers.overlap.is_some() {
+        if self.loads.overlap.is_some() {
             self.rates.failed();
             result.into_iter().filter_map(|output| output.device).for_each(|report| self.batch.device_reported(report));
             return self.discard_overlap();

@@ -5,7 +5,6 @@ use alloc::vec::Vec;
 use core::iter::from_fn;
 
 use super::ages::Ages;
-use super::losses::Losses;
 use super::sessions::SessionKey;
 use super::traffic::TrafficMeter;
 use super::{LinkNo, Node, NodeOutput};
@@ -29,8 +28,7 @@ pub(super) struct CacheUseReports {
     pool_ages: Ages,
     disk_ages: Ages,
     pub(super) traffic: TrafficMeter,
-    pub(super) losses: Losses,
-    /// What the last report said of that.
+    /// Whether the last report said that storage has all blocks.
     was_all_written: bool,
 }
 
@@ -51,8 +49,8 @@ impl CacheUseReports {
     }
 
     /// Reports without a change are left to the turns that heartbeats cause.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        let has_news = self.links.values().any(|(_, unreported)| !unreported.is_empty() || !self.losses.is_empty());
+    pub(super) fn deadline(&self, has_losses: bool) -> Option<Time> {
+        let has_news = self.links.values().any(|(_, unreported)| !unreported.is_empty() || has_losses);
         has_news.then(|| self.sent.after(CHANGED_US))
     }
 
@@ -75,9 +73,9 @@ impl Node {
 
     /// O(active sessions), if a report is due.
     pub(super) fn report_cache_use(&mut self) {
-        let due = self.cache_use.deadline().unwrap_or(self.cache_use.sent.after(UNCHANGED_US));
+        let due = self.cache_use.deadline(self.stores.has_losses()).unwrap_or(self.cache_use.sent.after(UNCHANGED_US));
         // Gateways must hear that a clean stop has written everything, or they would blame it for later misses.
-        let is_flushed = self.stopping.is_some() && self.is_all_written() && !self.cache_use.was_all_written;
+        let is_flushed = self.stopping.is_some() && self.stores.is_all_written() && !self.cache_use.was_all_written;
         if self.cache_use.is_asked_for() && (self.now >= due || is_flushed) {
             self.send_cache_use();
         }
@@ -85,7 +83,7 @@ impl Node {
 
     /// A gateway explains a miss at the first token, so it has to hear of the losses before that.
     pub(super) fn report_losses_now(&mut self) {
-        if self.cache_use.is_asked_for() && !self.cache_use.losses.is_empty() {
+        if self.cache_use.is_asked_for() && self.stores.has_losses() {
             self.send_cache_use();
         }
     }
@@ -99,9 +97,9 @@ impl Node {
             }
         }
         let load = self.cache_load();
-        let shared_capacity_blocks = self.tiers.store(Medium::Shared).map_or(0, Store::capacity_blocks);
-        let storage_faults = Vec::from_iter(self.tiers.stores.iter().flat_map(|store| store.faults(self.now)));
-        let losses = self.take_loss_report();
+        let shared_capacity_blocks = self.stores.store(Medium::Shared).map_or(0, Store::capacity_blocks);
+        let storage_faults = Vec::from_iter(self.stores.iter().flat_map(|store| store.faults(self.now)));
+        let losses = self.stores.take_loss_report();
         self.cache_use.was_all_written = losses.is_all_written;
         let queued_turns = core::mem::take(&mut self.cache_use.queued_turns);
         let ended = self.sessions.take_ended();
@@ -119,7 +117,7 @@ impl Node {
                 self.sessions.add_to_report(self.now, key, &mut report);
             }
             report.relays_turns = true;
-            report.takes_histories = self.tiers.enabled;
+            report.takes_histories = self.stores.is_enabled();
             report.drain = drain;
             report.traffic = Some(traffic);
             report.queued_turns.clone_from(&queued_turns);
@@ -139,7 +137,7 @@ impl Node {
         load.capacity_blocks = load.memory_blocks;
         load.spare_blocks = u64::from(pool.spare_blocks());
         load.eviction_age_us = self.cache_use.pool_ages.age_us(self.now, clock, oldest_use);
-        if let Some(disk) = self.tiers.store(Medium::Disk).filter(|disk| disk.capacity_blocks() > load.capacity_blocks)
+        if let Some(disk) = self.stores.store(Medium::Disk).filter(|disk| disk.capacity_blocks() > load.capacity_blocks)
             && let Some(index) = disk.index()
         {
             let (clock, oldest_use) = index.clock_and_oldest_use();

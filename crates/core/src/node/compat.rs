@@ -202,7 +202,7 @@ impl Node {
     /// Whether a tier is still being opened.
     #[must_use]
     pub fn is_opening(&self) -> bool {
-        self.tiers.is_opening()
+        self.stores.is_opening()
     }
 
     /// [`Self::feed`] for an [`Input`].

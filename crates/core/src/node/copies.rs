@@ -12,7 +12,6 @@ use super::{LinkNo, Node};
 use crate::batch::Wanted;
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Time};
-use crate::tier::Medium;
 
 /// The copies that wait. A further one is not made.
 const WAITING_MAX: usize = 256;
@@ -40,40 +39,40 @@ pub(super) struct Copies {
 impl Node {
     /// The first `blocks` blocks of an attempt have come from the node on `link`.
     pub(super) fn copy_places(&mut self, attempt: AttemptId, link: LinkNo, blocks: usize) {
-        let Some((owner, chain)) = self.batch.chain(attempt).filter(|_| self.tiers.enabled) else { return };
+        let Some((owner, chain)) = self.batch.chain(attempt).filter(|_| self.stores.is_enabled()) else { return };
         let window_from = self.batch.load_window_from(attempt);
         for &place in self.batch.places(attempt).iter().rev() {
-            let is_left_out = place <= blocks && self.window_before(place) < window_from;
-            if is_left_out && self.lacks_windows(&chain[..place]) && self.tiers.copies.waiting.len() < WAITING_MAX {
+            let is_left_out = place <= blocks && self.geometry.window_before(place) < window_from;
+            if is_left_out && self.lacks_windows(&chain[..place]) && self.copies.waiting.len() < WAITING_MAX {
                 let until = self.now.after(WAIT_US);
-                self.tiers.copies.waiting.push_back(Waiting { link, owner, chain: chain[..place].to_vec(), until });
-                self.tiers.step_due = true;
+                self.copies.waiting.push_back(Waiting { link, owner, chain: chain[..place].to_vec(), until });
+                self.step_due = true;
             }
         }
     }
 
     /// Begins the copies that can begin.
     pub(super) fn turn_copies(&mut self) {
-        for copy in core::mem::take(&mut self.tiers.copies.waiting) {
+        for copy in core::mem::take(&mut self.copies.waiting) {
             let is_wanted = self.now < copy.until && self.peers.by_link.contains_key(&copy.link) && self.lacks_windows(&copy.chain);
             if is_wanted && !self.begin_copy(&copy) {
-                self.tiers.copies.waiting.push_back(copy);
+                self.copies.waiting.push_back(copy);
             }
         }
     }
 
     /// The load of a copy has ended. Its windows pass to the cached blocks when its hold ends.
     pub(super) fn on_copied(&mut self, id: AttemptId) {
-        self.tiers.copies.running.remove(&id);
+        self.copies.running.remove(&id);
         self.batch.release(id);
     }
 
     fn begin_copy(&mut self, copy: &Waiting) -> bool {
         let blocks = copy.chain.len();
-        if self.tiers.copies.running.len() >= RUNNING_MAX || self.batch.pool().prefix(&copy.chain) < blocks {
+        if self.copies.running.len() >= RUNNING_MAX || self.batch.pool().prefix(&copy.chain) < blocks {
             return false;
         }
-        let from = self.window_before(blocks);
+        let from = self.geometry.window_before(blocks);
         let id = self.fresh_id();
         let wanted = Wanted { least: from, is_all_or_cached: true, ..Wanted::whole(copy.owner, &copy.chain, from) };
         let Some(chain) = self.batch.hold(id, wanted) else { return false };
@@ -81,19 +80,13 @@ impl Node {
             self.batch.release(id);
             return false;
         }
-        self.tiers.copies.running.insert(id);
+        self.copies.running.insert(id);
         self.begin_load(id, Purpose::Copy, chain, Sources::linked(copy.link, blocks));
         true
     }
 
     /// Whether a hit on this whole chain needs a window that neither the pool nor the disk has.
     fn lacks_windows(&self, chain: &[BlockHash]) -> bool {
-        (self.window_before(chain.len())..chain.len()).any(|block| !self.has_window(chain, block))
-    }
-
-    /// Whether the pool or the disk has the window of a block of a chain.
-    pub(super) fn has_window(&self, chain: &[BlockHash], block: usize) -> bool {
-        let disk = self.tiers.store(Medium::Disk);
-        self.batch.pool().has_window(&chain[block]) || disk.is_some_and(|disk| disk.has_window(chain, block))
+        (self.geometry.window_before(chain.len())..chain.len()).any(|block| !self.stores.has_window(&self.batch, chain, block))
     }
 }

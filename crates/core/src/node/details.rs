@@ -24,7 +24,7 @@ impl Node {
     pub fn details(&self) -> NodeDetails {
         let mut details = self.details.clone();
         // The target of a live migration fetches its blocks.
-        details.live_migration = self.tiers.enabled;
+        details.live_migration = self.stores.is_enabled();
         details.kv_offload = self.batch.kv_offload();
         if let Some(capabilities) = &mut details.capabilities {
             capabilities.context_tokens = self.batch.context_max();

@@ -88,9 +88,10 @@ impl Node {
         // It may have waited long: the receiver ranks by what is left.
         assignment.ticket.budget_us = deadline.since(self.now);
         let due = self.now.after(assignment.shifted_budget_us());
-        let skip = self.skip(self.batch.window_from(attempt));
-        let machine =
-            Sender::new(self.grid(table.len(), true), cached_blocks, deadline).skipping(skip).with_optional(self.head_pages());
+        let skip = self.geometry.skip(self.batch.window_from(attempt));
+        let machine = Sender::new(self.geometry.grid(table.len(), true), cached_blocks, deadline)
+            .skipping(skip)
+            .with_optional(self.geometry.head_pages());
         self.leaving.insert(attempt, Leaving { machine, assignment, due, peer, table, names, link: None, undrained: 0 });
         self.reach(attempt);
     }
@@ -134,7 +135,7 @@ impl Node {
         let message = match output {
             Output::Open => {
                 let mut open = OpenTransfer::new(leaving.assignment.clone());
-                (open.window_from, open.head) = (leaving.machine.skip().window_from(), self.head);
+                (open.window_from, open.head) = (leaving.machine.skip().window_from(), self.geometry.head);
                 return self.effects.extend(leaving.link.map(|link| NodeOutput::Send(link, Frame::OpenTransfer(open))));
             }
             Output::Resume(generation) => Message::Resume { attempt, generation },
@@ -193,7 +194,7 @@ impl Node {
     }
 
     fn span_bytes(&self, span: Span) -> u64 {
-        span.cells() * self.layout.cell_bytes() as u64
+        span.cells() * self.geometry.layout.cell_bytes() as u64
     }
 
     /// A stream's cells are read no more.

@@ -15,7 +15,7 @@ mod sources;
 mod waits;
 
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
 
@@ -26,12 +26,14 @@ pub(super) use self::report::Report;
 use self::sources::{Holder, Shared};
 pub(super) use self::sources::{Shortfall, Sources};
 use self::waits::WaitClock;
+use super::overlap::Overlap;
 use super::{LinkNo, Node};
 use crate::batch::Chain;
-use crate::ids::{AttemptId, BlockHash, RequestId, Time};
+use crate::ids::{AttemptId, RequestId, Time};
 use crate::message::{Frame, Hits, LoadEnd, LoadSource};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::{ChainUse, Job, Key, Medium, TierConfig};
+use crate::transfer::Skip;
 
 /// The attempt number in the id of a gate that belongs to no request.
 pub(super) const FETCH: u16 = u16::MAX;
@@ -176,8 +178,13 @@ pub(super) struct Loads {
     ids: u64,
     /// Counts the reads that were started.
     reads: u64,
-    /// Blocks that were just read from shared storage and need not be written there.
-    pub(super) from_shared: BTreeSet<BlockHash>,
+    /// What each attempt has loaded, until its first token.
+    pub(super) loaded: BTreeMap<AttemptId, Report>,
+    /// Whether the engine can compute beside a load, and the step that does.
+    pub(super) overlaps: bool,
+    pub(super) overlap: Option<Overlap>,
+    /// The pages that such a step may touch beyond the one that it is allowed.
+    pub(super) pages_ahead: u16,
     pub(super) clock: WaitClock,
 }
 
@@ -194,6 +201,11 @@ impl Loads {
 
     pub(super) fn has_gate(&self, gate: AttemptId) -> bool {
         self.parts.contains_key(&gate)
+    }
+
+    /// The gates of all parts, in order.
+    pub(super) fn open_gates(&self) -> Vec<AttemptId> {
+        self.gates(|_| true)
     }
 
     /// Blocks that loads still have to read from a tier.
@@ -254,26 +266,31 @@ impl Loads {
 impl Node {
     /// An id that no other node, and no earlier process, uses.
     pub(super) fn fresh_id(&mut self) -> AttemptId {
-        self.tiers.loads.ids += 1;
-        AttemptId { request: RequestId(self.uplinks.instance() << 64 | u128::from(self.tiers.loads.ids)), attempt: FETCH }
+        self.loads.ids += 1;
+        AttemptId { request: RequestId(self.uplinks.instance() << 64 | u128::from(self.loads.ids)), attempt: FETCH }
+    }
+
+    /// What the load or the hold `id` does without.
+    pub(super) fn load_skip(&self, id: AttemptId) -> Skip {
+        self.geometry.skip(self.batch.load_window_from(id))
     }
 
     /// A sequence lacks blocks.
     pub(super) fn on_miss(&mut self, attempt: AttemptId, chain: Chain) {
-        self.note_stored_branch(attempt, &chain);
-        if let Some(report) = self.tiers.loaded.get_mut(&attempt) {
+        self.with_stores(|stores, cx| stores.note_branch(cx, attempt, &chain));
+        if let Some(report) = self.loads.loaded.get_mut(&attempt) {
             report.forget_from(chain.cached);
         }
         let reads = self.batch.options(attempt).map(|options| options.reads.clone()).unwrap_or_default();
         let holder = reads.holder.filter(|(source, _)| source.peer.name != self.name);
         let decode = self.splitting.get(&attempt).and_then(|assignment| assignment.decode_node());
         let mut sources = Sources::default();
-        let holder_end = self.tiers.loaded.get(&attempt).and_then(|report| report.holder_end).unwrap_or(usize::MAX);
+        let holder_end = self.loads.loaded.get(&attempt).and_then(|report| report.holder_end).unwrap_or(usize::MAX);
         sources.holder = holder.map(|(source, blocks)| (Holder::Unlinked(source), holder_end.min(blocks as usize)));
         sources.may_return = reads.may_return && self.batch.awaits_first_token(attempt);
         sources.holder_ns_per_token = reads.compute_ns_per_token;
         sources.decode = decode.map(|source| (Holder::Unlinked(source), reads.decode_percent.min(100).into()));
-        if self.tiers.loaded.get(&attempt).is_some_and(|report| report.holder_listed.is_some()) {
+        if self.loads.loaded.get(&attempt).is_some_and(|report| report.holder_listed.is_some()) {
             sources.look_behind_listed();
         }
         self.begin_load(attempt, Purpose::Sequence, chain, sources);
@@ -281,7 +298,7 @@ impl Node {
 
     /// The attempts whose cached blocks are being loaded from storage or from another node.
     pub fn loading(&self) -> impl Iterator<Item = AttemptId> + '_ {
-        self.tiers.loads.loads.iter().filter(|(_, load)| load.purpose == Purpose::Sequence).map(|(id, _)| *id)
+        self.loads.loads.iter().filter(|(_, load)| load.purpose == Purpose::Sequence).map(|(id, _)| *id)
     }
 
     pub(super) fn begin_load(&mut self, id: AttemptId, purpose: Purpose, chain: Chain, sources: Sources) {
@@ -304,19 +321,19 @@ impl Node {
         let fetch_us = FETCH_US + 3 * self.recompute_us(&load, have..load.chain.names.len());
         load.until = self.now.after(fetch_us);
         load.latest = self.now.after(FETCH_EXTENSION * fetch_us);
-        self.tiers.loads.loads.insert(id, load);
+        self.loads.loads.insert(id, load);
         self.next_round(id);
     }
 
     /// Gives a load up. Nothing writes its slots after the effects that this queues.
     pub(super) fn drop_load(&mut self, id: AttemptId) {
-        if self.tiers.loads.loads.remove(&id).is_none() {
+        if self.loads.loads.remove(&id).is_none() {
             return;
         }
         self.stop_overlap(id);
-        for gate in self.tiers.loads.gates(|part| part.load == id) {
+        for gate in self.loads.gates(|part| part.load == id) {
             if planted_tier(TierBug::LoadGateLeftOpen) {
-                self.tiers.loads.parts.remove(&gate);
+                self.loads.parts.remove(&gate);
             }
             self.close_part(gate);
         }
@@ -324,16 +341,16 @@ impl Node {
 
     /// The step beside a load has ended.
     pub(super) fn resume_load(&mut self, id: AttemptId) {
-        if self.tiers.loads.is_in(id, |phase| phase == Phase::StoppingStep) {
+        if self.loads.is_in(id, |phase| phase == Phase::StoppingStep) {
             self.next_round(id);
         }
     }
 
     /// Ends the parts and the probes that are not worth waiting for, and tries sources again.
     pub(super) fn turn_loads(&mut self) {
-        let loads = &self.tiers.loads;
+        let loads = &self.loads;
         let over = Vec::from_iter(loads.parts.iter().filter_map(|(gate, part)| Some((*gate, self.reason_to_end(part)?))));
-        let is_late = |load: &Load| self.now >= load.until || self.tiers.readable(Medium::Shared, &load.chain).is_none();
+        let is_late = |load: &Load| self.now >= load.until || self.stores.readable(Medium::Shared, &load.chain).is_none();
         let unanswered = loads.loads.iter().filter(|(_, load)| load.phase == Phase::Probing && is_late(load));
         let unanswered = Vec::from_iter(unanswered.map(|(id, _)| *id));
         let now = self.now;
@@ -345,7 +362,7 @@ impl Node {
         }
         for id in due {
             // The end of one load may have ended another.
-            if self.tiers.loads.is_in(id, is_due) {
+            if self.loads.is_in(id, is_due) {
                 self.next_round(id);
             }
         }
@@ -353,12 +370,12 @@ impl Node {
             self.give_up_part(gate, end);
         }
         self.poll_fetches();
-        self.tiers.loads.from_shared.clear();
+        self.stores.forget_from_shared();
         self.read_more();
     }
 
     pub(super) fn check_loads(&self) {
-        let loads = &self.tiers.loads;
+        let loads = &self.loads;
         for (id, load) in &loads.loads {
             let has_part = loads.parts.values().any(|part| part.load == *id);
             let is_in_round = matches!(load.phase, Phase::Round | Phase::LastRound);
@@ -370,7 +387,7 @@ impl Node {
 
     /// The time to compute the blocks at these positions here.
     fn compute_us(&self, blocks: Range<usize>) -> u64 {
-        let block_tokens = u64::from(self.layout.block_tokens);
+        let block_tokens = u64::from(self.geometry.layout.block_tokens);
         self.rates.compute_us(blocks.start as u64 * block_tokens..blocks.end as u64 * block_tokens)
     }
 
@@ -380,12 +397,12 @@ impl Node {
         if ns_per_token == 0 || self.rates.has_long_step {
             return self.compute_us(blocks);
         }
-        let tokens = blocks.len() as u64 * u64::from(self.layout.block_tokens);
+        let tokens = blocks.len() as u64 * u64::from(self.geometry.layout.block_tokens);
         tokens.saturating_mul(ns_per_token) / 1_000
     }
 
     fn next_round(&mut self, id: AttemptId) {
-        let load = &self.tiers.loads.loads[&id];
+        let load = &self.loads.loads[&id];
         let is_late = load.purpose.is_background() && self.now >= load.until;
         if load.phase == Phase::LastRound || load.sources.shorter_fetch.is_some() || is_late {
             return self.finish_load(id, Plan::default());
@@ -406,13 +423,13 @@ impl Node {
 
     /// Begins the parts of a plan, which reach up to block `end`.
     fn begin_round(&mut self, id: AttemptId, plan: Plan, end: usize) {
-        self.tiers.loads.load(id).phase = Phase::Round;
-        let load = &self.tiers.loads.loads[&id];
-        let overlaps = self.tiers.overlaps && load.may_overlap;
+        self.loads.load(id).phase = Phase::Round;
+        let load = &self.loads.loads[&id];
+        let overlaps = self.loads.overlaps && load.may_overlap;
         let sends_layers = matches!(load.purpose, Purpose::Serve(Piece { by_layer: true, .. }));
         // Slices take more reads, which pays only if something waits for them.
         let slices = if overlaps && !self.batch.has_runnable() || sends_layers { self.slices() } else { 1 };
-        self.map_pages();
+        self.with_stores(|stores, cx| stores.map_pages(cx));
         self.batch.expect(id, end);
         for part in plan.parts {
             // Nothing is gained while a part follows that delivers whole blocks.
@@ -425,27 +442,27 @@ impl Node {
 
     /// Stops the step beside a load, which goes on when that has ended.
     fn wait_for_step(&mut self, id: AttemptId) {
-        self.tiers.loads.load(id).phase = Phase::StoppingStep;
+        self.loads.load(id).phase = Phase::StoppingStep;
         self.stop_overlap(id);
     }
 
     /// No source that is known delivers more now. Shared storage is asked only then, and after it a source is waited for.
     fn go_on_without_parts(&mut self, id: AttemptId, plan: Plan) {
-        let load = &self.tiers.loads.loads[&id];
+        let load = &self.loads.loads[&id];
         let chain = &load.chain;
         let may_probe = load.sources.shared == Shared::Unknown && load.have < chain.names.len();
-        if may_probe && self.tiers.readable(Medium::Shared, chain).is_some() {
+        if may_probe && self.stores.readable(Medium::Shared, chain).is_some() {
             let job = self.probe_job(id, load);
             let until = self.now.after(FETCH_US);
-            let load = self.tiers.loads.load(id);
+            let load = self.loads.load(id);
             load.phase = Phase::Probing;
             load.until = load.until.max(until);
-            self.tiers.store_mut(Medium::Shared).expect("it is readable").probe(self.now, job);
-            return self.drain_stores();
+            self.stores.store_mut(Medium::Shared).expect("it is readable").probe(self.now, job);
+            return self.with_stores(|stores, cx| stores.drain(cx));
         }
         match self.next_try(load, &plan) {
             Some(retry) => {
-                self.tiers.loads.load(id).phase = Phase::Backoff(retry);
+                self.loads.load(id).phase = Phase::Backoff(retry);
                 self.stop_overlap(id);
             }
             None => self.finish_load(id, plan),
@@ -456,38 +473,38 @@ impl Node {
     fn probe_job(&self, id: AttemptId, load: &Load) -> Job {
         let chain = &load.chain;
         let keys = (0..chain.names.len()).map(|at| Key::of(chain.owner, &chain.names, at)).collect();
-        let needs_windows = load.purpose == Purpose::Sequence && self.tiers.config.bare_record_bytes.is_some();
+        let needs_windows = load.purpose == Purpose::Sequence && self.stores.config().bare_record_bytes.is_some();
         let probe = if needs_windows { Job::ProbeHit(id, keys) } else { Job::Probe(id, keys) };
-        let is_next_unwritten = self.tiers.store(Medium::Shared).is_some_and(|shared| shared.is_unwritten(&chain.names[load.have]));
-        if self.tiers.config.probes_ahead && !is_next_unwritten { Job::ProbeAhead(load.have, Box::new(probe)) } else { probe }
+        let is_next_unwritten =
+            self.stores.store(Medium::Shared).is_some_and(|shared| shared.is_unwritten(&chain.names[load.have]));
+        if self.stores.config().probes_ahead && !is_next_unwritten { Job::ProbeAhead(load.have, Box::new(probe)) } else { probe }
     }
 
     /// How many slices a record is read in, if its first layers are awaited.
     fn slices(&self) -> u8 {
-        let TierConfig { record_bytes, bare_record_bytes, slice_bytes_min, .. } = self.tiers.config;
+        let TierConfig { record_bytes, bare_record_bytes, slice_bytes_min, .. } = *self.stores.config();
         bare_record_bytes
             .unwrap_or(record_bytes)
             .checked_div(slice_bytes_min)
             .unwrap_or(1)
-            .clamp(1, SLICES_MAX.min(self.layout.layers).into()) as u8
+            .clamp(1, SLICES_MAX.min(self.geometry.layout.layers).into()) as u8
     }
 
     fn on_probed(&mut self, id: AttemptId, blocks: usize) {
-        let Some(load) = self.tiers.loads.loads.get_mut(&id).filter(|load| load.phase == Phase::Probing) else { return };
+        let Some(load) = self.loads.loads.get_mut(&id).filter(|load| load.phase == Phase::Probing) else { return };
         let stored = blocks.min(load.chain.names.len());
         load.sources.shared = Shared::Holds(stored);
         let usage = ChainUse { owner: load.chain.owner, chain: &load.chain.names, cached: load.chain.cached, retain: &[] };
-        for store in &mut self.tiers.stores {
+        for store in self.stores.iter_mut() {
             store.on_probed(self.now, usage, stored);
         }
-        self.drain_stores();
+        self.with_stores(|stores, cx| stores.drain(cx));
         self.next_round(id);
     }
 
     fn end_round(&mut self, id: AttemptId) {
         let rewritten_end = self.damaged_run_end(id);
-        let Loads { loads, from_shared, .. } = &mut self.tiers.loads;
-        let load = loads.get_mut(&id).expect("parts belong to loads");
+        let load = self.loads.load(id);
         load.finished.sort_by_key(|part| part.asked.start);
         for mut part in core::mem::take(&mut load.finished) {
             if let Some(shortfall) = part.shortfall.take() {
@@ -496,9 +513,9 @@ impl Node {
             let arrived = part.asked.start..part.reached;
             if arrived.start == load.have || planted_tier(TierBug::GapSkipped) {
                 load.have = arrived.end;
-                load.count(part.path, arrived.len() as u64 * u64::from(self.layout.block_tokens));
+                load.count(part.path, arrived.len() as u64 * u64::from(self.geometry.layout.block_tokens));
                 if matches!(part.path, Path::Forwarded | Path::Storage(Medium::Shared)) {
-                    from_shared.extend(load.chain.names[..arrived.end].iter().skip(arrived.start.max(rewritten_end)));
+                    self.stores.expect_from_shared(load.chain.names[..arrived.end].iter().skip(arrived.start.max(rewritten_end)));
                 }
                 load.unwritten.extend(part.unwritten_at.map(|link| (link, arrived)));
             } else if !arrived.is_empty() {
@@ -511,15 +528,15 @@ impl Node {
 
     /// `plan` is the last one, of which no part is begun.
     fn finish_load(&mut self, id: AttemptId, plan: Plan) {
-        let load = &self.tiers.loads.loads[&id];
+        let load = &self.loads.loads[&id];
         let shortfalls = self.shortfalls(load, plan);
         let goes_on = self.overlap_holds(id, load.have) && shortfalls.iter().all(|(_, shortfall)| !shortfall.is_gap);
         if self.overlaps(id) && !goes_on && self.batch.pool().windows().is_some() {
             // The sequence will give back the blocks and the windows that the step writes.
             return self.wait_for_step(id);
         }
-        let load = self.tiers.loads.loads.remove(&id).expect("it is finished once");
-        self.tiers.step_due = true;
+        let load = self.loads.loads.remove(&id).expect("it is finished once");
+        self.step_due = true;
         if load.purpose == Purpose::Sequence {
             if let Some(link) = load.sources.fetched_from {
                 self.copy_places(id, link, load.have);
@@ -545,7 +562,7 @@ impl Node {
     /// Tells holders which of their unwritten blocks this node has cached and will write, so that they need not.
     fn promise_writes(&mut self, load: &Load) {
         let chain = &load.chain;
-        if !self.tiers.store(Medium::Disk).is_some_and(|disk| disk.will_write(chain.owner, chain.names.len())) {
+        if !self.stores.store(Medium::Disk).is_some_and(|disk| disk.will_write(chain.owner, chain.names.len())) {
             return;
         }
         // A holder gives up blocks only from the end of its chain.

@@ -109,7 +109,7 @@ impl Node {
     }
 
     fn turn_move(&mut self, attempt: AttemptId) {
-        let (now, is_serving) = (self.now, self.tiers.serving.len() > 0);
+        let (now, is_serving) = (self.now, self.serving.len() > 0);
         let Some(own) = self.migrating.0.get_mut(&attempt) else { return };
         if self.batch.decoded_tokens(attempt).is_none() {
             // After a pause the target keeps its copy for the KV transfer that follows.
@@ -146,8 +146,8 @@ impl Node {
                 copies += 1;
                 next.push(attempt);
             }
-            let blocks = (tokens / usize::from(self.layout.block_tokens)).saturating_sub(own.copied);
-            bytes_ahead += blocks as u64 * self.layout.block_bytes() as u64;
+            let blocks = (tokens / usize::from(self.geometry.layout.block_tokens)).saturating_sub(own.copied);
+            bytes_ahead += blocks as u64 * self.geometry.layout.block_bytes() as u64;
         }
         for attempt in next {
             self.enter(attempt, Stage::Next);

@@ -31,19 +31,20 @@ impl Overlap {
 impl Node {
     /// Lets steps run beside loads.
     pub(super) const fn allow_overlap(&mut self) {
-        self.tiers.overlaps = self.layout.layers > 1;
+        self.loads.overlaps = self.geometry.layout.layers > 1;
     }
 
     /// Called in each turn in which no ordinary step begins.
     pub(super) fn turn_overlap(&mut self) {
-        let Some(overlap) = &mut self.tiers.overlap else { return self.begin_overlap() };
-        let load = overlap.load;
-        match self.tiers.loads.verified(load, self.layout.layers) {
+        let Some(load) = self.loads.overlap.as_ref().map(|overlap| overlap.load) else { return self.begin_overlap() };
+        let verified = self.loads.verified(load, self.geometry.layout.layers);
+        let overlap = self.loads.overlap.as_mut().expect("a step runs beside the load");
+        match verified {
             _ if overlap.stopped => {}
             _ if self.batch.has_runnable() => self.stop_overlap(load),
             Some((blocks, layers)) if blocks == overlap.blocks => {
-                let layers = layers.saturating_sub(self.tiers.pages_ahead);
-                let layers = (layers + u16::from(planted_tier(TierBug::LayerAheadOfLoad))).min(self.layout.layers - 1);
+                let layers = layers.saturating_sub(self.loads.pages_ahead);
+                let layers = (layers + u16::from(planted_tier(TierBug::LayerAheadOfLoad))).min(self.geometry.layout.layers - 1);
                 if layers > overlap.allowed_layers {
                     overlap.allowed_layers = layers;
                     self.effects.push_back(NodeOutput::LimitLayers(layers));
@@ -56,17 +57,17 @@ impl Node {
 
     /// Whether a step beside this load may still read or write its slots.
     pub(super) fn overlaps(&self, load: AttemptId) -> bool {
-        self.tiers.overlap.as_ref().is_some_and(|overlap| overlap.load == load)
+        self.loads.overlap.as_ref().is_some_and(|overlap| overlap.load == load)
     }
 
     /// Whether the step beside this load goes on if the load ends with `blocks` blocks.
     pub(super) fn overlap_holds(&self, load: AttemptId, blocks: usize) -> bool {
         let assumes = |overlap: &Overlap| overlap.blocks == blocks || planted_tier(TierBug::FailedLoadComputed);
-        self.tiers.overlap.as_ref().is_some_and(|overlap| overlap.load == load && !overlap.stopped && assumes(overlap))
+        self.loads.overlap.as_ref().is_some_and(|overlap| overlap.load == load && !overlap.stopped && assumes(overlap))
     }
 
     pub(super) fn stop_overlap(&mut self, load: AttemptId) {
-        if let Some(overlap) = self.tiers.overlap.as_mut().filter(|overlap| overlap.load == load && !overlap.stopped) {
+        if let Some(overlap) = self.loads.overlap.as_mut().filter(|overlap| overlap.load == load && !overlap.stopped) {
             overlap.stopped = true;
             self.effects.push_back(NodeOutput::StopStep);
         }
@@ -75,7 +76,7 @@ impl Node {
     /// A sequence's load has ended with `blocks` blocks in place.
     pub(super) fn end_overlap(&mut self, load: AttemptId, blocks: usize, after: AfterLoad) {
         let holds = after == AfterLoad::Compute && self.overlap_holds(load, blocks);
-        let Some(overlap) = self.tiers.overlap.take_if(|_| holds) else {
+        let Some(overlap) = self.loads.overlap.take_if(|_| holds) else {
             self.stop_overlap(load);
             return self.batch.loaded(load, blocks, after);
         };
@@ -87,25 +88,25 @@ impl Node {
 
     /// The step has ended before its load: it was stopped, or it failed.
     pub(super) fn discard_overlap(&mut self) {
-        let Some(overlap) = self.tiers.overlap.take() else { return };
+        let Some(overlap) = self.loads.overlap.take() else { return };
         self.effects.push_back(NodeOutput::LimitLayers(u16::MAX));
         self.batch.discard_step();
         self.resume_load(overlap.load);
     }
 
     fn begin_overlap(&mut self) {
-        if !self.tiers.overlaps || self.batch.is_computing() {
+        if !self.loads.overlaps || self.batch.is_computing() {
             return;
         }
-        let ahead = self.tiers.pages_ahead;
-        let Some((load, blocks, layers)) = self.tiers.loads.take_overlappable(self.layout.layers, ahead) else { return };
-        let left_us = self.tiers.loads.elapsed_us(load, self.now) * u64::from(self.layout.layers - layers) / u64::from(layers);
+        let ahead = self.loads.pages_ahead;
+        let Some((load, blocks, layers)) = self.loads.take_overlappable(self.geometry.layout.layers, ahead) else { return };
+        let left_us = self.loads.elapsed_us(load, self.now) * u64::from(self.geometry.layout.layers - layers) / u64::from(layers);
         let free_tokens = left_us.saturating_mul(1_000) / self.rates.prompt_ns_per_token().max(1);
         let Some(step) = self.batch.step_beside_load(self.now, load, blocks, free_tokens as usize) else { return };
-        let allowed_layers = (layers - ahead).min(self.layout.layers - 1);
-        self.map_pages();
+        let allowed_layers = (layers - ahead).min(self.geometry.layout.layers - 1);
+        self.with_stores(|stores, cx| stores.map_pages(cx));
         self.effects.push_back(NodeOutput::LimitLayers(allowed_layers));
         self.start_step(step.clone());
-        self.tiers.overlap = Some(Overlap { load, blocks, step, allowed_layers, computed_layers: 0, stopped: false });
+        self.loads.overlap = Some(Overlap { load, blocks, step, allowed_layers, computed_layers: 0, stopped: false });
     }
 }

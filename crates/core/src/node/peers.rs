@@ -172,9 +172,7 @@ impl Node {
         self.peers.idle_check = self.now.after(IDLE_CHECK_US);
 
         let has_work = |link: LinkNo| {
-            self.leaving.values().any(|leaving| leaving.link == Some(link))
-                || self.tiers.serving.uses(link)
-                || self.tiers.loads.uses(link)
+            self.leaving.values().any(|leaving| leaving.link == Some(link)) || self.serving.uses(link) || self.loads.uses(link)
         };
         for (link, _) in self.peers.used.extract_if(.., |link, used| self.now.since(*used) >= IDLE_MAX_US && !has_work(*link)) {
             self.peers.dialed.retain(|_, (dialed, _)| *dialed != link);

@@ -42,12 +42,12 @@ impl Node {
     pub(super) fn on_precopy(&mut self, link: LinkNo, precopy: &Precopy) {
         let attempt = precopy.attempt;
         let id = self.stop_precopy(attempt.request).unwrap_or_else(|| self.fresh_id());
-        let takes = self.tiers.enabled && self.stopping.is_none() && self.precopies.len() < PRECOPIES_MAX;
+        let takes = self.stores.is_enabled() && self.stopping.is_none() && self.precopies.len() < PRECOPIES_MAX;
         let Some(mut chain) = takes.then(|| self.batch.hold_precopy(id, precopy)).flatten() else {
             self.batch.release(id);
             return self.send(link, Frame::Precopied(attempt, None));
         };
-        let end = chain.names.len().min(chain.cached + (ROUND_BYTES_MAX / self.layout.block_bytes()).max(1));
+        let end = chain.names.len().min(chain.cached + (ROUND_BYTES_MAX / self.geometry.layout.block_bytes()).max(1));
         chain.names.truncate(end);
         chain.table.truncate(end);
         self.precopies.0.insert(attempt.request, Incoming { attempt, link, id, until: None });

@@ -38,7 +38,7 @@ impl Node {
             return (preload.link, preload.open) = (link, open);
         }
         let may_load = self.preloads.len() < PRELOADS_MAX && !self.gateways.contains_key(&attempt);
-        let Some(disk) = self.tiers.disk().filter(|_| may_load && self.refusal(&open).is_none()) else {
+        let Some(disk) = self.stores.disk().filter(|_| may_load && self.refusal(&open).is_none()) else {
             return self.reserve(link, open);
         };
         let (owner, names) = (open.assignment.ticket.tenant_key.owner(), self.batch.names_of(&open.assignment));

@@ -101,6 +101,11 @@ impl Rates {
         estimate.max(self.short_step_ns_per_token.filter(|_| !self.has_long_step).unwrap_or(0))
     }
 
+    /// The time to compute one block of a prompt.
+    pub(super) fn block_compute_ns(&self, layout: &crate::layout::KvLayout) -> u64 {
+        self.prompt_ns_per_token().saturating_mul(layout.block_tokens.into())
+    }
+
     /// The time to compute the tokens at these positions of a prompt. Later tokens attend to more, so they take longer.
     pub(super) fn compute_us(&self, tokens: core::ops::Range<u64>) -> u64 {
         let count = tokens.end.saturating_sub(tokens.start);

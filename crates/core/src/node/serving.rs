@@ -126,16 +126,16 @@ impl Node {
     pub(super) fn on_fetch(&mut self, link: LinkNo, request: FetchRequest) {
         let FetchRequest { fetch, window_from, by_layer, head, wants_reports, .. } = request;
         let Fetch { id, generation, owner, names, from, shared, .. } = fetch;
-        if id.attempt != FETCH || self.tiers.serving.has(id) {
+        if id.attempt != FETCH || self.serving.has(id) {
             self.counts.stale_frames += 1;
             return;
         }
         let from = names.len().min(from as usize);
         let is_readable = |store: &Store| store.is_up() && store.hides(owner, &names).is_none();
-        let forwards = shared && self.tiers.config.forwards && self.tiers.store(Medium::Shared).is_some_and(is_readable);
+        let forwards = shared && self.stores.config().forwards && self.stores.store(Medium::Shared).is_some_and(is_readable);
         let (end, shortfall) = if forwards { (names.len(), None) } else { self.held_end(owner, &names, from) };
-        let has_head = self.shares_head(head);
-        let is_copy = !wants_reports && self.batch.pool().windows().is_some() && from >= self.window_before(names.len());
+        let has_head = self.geometry.shares_head(head);
+        let is_copy = !wants_reports && self.batch.pool().windows().is_some() && from >= self.geometry.window_before(names.len());
         let mut served = Served {
             link,
             generation,
@@ -146,7 +146,7 @@ impl Node {
             wants_reports,
             forwards,
             is_copy,
-            layers: self.grid(0, has_head).layers,
+            layers: self.geometry.grid(0, has_head).layers,
             unheld: from..end,
             shortfall,
             pieces: VecDeque::new(),
@@ -156,13 +156,13 @@ impl Node {
             is_answered: false,
             has_failed: false,
         };
-        if !self.tiers.enabled || self.tiers.serving.len() >= SERVED_MAX {
+        if !self.stores.is_enabled() || self.serving.len() >= SERVED_MAX {
             served.cut(from, Shortfall::new(LoadEnd::HolderBusy, served.hashes.len()));
         }
         let is_evicted = served.shortfall.is_none_or(|shortfall| shortfall.reason == LoadEnd::Evicted && !shortfall.is_gap);
         if wants_reports
             && is_evicted
-            && let Some(shorter) = self.shorter_fetch(&served.hashes, served.unheld.clone(), served.window_from)
+            && let Some(shorter) = self.stores.shorter_fetch(&self.batch, &served.hashes, served.unheld.clone(), served.window_from)
         {
             // Blocks without the windows at their end save nothing, so none is sent before the asker has asked for that prefix.
             let short = Shortfall::new(LoadEnd::Evicted, served.hashes.len()).report(LoadSource::Peer, shorter);
@@ -175,7 +175,7 @@ impl Node {
         if has_head {
             self.send(link, Frame::SameHead(id));
         }
-        if wants_reports && shortfall.is_none() && self.tiers.disk().is_some_and(|disk| disk.has_strays()) {
+        if wants_reports && shortfall.is_none() && self.stores.disk().is_some_and(|disk| disk.has_strays()) {
             let unlisted = Shortfall { is_gap: true, ..Shortfall::new(LoadEnd::Damaged, end) };
             self.send(link, Frame::ShortFetch(id, unlisted.report(LoadSource::Peer, end)));
         }
@@ -185,7 +185,7 @@ impl Node {
     /// The end of what this node has of a chain from block `from` on, and why it has no more.
     fn held_end(&self, owner: Owner, chain: &[BlockHash], from: usize) -> (usize, Option<Shortfall>) {
         let cached = self.batch.pool().prefix(chain).max(from);
-        let disk = self.tiers.store(Medium::Disk);
+        let disk = self.stores.store(Medium::Disk);
         let shown = disk.filter(|disk| disk.hides(owner, chain) != Some(Hidden::ForGood));
         let extent = shown.and_then(|disk| disk.index()).map(|index| index.extent(chain, cached));
         let end = extent.map_or(cached, |extent| extent.end);
@@ -209,8 +209,8 @@ impl Node {
         let wanted = Wanted { least: from, needs_prefix: forwards, is_all_or_cached: stages, ..whole };
         let hold = self.fresh_id();
         let chain = self.batch.hold(hold, wanted);
-        self.retain(served.owner, held, &[]);
-        if let Some(disk) = self.tiers.store_mut(Medium::Disk) {
+        self.with_stores(|stores, cx| stores.retain(cx, served.owner, held, &[]));
+        if let Some(disk) = self.stores.store_mut(Medium::Disk) {
             if planted_tier(TierBug::FetchExcusesTooMuch) {
                 disk.excuse(&held[end - 1], end);
             }
@@ -224,7 +224,7 @@ impl Node {
             served.cut(held_end, Shortfall::new(reason, end));
         }
         served.by_layer &= held_end == served.unheld.end;
-        self.tiers.serving.fetches.insert(id, served);
+        self.serving.fetches.insert(id, served);
         match chain {
             Some(chain) => self.begin_piece(id, Piece::new(hold, chain, from)),
             None => self.send_more(id),
@@ -233,7 +233,7 @@ impl Node {
 
     /// Loads the blocks of a piece that are not cached.
     fn begin_piece(&mut self, fetch: AttemptId, piece: Piece) {
-        let served = self.tiers.serving.served(fetch);
+        let served = self.serving.served(fetch);
         served.unheld.start = piece.chain.names.len();
         served.progress = self.now;
         let purpose = Purpose::Serve(loads::Piece {
@@ -254,20 +254,20 @@ impl Node {
     /// The load `id` of a fetch has ended with the blocks before `end` in place.
     pub(super) fn on_piece_loaded(&mut self, fetch: AttemptId, id: AttemptId, end: usize, shortfall: Option<Shortfall>) {
         let skip = self.load_skip(id);
-        let Some(served) = self.tiers.serving.fetches.get_mut(&fetch) else { return };
+        let Some(served) = self.serving.fetches.get_mut(&fetch) else { return };
         let Some(at) = served.pieces.iter().position(|piece| piece.id == id) else { return };
         let piece = &mut served.pieces[at];
         piece.is_loading = false;
         let end = end.max(piece.from);
-        let rest = spans(&self.layout, piece.early_layers..served.layers, piece.from..end, served.by_layer);
+        let rest = spans(&self.geometry.layout, piece.early_layers..served.layers, piece.from..end, served.by_layer);
         piece.spans.extend(rest.into_iter().flat_map(|span| span.without(&skip)));
         if end < piece.chain.names.len() {
             // The load knew only its piece of the chain.
             let (owner, hashes) = (served.owner, served.hashes.clone());
-            let gap = self.tiers.disk().map(|disk| disk.extent(&hashes, end)).filter(|extent| extent.end == end);
+            let gap = self.stores.disk().map(|disk| disk.extent(&hashes, end)).filter(|extent| extent.end == end);
             let rest = shortfall.unwrap_or(Shortfall::new(self.why_gone(owner, &hashes), 0));
             let rest = Shortfall { to: hashes.len(), is_gap: false, ..rest };
-            self.tiers.serving.served(fetch).cut(end, gap.and_then(Shortfall::of_gap).unwrap_or(rest));
+            self.serving.served(fetch).cut(end, gap.and_then(Shortfall::of_gap).unwrap_or(rest));
             self.drop_pieces(fetch, at + 1);
         }
         self.send_more(fetch);
@@ -275,9 +275,9 @@ impl Node {
 
     /// So many leading `layers` of a fetch's first `blocks` blocks are verified. Sends them if it is by layer, and says whether it is.
     pub(super) fn send_layers(&mut self, fetch: AttemptId, blocks: usize, layers: u16, skip: &Skip) -> bool {
-        let Some(served) = self.tiers.serving.fetches.get_mut(&fetch).filter(|served| served.by_layer) else { return false };
+        let Some(served) = self.serving.fetches.get_mut(&fetch).filter(|served| served.by_layer) else { return false };
         let Some(piece) = served.pieces.front_mut().filter(|piece| blocks == piece.chain.names.len()) else { return false };
-        let verified = spans(&self.layout, piece.early_layers..layers, piece.from..blocks, true);
+        let verified = spans(&self.geometry.layout, piece.early_layers..layers, piece.from..blocks, true);
         piece.spans.extend(verified.into_iter().flat_map(|span| span.without(skip)));
         piece.early_layers = piece.early_layers.max(layers);
         self.send_more(fetch);
@@ -286,17 +286,17 @@ impl Node {
 
     /// A stream of a fetch no longer reads its slots. It took `elapsed_us`, or failed.
     pub(super) fn on_served(&mut self, id: AttemptId, span: Span, elapsed_us: Option<u64>) {
-        let Some(served) = self.tiers.serving.fetches.get_mut(&id) else { return };
+        let Some(served) = self.serving.fetches.get_mut(&id) else { return };
         let has_span = |piece: &&mut Piece| (piece.from..piece.chain.names.len()).contains(&(span.block as usize));
         if let Some(piece) = served.pieces.iter_mut().find(has_span) {
             piece.undrained -= 1;
         }
         if let Some(elapsed_us) = elapsed_us {
-            let bytes = span.cells() * self.layout.cell_bytes() as u64;
+            let bytes = span.cells() * self.geometry.layout.cell_bytes() as u64;
             self.rates.sent(self.now, bytes, elapsed_us);
             self.paths.sent(self.now, served.link, bytes, elapsed_us);
             let completes = span.layer + span.layers == served.layers;
-            self.tiers.serving.served_blocks += if completes { u64::from(span.blocks) } else { 0 };
+            self.serving.served_blocks += if completes { u64::from(span.blocks) } else { 0 };
         } else if !served.has_failed {
             let whole = if served.by_layer { 0 } else { span.block as usize };
             served.cut(whole, Shortfall::new(LoadEnd::TransferFailed, served.hashes.len()));
@@ -308,7 +308,7 @@ impl Node {
 
     /// The node on `link` wants no more of one fetch, or of any.
     pub(super) fn end_fetches(&mut self, link: LinkNo, only: Option<AttemptId>) {
-        let fetches = self.tiers.serving.fetches.iter();
+        let fetches = self.serving.fetches.iter();
         let over = fetches.filter(|(id, served)| served.link == link && only.is_none_or(|only| only == **id));
         for id in Vec::from_iter(over.map(|(id, _)| *id)) {
             self.give_up_fetch(id);
@@ -322,13 +322,13 @@ impl Node {
         while self.stage_piece() {}
         let is_starved =
             |served: &Served| served.pieces.is_empty() && self.now.since(served.progress) > self.patience_us(served.unheld.clone());
-        let starved = self.tiers.serving.fetches.iter().filter(|(_, served)| is_starved(served));
+        let starved = self.serving.fetches.iter().filter(|(_, served)| is_starved(served));
         for id in Vec::from_iter(starved.map(|(id, _)| *id)) {
-            let served = self.tiers.serving.served(id);
+            let served = self.serving.served(id);
             served.cut(served.unheld.start, Shortfall::new(LoadEnd::HolderBusy, served.unheld.end));
             self.send_more(id);
         }
-        for (id, served) in &mut self.tiers.serving.fetches {
+        for (id, served) in &mut self.serving.fetches {
             if served.waits_for_blocks() && self.now.since(served.told) >= SILENCE_US / 4 {
                 served.told = self.now;
                 self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(*id, None)));
@@ -338,12 +338,12 @@ impl Node {
 
     /// Begins a piece for the fetch that has waited longest for one. False if none wants one, or no block is free.
     fn stage_piece(&mut self) -> bool {
-        let waiting = self.tiers.serving.fetches.iter().filter(|(_, served)| served.wants_a_piece());
+        let waiting = self.serving.fetches.iter().filter(|(_, served)| served.wants_a_piece());
         let Some(fetch) = waiting.min_by_key(|(_, served)| (served.pieces.len(), served.progress)).map(|(id, _)| *id) else {
             return false;
         };
         let id = self.fresh_id();
-        let served = self.tiers.serving.served(fetch);
+        let served = self.serving.served(fetch);
         let from = served.unheld.start;
         let wanted = Wanted::whole(served.owner, &served.hashes, served.window_from);
         let Some(chain) = self.batch.hold_staging(id, wanted, served.unheld.clone()) else { return false };
@@ -353,7 +353,7 @@ impl Node {
 
     /// Sends nothing more of a fetch.
     fn give_up_fetch(&mut self, id: AttemptId) {
-        let served = self.tiers.serving.served(id);
+        let served = self.serving.served(id);
         served.unheld.start = served.unheld.end;
         served.has_failed = true;
         served.is_answered = true;
@@ -363,7 +363,7 @@ impl Node {
     /// Sends nothing more of a fetch's pieces from position `first` on. Each is released when its streams have drained.
     fn drop_pieces(&mut self, fetch: AttemptId, first: usize) {
         let mut loads = Vec::new();
-        for piece in self.tiers.serving.served(fetch).pieces.iter_mut().skip(first) {
+        for piece in self.serving.served(fetch).pieces.iter_mut().skip(first) {
             piece.spans.clear();
             piece.is_loading = false;
             loads.push(piece.id);
@@ -376,7 +376,7 @@ impl Node {
     /// Starts streams, releases the pieces that have been sent, and ends the fetch after the last.
     fn send_more(&mut self, id: AttemptId) {
         self.start_streams(id);
-        let served = self.tiers.serving.served(id);
+        let served = self.serving.served(id);
         if !served.is_answered && served.unheld.is_empty() && served.pieces.iter().all(|piece| !piece.is_loading) {
             served.is_answered = true;
             answer(id, served, &mut self.effects);
@@ -391,10 +391,10 @@ impl Node {
         let is_over = served.is_answered && served.pieces.is_empty();
         for hold in sent {
             self.batch.release(hold);
-            self.tiers.step_due = true;
+            self.step_due = true;
         }
         if is_over
-            && let Some(served) = self.tiers.serving.fetches.remove(&id)
+            && let Some(served) = self.serving.fetches.remove(&id)
             && !served.has_failed
             && !served.is_copy
         {
@@ -404,7 +404,7 @@ impl Node {
 
     fn start_streams(&mut self, id: AttemptId) {
         let streams_max = if self.leaving.values().any(|leaving| leaving.undrained > 0) { 1 } else { STREAMS_MAX };
-        let served = self.tiers.serving.served(id);
+        let served = self.serving.served(id);
         let mut streams: u32 = served.pieces.iter().map(|piece| piece.undrained).sum();
         for piece in &mut served.pieces {
             while streams < streams_max * self.paths.scale(served.link)

@@ -253,7 +253,7 @@ impl Node {
 
     /// Whether a tenant's protected histories fit beside the blocks that other tenants retain, if this one is added.
     fn leaves_room_for_others(&self, key: SessionKey) -> bool {
-        let others = self.tiers.retention.blocks_of_others(key.0) as u64;
+        let others = self.stores.retention().blocks_of_others(key.0) as u64;
         let keys = self.sessions.protected.range((key.0, 0)..=(key.0, u64::MAX)).map(|(key, _)| key).chain([&key]);
         let own = keys.filter_map(|key| self.sessions.all.get(key)).map(|session| u64::from(session.turn.own_blocks));
         others == 0 || own.sum::<u64>() + others <= u64::from(self.batch.pool().stats().total)

@@ -3,10 +3,11 @@
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 
+use super::geometry::Geometry;
 use super::roles::{RoleSetup, Roles};
 use super::windows::Negotiation;
 use super::work::WorkReports;
-use super::{Counts, Node, Peers, Rates, Startup, Tiers, Upkeep, Uplinks};
+use super::{Counts, Node, Peers, Rates, Startup, Upkeep, Uplinks};
 use crate::batch::{Batch, BatchConfig};
 use crate::device::DeviceReport;
 use crate::ids::{Generation, Time};
@@ -160,8 +161,7 @@ impl Node {
             name: join.name.clone(),
             details,
             is_standby: None,
-            layout: join.model.layout,
-            head,
+            geometry: Geometry { layout: join.model.layout, head, windows: scheduler.pool().windows().cloned() },
             now: Time(0),
             batch: scheduler,
             uplinks: Uplinks::new(join),
@@ -179,7 +179,13 @@ impl Node {
             precopies: Default::default(),
             preloads: Default::default(),
             upkeep: Upkeep::default(),
-            tiers: Tiers::default(),
+            stores: Default::default(),
+            loads: Default::default(),
+            serving: Default::default(),
+            copies: Default::default(),
+            succession: Default::default(),
+            tier_reports: Default::default(),
+            step_due: false,
             rates: Rates::default(),
             roles,
             reports: WorkReports::default(),
@@ -202,9 +208,9 @@ impl Node {
         tiers.into_iter().for_each(|config| node.open_tiers(config));
         if reads_by_layer && pipeline_depth <= 1 {
             node.allow_overlap();
-            node.tiers.pages_ahead = layer_pages_max.saturating_sub(1);
+            node.loads.pages_ahead = layer_pages_max.saturating_sub(1);
         }
-        if node.tiers.is_opening() {
+        if node.stores.is_opening() {
             node.startup = Startup::Scanning { until: None };
         }
         node

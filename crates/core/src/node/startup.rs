@@ -3,7 +3,6 @@
 //! It scans its storage, joins, and publishes what it found. Gateways of protocol 4 are told to wait for that. Older ones route to
 //! every member, so their assignments are refused as if the pool were full: they place the request again and blame no node.
 
-use super::listing::Listing;
 use super::{LinkNo, Node, NodeOutput};
 use crate::ids::Time;
 use crate::message::Frame;
@@ -61,7 +60,7 @@ impl Node {
         let now = self.now;
         if let Startup::Scanning { until } = &mut self.startup {
             let until = *until.get_or_insert(now.after(SCAN_TIMEOUT_US));
-            if self.tiers.is_opening() && now < until {
+            if self.stores.is_opening() && now < until {
                 return self.uplinks.join_at(until);
             }
             self.uplinks.join_at(now);
@@ -73,7 +72,7 @@ impl Node {
         }
         // Heartbeats cause the turn that notices the timeout.
         let Startup::Indexing { until } = self.startup else { return };
-        let is_listed = !self.tiers.listing.as_ref().is_some_and(Listing::is_scanning);
+        let is_listed = !self.stores.is_scanning();
         let applied = self.uplinks.publisher.as_ref().and_then(Publisher::settled).filter(|_| is_listed);
         if applied.is_some() || now >= until {
             self.startup = Startup::Ready;

@@ -86,12 +86,12 @@ impl Node {
     #[doc(hidden)]
     #[must_use]
     pub fn drain_progress(&self) -> Option<DrainProgress> {
-        self.tiers.succession.drain.as_ref().map(Drain::progress)
+        self.succession.drain.as_ref().map(Drain::progress)
     }
 
     /// The coordinator on `link` names a successor, and says whether an operator is draining this node.
     pub(super) fn on_successor(&mut self, link: LinkNo, successor: Option<Source>, is_draining: bool) {
-        let succession = &mut self.tiers.succession;
+        let succession = &mut self.succession;
         if let Some(drain) = &mut succession.drain {
             drain.successors.hear_name(successor.clone());
         }
@@ -109,24 +109,24 @@ impl Node {
 
     /// Starts to pass prefixes on, once for each drain.
     pub(super) fn begin_drain(&mut self) {
-        if !self.tiers.enabled || self.tiers.succession.drain.is_some() {
+        if !self.stores.is_enabled() || self.succession.drain.is_some() {
             return;
         }
 
-        let successors = Successors::new(self.now, self.tiers.succession.successor.clone(), self.cache_use.is_asked_for());
-        let mut drain = Drain::new(self.now, successors, self.layout.block_tokens);
+        let successors = Successors::new(self.now, self.succession.successor.clone(), self.cache_use.is_asked_for());
+        let mut drain = Drain::new(self.now, successors, self.geometry.layout.block_tokens);
         for (end, prefix) in self.prefixes_to_offer().into_iter().rev() {
             drain.push_front(end, prefix);
         }
-        self.tiers.succession.drain = Some(drain);
+        self.succession.drain = Some(drain);
         self.cache_use.hasten();
     }
 
     /// A session has become idle here. During a drain, its history is offered next.
     pub(super) fn offer_session(&mut self, key: SessionKey) {
-        if self.tiers.succession.drain.is_some()
+        if self.succession.drain.is_some()
             && let Some((_, (end, prefix))) = self.idle_history(key)
-            && let Some(drain) = &mut self.tiers.succession.drain
+            && let Some(drain) = &mut self.succession.drain
         {
             drain.push_front(end, prefix);
             self.cache_use.hasten();
@@ -134,18 +134,18 @@ impl Node {
     }
 
     pub(super) fn turn_succession(&mut self) {
-        if !self.tiers.succession.is_under_way() {
+        if !self.succession.is_under_way() {
             return;
         }
 
-        let mut drain = self.tiers.succession.drain.take().expect("it is under way");
+        let mut drain = self.succession.drain.take().expect("it is under way");
         for _ in 0..STEPS_PER_TURN {
             let may_go_on = if drain.target.is_some() { self.watch_target(&mut drain) } else { self.find_target(&mut drain) };
             if !may_go_on {
                 break;
             }
         }
-        self.tiers.succession.drain = Some(drain);
+        self.succession.drain = Some(drain);
     }
 
     /// Takes the next prefix, and chooses its successor. Returns whether the drain can go on at once.
@@ -190,7 +190,7 @@ impl Node {
                     if takes_histories { Frame::HistoryOffer(offer, current.session.clone()) } else { Frame::Offer(offer) },
                 );
                 target.heard = self.now;
-            } else if self.tiers.serving.uses(link) {
+            } else if self.serving.uses(link) {
                 target.heard = self.now;
             }
         }
@@ -204,24 +204,24 @@ impl Node {
 
     pub(super) fn on_offer(&mut self, link: LinkNo, incoming: Incoming) {
         let Offer { owner, ref names, keep_us, .. } = incoming.offer;
-        if self.stopping.is_some() || self.tiers.succession.drain.is_some() || !self.tiers.enabled {
+        if self.stopping.is_some() || self.succession.drain.is_some() || !self.stores.is_enabled() {
             return self.answer_offer(link, incoming, false);
         }
 
-        self.retain(owner, names, &[(names.len(), keep_us)]);
+        self.with_stores(|stores, cx| stores.retain(cx, owner, names, &[(names.len(), keep_us)]));
         let id = self.fresh_id();
         let blocks = names.len();
-        let Some(chain) = self.batch.hold(id, Wanted::whole(owner, names, self.window_before(blocks))) else {
+        let Some(chain) = self.batch.hold(id, Wanted::whole(owner, names, self.geometry.window_before(blocks))) else {
             return self.answer_offer(link, incoming, false);
         };
-        self.tiers.succession.incoming.insert(id, incoming);
+        self.succession.incoming.insert(id, incoming);
         self.begin_load(id, Purpose::Offer(link), chain, Sources::linked(link, blocks));
     }
 
     pub(super) fn on_offer_loaded(&mut self, id: AttemptId, link: LinkNo, blocks: usize) {
-        let incoming = self.tiers.succession.incoming.remove(&id).expect("an offer is loaded once");
+        let incoming = self.succession.incoming.remove(&id).expect("an offer is loaded once");
         self.batch.release(id);
-        self.list_chain(&incoming.offer.names);
+        self.with_stores(|stores, cx| stores.list_chain(cx, &incoming.offer.names));
         // The draining node chooses the next successor by this report.
         self.cache_use.hasten();
 

@@ -99,7 +99,7 @@ impl Node {
             CacheTask::Pin { version, names } if version >= self.upkeep.pins_version && names.len() <= ORDER_NAMES_MAX => {
                 self.upkeep.pins_version = version;
                 let pins = self.batch.set_pins(&names);
-                self.tiers.succession.pins = names.into_iter().collect();
+                self.succession.pins = names.into_iter().collect();
                 self.note(Note::Pins(version, pins));
                 CacheResult::Pinned { version, pins }
             }
@@ -125,15 +125,15 @@ impl Node {
 
     /// Goes on with a look, and reports when it is through and the log has all that the pool did.
     pub(super) fn look_on(&mut self) {
-        self.map_pages();
-        let blocks = self.upkeep.next_blocks(self.now, &self.batch, self.layout.block_bytes());
+        self.with_stores(|stores, cx| stores.map_pages(cx));
+        let blocks = self.upkeep.next_blocks(self.now, &self.batch, self.geometry.layout.block_bytes());
         if !blocks.is_empty() {
             return self.effects.push_back(NodeOutput::Digest(blocks));
         }
         let (now, settled) = (self.now, self.uplinks.publisher.as_ref().and_then(Publisher::settled));
         let through = |look: &mut Look| look.read.is_some_and(|until| settled.is_some() || now >= until);
         let Some(mut look) = self.upkeep.look.take_if(through) else { return };
-        (look.found.blocks, look.found.names_digest) = self.listed_digest();
+        (look.found.blocks, look.found.names_digest) = self.stores.listed_digest(&self.batch);
         look.found.settled_seq = settled;
         self.report(look.from, look.id, CacheResult::Verified(look.found));
     }

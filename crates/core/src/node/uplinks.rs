@@ -3,7 +3,6 @@
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
-use super::listing::Listing;
 use super::{LinkNo, Node, NodeOutput};
 use crate::ids::{Epoch, NodeId, ReplicaId, Time};
 use crate::message::{BlockOp, Join, Load, Message, SnapshotPage};
@@ -167,12 +166,15 @@ impl Uplinks {
 impl Node {
     /// Sends the deltas, digests and snapshots that are due.
     pub(super) fn publish(&mut self) {
-        self.scan_some();
+        self.with_stores(|stores, cx| stores.scan_some(cx));
         while let Some((link, output)) = self.uplinks.poll_publisher(self.now) {
             let messages = match output {
                 Output::Delta(delta) => alloc::vec![Message::Delta(delta)],
                 Output::NeedDigest => Vec::from_iter(
-                    self.uplinks.publisher.iter().map(|own| Message::CacheDigest(own.digest_of(self.listed_digest()))),
+                    self.uplinks
+                        .publisher
+                        .iter()
+                        .map(|own| Message::CacheDigest(own.digest_of(self.stores.listed_digest(&self.batch)))),
                 ),
                 Output::NeedSnapshot => self.snapshot().into_iter().map(Message::Snapshot).collect(),
             };
@@ -180,9 +182,9 @@ impl Node {
         }
     }
 
-    /// A snapshot has no tiers, so deltas follow with them. That of a large cache is empty, and its deltas have all entries.
+    /// A snapshot has no tiers, so deltas follow with them.
     fn snapshot(&mut self) -> Vec<SnapshotPage> {
-        let blocks = self.tiers.listing.as_mut().map(Listing::reset).map_or_else(|| self.held_blocks(), |()| Vec::new());
+        let blocks = self.stores.begin_snapshot(&self.batch);
         let Some(publisher) = &mut self.uplinks.publisher else { return Vec::new() };
         let pages = publisher.snapshot(self.now, &blocks);
         // Too many operations would ask for the next snapshot.

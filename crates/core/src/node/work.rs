@@ -64,11 +64,11 @@ impl Node {
         let (meter, stages) = (&self.rates.meter, self.batch.stages());
         let times = if self.rates.are_old(self.now) { StepTimes::default() } else { meter.times(stages) };
         let pages = self.arriving.values().map(|arriving| arriving.machine.missing_cells()).sum::<u64>();
-        let pages = pages + self.tiers.loads.pages_from_peers(self.layout.layers);
+        let pages = pages + self.loads.pages_from_peers(self.geometry.layout.layers);
         let mut work = self.batch.work(self.now, &(&times).into());
         work.times = times;
         work.accepted_permille = ((meter.tokens_per_step() - 1.0) * 1e3) as u32;
-        work.inbound_bytes = pages * self.layout.cell_bytes() as u64;
+        work.inbound_bytes = pages * self.geometry.layout.cell_bytes() as u64;
         work
     }
 }

@@ -85,7 +85,7 @@ impl Node {
 
     /// Why a part should be given up now, if it should.
     pub(super) fn reason_to_end(&self, part: &Part) -> Option<LoadEnd> {
-        let load = self.tiers.loads.loads.get(&part.load).filter(|_| part.is_open())?;
+        let load = self.loads.loads.get(&part.load).filter(|_| part.is_open())?;
         match &part.source {
             PartSource::Storage(reading) => self.reason_to_stop_reads(load, part, reading),
             PartSource::Peer(fetching) => self.reason_to_stop_fetch(load, part, fetching),
@@ -98,13 +98,13 @@ impl Node {
             && let PartState::GivenUp(reason) = part.state
             && (reason != LoadEnd::Stalled || self.now.since(fetching.heard) > SILENCE_US)
         {
-            self.tiers.loads.load(part.load).sources.outage.begin(fetching.heard);
+            self.loads.load(part.load).sources.outage.begin(fetching.heard);
         }
     }
 
     /// What the source of a part that has ended before block `reached` may do the next time.
     pub(super) fn outlook(&self, part: &Part, reached: usize, reason: LoadEnd) -> Outlook {
-        let load = &self.tiers.loads.loads[&part.load];
+        let load = &self.loads.loads[&part.load];
         let outage = load.sources.outage;
         let returns = || outage.has_begun() && self.may_return(load, part.path(), reached..part.asked.end);
         let may_pass = match (part.path(), reason) {
@@ -150,11 +150,11 @@ impl Node {
 
     /// Gives up a probe of shared storage that has no answer.
     pub(super) fn give_up_probe(&mut self, id: AttemptId) {
-        let Some(load) = self.tiers.loads.loads.get(&id).filter(|load| load.phase == Phase::Probing) else { return };
-        if self.tiers.readable(Medium::Shared, &load.chain).is_some() {
+        let Some(load) = self.loads.loads.get(&id).filter(|load| load.phase == Phase::Probing) else { return };
+        if self.stores.readable(Medium::Shared, &load.chain).is_some() {
             let shortfall = Shortfall::new(LoadEnd::Stalled, load.chain.names.len());
             let setback = Setback { shortfall, at: load.have, tries: 1, retry: None };
-            self.tiers.loads.load(id).sources.setbacks.insert(Path::Storage(Medium::Shared), setback);
+            self.loads.load(id).sources.setbacks.insert(Path::Storage(Medium::Shared), setback);
         }
         self.on_probed(id, 0);
     }
@@ -165,7 +165,7 @@ impl Node {
         let from = part.asked.start;
         let is_other = |path: Path| path != part.path() && sources.may_use(path, self.now, from);
         let shared_may_have = !matches!(sources.shared, Shared::Holds(end) if end <= from);
-        let is_shared_readable = self.tiers.readable(Medium::Shared, &load.chain).is_some();
+        let is_shared_readable = self.stores.readable(Medium::Shared, &load.chain).is_some();
         is_other(Path::Storage(Medium::Shared)) && shared_may_have && is_shared_readable
             || is_other(Path::Peer) && sources.holder.as_ref().is_some_and(|(_, end)| *end > from)
     }

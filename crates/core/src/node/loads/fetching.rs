@@ -91,7 +91,7 @@ impl Loads {
 impl Node {
     /// Asks for a new part from a peer, now or when that has been dialed.
     pub(super) fn reach_holder(&mut self, gate: AttemptId) {
-        let part = &self.tiers.loads.parts[&gate];
+        let part = &self.loads.parts[&gate];
         let Some(fetching) = part.fetching() else { return };
         let link = match fetching.holder.clone() {
             Holder::Linked(link) => self.peers.by_link.contains_key(&link).then_some(Some(link)),
@@ -110,7 +110,7 @@ impl Node {
         if let Some(link) = self.link_to(source) {
             return Some(link);
         }
-        let outage = &mut self.tiers.loads.load(id).sources.outage;
+        let outage = &mut self.loads.load(id).sources.outage;
         outage.begin(self.peers.doubts.since(&source.peer.name)?);
         if !outage.is_awaited(self.now) {
             return None;
@@ -120,7 +120,7 @@ impl Node {
     }
 
     fn send_fetch(&mut self, gate: AttemptId, link: LinkNo) {
-        let Loads { parts, loads, .. } = &mut self.tiers.loads;
+        let Loads { parts, loads, .. } = &mut self.loads;
         let Some(part) = parts.get_mut(&gate).filter(|part| part.is_open()) else { return };
         let PartSource::Peer(fetching) = &mut part.source else { return };
         fetching.holder = Holder::Linked(link);
@@ -137,7 +137,7 @@ impl Node {
         let mut request = FetchRequest::new(fetch);
         request.window_from = self.batch.load_window_from(part.load) as u32;
         request.by_layer = part.layers.is_some();
-        request.head = self.head;
+        request.head = self.geometry.head;
         request.wants_reports = load.purpose == Purpose::Sequence && !fetching.is_forwarded;
         self.effects.push_back(NodeOutput::MoveGate(gate, link));
         self.send(link, Frame::FetchRequest(request));
@@ -145,7 +145,7 @@ impl Node {
 
     /// A dial has ended, with a link or without.
     pub(in crate::node) fn on_holder_dialed(&mut self, name: &str, link: Option<LinkNo>) {
-        for gate in self.tiers.loads.gates(|part| part.fetching().is_some_and(|fetching| fetching.is_dialing(name))) {
+        for gate in self.loads.gates(|part| part.fetching().is_some_and(|fetching| fetching.is_dialing(name))) {
             match link {
                 Some(link) => self.send_fetch(gate, link),
                 None => self.give_up_part(gate, LoadEnd::HolderLost),
@@ -154,14 +154,14 @@ impl Node {
     }
 
     pub(in crate::node) fn on_holder_down(&mut self, link: LinkNo) {
-        for gate in self.tiers.loads.gates(|part| part.link() == Some(link)) {
+        for gate in self.loads.gates(|part| part.link() == Some(link)) {
             self.give_up_part(gate, LoadEnd::HolderLost);
         }
     }
 
     /// A holder is still working on a fetch, or says up to which block it sends.
     pub(in crate::node) fn on_fetching(&mut self, link: LinkNo, gate: AttemptId, end: Option<u32>) {
-        let Loads { parts, loads, .. } = &mut self.tiers.loads;
+        let Loads { parts, loads, .. } = &mut self.loads;
         let Some(part) = parts.get_mut(&gate).filter(|part| part.link() == Some(link)) else { return };
         let PartSource::Peer(fetching) = &mut part.source else { return };
         fetching.heard = self.now;
@@ -186,13 +186,13 @@ impl Node {
 
     /// A holder says why it sends fewer blocks, or with no blocks that it may have more than the KV index lists.
     pub(in crate::node) fn on_short_fetch(&mut self, link: LinkNo, gate: AttemptId, short: &ShortLoad) {
-        let Some(fetching) = self.tiers.loads.fetching_on(link, gate) else { return };
+        let Some(fetching) = self.loads.fetching_on(link, gate) else { return };
         if short.blocks > 0 {
             fetching.told = Some(Shortfall::of(short));
         }
         let has_windows = self.batch.pool().windows().is_some();
-        let id = self.tiers.loads.parts[&gate].load;
-        let Some(load) = self.tiers.loads.loads.get_mut(&id) else { return };
+        let id = self.loads.parts[&gate].load;
+        let Some(load) = self.loads.loads.get_mut(&id) else { return };
         if short.blocks == 0 {
             // A load has one window, which must stay at the end of the listed blocks.
             if !has_windows {
@@ -207,7 +207,7 @@ impl Node {
 
     /// A holder has not written some blocks of a fetch.
     pub(in crate::node) fn on_unwritten(&mut self, link: LinkNo, gate: AttemptId) {
-        if let Some(fetching) = self.tiers.loads.fetching_on(link, gate) {
+        if let Some(fetching) = self.loads.fetching_on(link, gate) {
             fetching.is_unwritten = true;
         }
     }
@@ -224,7 +224,7 @@ impl Node {
 
     /// So many pages of a part from a peer have arrived in all.
     pub(super) fn note_pages(&mut self, gate: AttemptId, pages: u64) {
-        let Loads { parts, loads, .. } = &mut self.tiers.loads;
+        let Loads { parts, loads, .. } = &mut self.loads;
         let Some(part) = parts.get_mut(&gate).filter(|part| pages > part.pages) else { return };
         let PartSource::Peer(fetching) = &mut part.source else { return };
         let new_pages = pages - part.pages;
@@ -249,7 +249,7 @@ impl Node {
 
     /// Asks the gates of quiet fetches what has arrived of the streams that have not ended.
     pub(super) fn poll_fetches(&mut self) {
-        for (gate, part) in self.tiers.loads.parts.iter_mut().filter(|(_, part)| part.is_open()) {
+        for (gate, part) in self.loads.parts.iter_mut().filter(|(_, part)| part.is_open()) {
             if let PartSource::Peer(fetching) = &mut part.source
                 && fetching.link().is_some()
                 && self.now.since(fetching.heard.max(fetching.polled)) >= POLL_US
@@ -262,7 +262,7 @@ impl Node {
 
     /// The pages that a peer has yet to send of a part.
     pub(super) fn missing_pages(&self, part: &Part, fetching: &Fetching) -> u64 {
-        let grid = self.grid(part.end, fetching.has_head != Some(false));
+        let grid = self.geometry.grid(part.end, fetching.has_head != Some(false));
         self.load_skip(part.load).moved(grid, part.asked.start as u32).saturating_sub(part.pages)
     }
 
@@ -291,7 +291,7 @@ impl Node {
 
     /// Whether the rest of a part should be computed, at the rate that its link has now.
     fn is_link_too_slow(&self, load: &Load, part: &Part, fetching: &Fetching) -> bool {
-        let page_bytes = self.layout.cell_bytes() as u64;
+        let page_bytes = self.geometry.layout.cell_bytes() as u64;
         let Some(bytes_per_s) = fetching.rate.bytes_per_s(page_bytes) else { return false };
         let fetch_us = (self.missing_pages(part, fetching) * page_bytes).saturating_mul(1_000_000) / bytes_per_s.max(1);
         let first_unsaved = if self.batch.pool().windows().is_some() {
@@ -300,7 +300,7 @@ impl Node {
         } else if part.layers.is_some() {
             part.asked.start
         } else {
-            part.asked.start + (part.pages / u64::from(self.grid(0, true).layers)) as usize
+            part.asked.start + (part.pages / u64::from(self.geometry.grid(0, true).layers)) as usize
         };
         !self.is_worth_waiting(load, fetch_us, self.recompute_us(load, first_unsaved..part.end))
     }
@@ -310,7 +310,7 @@ impl Node {
         match (fetching.cut.filter(|_| reached == part.end), part.state) {
             (Some(cut), _) => Shortfall { to: cut.to.clamp(reached + 1, part.asked.end), ..cut },
             (None, PartState::GivenUp(LoadEnd::SlowLink)) => {
-                let page_bytes = self.layout.cell_bytes() as u64;
+                let page_bytes = self.geometry.layout.cell_bytes() as u64;
                 let mean = (part.pages * page_bytes).saturating_mul(1_000_000) / self.now.since(fetching.began).max(1);
                 let read_bytes_per_s = fetching.rate.bytes_per_s(page_bytes).unwrap_or(mean);
                 Shortfall { read_bytes_per_s, ..Shortfall::new(LoadEnd::SlowLink, part.asked.end) }

@@ -82,25 +82,26 @@ impl Node {
         let end = asked.end;
         let gate = self.fresh_id();
         self.generation = Generation(self.generation.0.wrapping_add(1));
-        let chain = &self.tiers.loads.loads[&id].chain;
+        let chain = &self.loads.loads[&id].chain;
         let table = chain.table[..end].to_vec();
-        let open = Gate::new(self.grid(end, true), asked.start as u32, self.generation, table, chain.names[..end].to_vec());
+        let open =
+            Gate::new(self.geometry.grid(end, true), asked.start as u32, self.generation, table, chain.names[..end].to_vec());
         self.effects.push_back(NodeOutput::OpenGate(gate, NO_LINK, Box::new(open.skipping(self.load_skip(id)))));
         let source = match planned.source {
             PlannedSource::Storage(medium) => {
                 PartSource::Storage(Reading::new(medium, &asked, self.batch.load_window_from(id), slices.unwrap_or(1)))
             }
             PlannedSource::Peer { holder, is_forwarded } => {
-                let compute_us = self.recompute_us(&self.tiers.loads.loads[&id], asked.clone());
+                let compute_us = self.recompute_us(&self.loads.loads[&id], asked.clone());
                 if !is_forwarded {
-                    self.tiers.loads.load(id).sources.outage.weigh(compute_us);
+                    self.loads.load(id).sources.outage.weigh(compute_us);
                 }
                 PartSource::Peer(Fetching::new(self.now, holder, is_forwarded, compute_us))
             }
         };
         let layers = slices.map(|_| 0);
         let part = Part { load: id, source, state: PartState::Open, generation: self.generation, asked, end, pages: 0, layers };
-        self.tiers.loads.parts.insert(gate, part);
+        self.loads.parts.insert(gate, part);
         self.reach_holder(gate);
     }
 
@@ -112,7 +113,7 @@ impl Node {
 
     /// Ends a part of which nothing more will arrive.
     pub(super) fn settle(&mut self, gate: AttemptId) {
-        let part = &self.tiers.loads.parts[&gate];
+        let part = &self.loads.parts[&gate];
         let is_complete = match &part.source {
             PartSource::Storage(reading) => reading.is_complete(part.end),
             PartSource::Peer(fetching) => self.missing_pages(part, fetching) == 0,
@@ -129,18 +130,18 @@ impl Node {
 
     /// Only a part's first end counts.
     fn end_part(&mut self, gate: AttemptId, state: PartState) {
-        if let Some(part) = self.tiers.loads.parts.get_mut(&gate).filter(|part| part.is_open()) {
+        if let Some(part) = self.loads.parts.get_mut(&gate).filter(|part| part.is_open()) {
             part.state = state;
             self.effects.push_back(NodeOutput::ReadGate(gate));
         }
     }
 
     fn look_for_layers(&mut self, gate: AttemptId) {
-        let part = &self.tiers.loads.parts[&gate];
+        let part = &self.loads.parts[&gate];
         let may_have_a_layer_more = |layers: u16| {
             // Reads count the pages that a bare record lacks too, and streams do not.
             let skip = if part.fetching().is_some() { self.load_skip(part.load) } else { Skip::default() };
-            let grid = Grid { layers: layers + 1, ..self.grid(part.end, false) };
+            let grid = Grid { layers: layers + 1, ..self.geometry.grid(part.end, false) };
             part.pages >= skip.moved(grid, part.asked.start as u32)
         };
         if part.is_open() && part.layers.is_some_and(may_have_a_layer_more) {
@@ -150,7 +151,7 @@ impl Node {
 
     /// What a part's gate holds.
     pub(in crate::node) fn on_part_stands(&mut self, gate: AttemptId, stands: &Cells) {
-        if self.tiers.loads.parts[&gate].is_open() {
+        if self.loads.parts[&gate].is_open() {
             self.note_pages(gate, stands.count());
             self.count_layers(gate, stands);
         } else {
@@ -160,17 +161,17 @@ impl Node {
 
     /// Notes the layers of an open part that are verified, and passes them on if another node waits for them.
     fn count_layers(&mut self, gate: AttemptId, stands: &Cells) {
-        let id = self.tiers.loads.parts[&gate].load;
+        let id = self.loads.parts[&gate].load;
         let skip = self.load_skip(id);
-        let part = self.tiers.loads.part(gate);
+        let part = self.loads.part(gate);
         let blocks = |layer: u16| skip.first_block(layer).max(part.asked.start as u32)..part.end as u32;
         let is_whole = |layer: &u16| blocks(*layer).all(|block| stands.has(*layer, block));
-        part.layers = part.layers.map(|known| known + (known..self.layout.layers).take_while(is_whole).count() as u16);
-        if let Some((blocks, layers @ 1..)) = self.tiers.loads.verified(id, self.layout.layers)
-            && let Purpose::Serve(piece) = self.tiers.loads.loads[&id].purpose
+        part.layers = part.layers.map(|known| known + (known..self.geometry.layout.layers).take_while(is_whole).count() as u16);
+        if let Some((blocks, layers @ 1..)) = self.loads.verified(id, self.geometry.layout.layers)
+            && let Purpose::Serve(piece) = self.loads.loads[&id].purpose
             && self.send_layers(piece.fetch, blocks, layers, &skip)
         {
-            self.tiers.loads.load(id).phase = Phase::LastRound;
+            self.loads.load(id).phase = Phase::LastRound;
         }
     }
 
@@ -178,11 +179,11 @@ impl Node {
     fn finish_part(&mut self, gate: AttemptId, stands: &Cells) {
         let Some(part) = self.close_part(gate) else { return };
         let skip = self.load_skip(part.load);
-        let layers = if planted_tier(TierBug::HalfBlockLoaded) { 1 } else { self.layout.layers };
+        let layers = if planted_tier(TierBug::HalfBlockLoaded) { 1 } else { self.geometry.layout.layers };
         let is_whole = |&block: &usize| (0..layers).all(|layer| stands.has(layer, block as u32) || skip.has(layer, block as u32));
         let reached = part.asked.start + part.asked.clone().take_while(is_whole).count();
-        let Some(load) = self.tiers.loads.loads.get(&part.load) else { return };
-        let head = self.layout.layers..self.grid(0, true).layers;
+        let Some(load) = self.loads.loads.get(&part.load) else { return };
+        let head = self.geometry.layout.layers..self.geometry.grid(0, true).layers;
         let lacks_head = |block: &usize| !head.clone().all(|layer| stands.has(layer, *block as u32));
         let headless: Vec<_> = (part.asked.start..reached).filter(lacks_head).map(|block| load.chain.table[block]).collect();
         let shortfall = self.shortfall_of(&part, reached);
@@ -195,13 +196,13 @@ impl Node {
             outlook: shortfall.map_or(Outlook::Passing, |shortfall| self.outlook(&part, reached, shortfall.reason)),
             unwritten_at: part.fetching().filter(|fetching| fetching.is_unwritten).and_then(Fetching::link),
         };
-        let load = self.tiers.loads.load(part.load);
+        let load = self.loads.load(part.load);
         load.finished.push(finished);
         if part.path() == Path::Peer && reached > part.asked.start {
             load.sources.fetched_from = part.link();
         }
-        self.clear_head(headless.into_iter());
-        if self.tiers.loads.parts.values().all(|other| other.load != part.load) {
+        self.effects.extend(self.geometry.clear_head(headless.into_iter()));
+        if self.loads.parts.values().all(|other| other.load != part.load) {
             self.end_round(part.load);
         }
     }
@@ -218,7 +219,7 @@ impl Node {
     }
 
     pub(super) fn close_part(&mut self, gate: AttemptId) -> Option<Part> {
-        let part = self.tiers.loads.parts.remove(&gate)?;
+        let part = self.loads.parts.remove(&gate)?;
         self.effects.push_back(NodeOutput::CloseGate(gate));
         if let Some(link) = part.link() {
             self.send(link, Frame::FetchEnd(gate));

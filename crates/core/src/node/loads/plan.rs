@@ -50,9 +50,9 @@ impl Node {
         let hashes = &load.chain.names[..end];
         let mut plan = Plan { unplanned: load.have..end, ..Plan::default() };
         let on_disk = match load.purpose {
-            Purpose::Sequence => self.usable_on_disk(hashes, load.have, self.reach_without_disk(load)),
+            Purpose::Sequence => self.stores.usable_on_disk(&self.geometry, hashes, load.have, self.reach_without_disk(load)),
             Purpose::Copy => 0,
-            _ => self.tiers.disk().map_or(0, |disk| disk.extent(hashes, load.have).end),
+            _ => self.stores.disk().map_or(0, |disk| disk.extent(hashes, load.have).end),
         };
         self.plan_read(load, &mut plan, Medium::Disk, on_disk);
         if let Some((holder, blocks)) = &load.sources.holder {
@@ -62,7 +62,7 @@ impl Node {
         let shared = plan.unplanned.start..stored.min(end);
         if let Some((decode, percent)) = &load.sources.decode
             && load.sources.may_use(Path::Storage(Medium::Shared), self.now, shared.start)
-            && self.tiers.readable(Medium::Shared, &load.chain).is_some()
+            && self.stores.readable(Medium::Shared, &load.chain).is_some()
         {
             let forwarded = (shared.len() * percent + 50) / 100;
             // The router's share makes both paths end together, so this node's rate speaks for both.
@@ -79,7 +79,7 @@ impl Node {
     /// The reads of other loads do not count. If those loads were given up, their prompts would queue for the engine instead.
     /// A read loses no time while the engine computes the prompts that it has already.
     pub(super) fn reads_in_time(&self, load: &Load, medium: Medium, read_blocks: usize, saved: Range<usize>) -> bool {
-        let bytes = read_blocks as u64 * self.tiers.config.record_bytes;
+        let bytes = read_blocks as u64 * self.stores.config().record_bytes;
         let read_us = bytes.saturating_mul(1_000_000).checked_div(self.read_rate(medium)).unwrap_or(0);
         self.is_worth_waiting(load, read_us, self.compute_us(saved))
     }
@@ -92,14 +92,14 @@ impl Node {
     }
 
     pub(super) fn read_rate(&self, medium: Medium) -> u64 {
-        self.tiers.store(medium).map_or(0, |store| store.read_rate(self.now))
+        self.stores.store(medium).map_or(0, |store| store.read_rate(self.now))
     }
 
     /// Has a tier deliver the unplanned blocks before `end`, if it may.
     fn plan_read(&self, load: &Load, plan: &mut Plan, medium: Medium, end: usize) {
         let path = Path::Storage(medium);
         let blocks = plan.unplanned.start..end.min(plan.unplanned.end);
-        let Some(store) = self.tiers.store(medium) else { return };
+        let Some(store) = self.stores.store(medium) else { return };
         if blocks.is_empty() || !load.sources.may_use(path, self.now, blocks.start) {
             return;
         }

@@ -122,8 +122,8 @@ impl Node {
     ///
     /// They go in turns to the oldest load and to the one with the least left. So a short load passes long ones, and none starves.
     pub(super) fn read_more(&mut self) {
-        let Loads { parts, loads, reads, .. } = &mut self.tiers.loads;
-        for store in &mut self.tiers.stores {
+        let Loads { parts, loads, reads, .. } = &mut self.loads;
+        for store in self.stores.iter_mut() {
             let medium = store.medium();
             while store.may_read() {
                 let unread = parts.iter_mut().filter(|(_, part)| part.wants_a_read(medium));
@@ -138,15 +138,15 @@ impl Node {
                 *reads += 1;
             }
         }
-        self.drain_stores();
+        self.with_stores(|stores, cx| stores.drain(cx));
     }
 
     /// The result of a read or a probe.
     pub(in crate::node) fn on_read(&mut self, done: Done) {
         match done {
             Done::Probed(id, blocks) => self.on_probed(id, blocks as usize),
-            Done::Read(_, gate, block, read) if self.tiers.loads.has_gate(gate) => {
-                self.tiers.loads.part(gate).note_read(block as usize, read, self.layout.layers);
+            Done::Read(_, gate, block, read) if self.loads.has_gate(gate) => {
+                self.loads.part(gate).note_read(block as usize, read, self.geometry.layout.layers);
                 self.on_progress(gate);
             }
             _ => {}
@@ -156,7 +156,7 @@ impl Node {
 
     /// Why a part from storage should be given up now, if it should.
     pub(super) fn reason_to_stop_reads(&self, load: &Load, part: &Part, reading: &Reading) -> Option<LoadEnd> {
-        let store = self.tiers.store(reading.medium)?;
+        let store = self.stores.store(reading.medium)?;
         let silent_us = store.silent_us(self.now);
         let rest = part.asked.start..part.end + load.purpose.later_blocks();
         if !store.is_up() {
@@ -195,8 +195,8 @@ impl Node {
             (None, _) if reading.has_lost_window => rest(LoadEnd::Damaged),
             _ => {
                 // A disk's index has learned from the read what is damaged.
-                let chain = &self.tiers.loads.loads[&part.load].chain;
-                let disk = self.tiers.disk().filter(|_| reading.medium == Medium::Disk);
+                let chain = &self.loads.loads[&part.load].chain;
+                let disk = self.stores.disk().filter(|_| reading.medium == Medium::Disk);
                 let extent = disk.map(|disk| disk.extent(&chain.names, reached)).filter(|extent| extent.end == reached);
                 extent.and_then(Shortfall::of_gap).unwrap_or_else(|| rest(self.why_gone(chain.owner, &chain.names)))
             }
@@ -205,8 +205,8 @@ impl Node {
 
     /// What a read from shared storage that failed at the part's `end` says about the blocks from there on.
     fn shortfall_of_shared_file(&self, part: &Part, read: &Read) -> Shortfall {
-        let chain = &self.tiers.loads.loads[&part.load].chain;
-        let group_blocks = self.tiers.store(Medium::Shared).map_or(1, |shared| shared.group_blocks());
+        let chain = &self.loads.loads[&part.load].chain;
+        let group_blocks = self.stores.store(Medium::Shared).map_or(1, |shared| shared.group_blocks());
         let block_end = part.end + 1;
         let group_end = block_end.next_multiple_of(group_blocks);
         // The blocks after a chain's last full group are files of their own.

@@ -99,10 +99,8 @@ impl Report {
 }
 
 impl Node {
-    /// Why this node's storage lacks blocks of a chain that it had.
     pub(in crate::node) fn why_gone(&self, owner: Owner, chain: &[BlockHash]) -> LoadEnd {
-        let was_deleted = self.tiers.stores.iter().any(|store| store.has_deleted(self.now, owner, chain));
-        if was_deleted { LoadEnd::Deleted } else { LoadEnd::Evicted }
+        self.stores.why_gone(self.now, owner, chain)
     }
 
     /// What each source has not delivered to a load that ends. The nearest gap comes first.
@@ -123,7 +121,7 @@ impl Node {
 
     /// The damaged or missing records at which the disk stops a load.
     fn disk_gap(&self, load: &Load) -> Option<(Path, Shortfall)> {
-        let extent = self.tiers.disk()?.extent(&load.chain.names, load.have);
+        let extent = self.stores.disk()?.extent(&load.chain.names, load.have);
         // With windows, a load ends at the last stored window before a gap.
         let is_next = extent.end == load.have || self.batch.pool().windows().is_some();
         Shortfall::of_gap(extent).filter(|_| is_next).map(|gap| (DISK, gap))
@@ -133,21 +131,21 @@ impl Node {
     fn tiers_down(&self, load: &Load) -> impl Iterator<Item = (Path, Shortfall)> {
         let blocks = load.chain.names.len();
         let lacks_blocks = load.purpose == Purpose::Sequence && load.have < blocks;
-        let down = self.tiers.stores.iter().filter(move |store| lacks_blocks && !store.is_up());
+        let down = self.stores.iter().filter(move |store| lacks_blocks && !store.is_up());
         down.map(move |store| (Path::Storage(store.medium()), Shortfall::new(LoadEnd::StorageDown, blocks)))
     }
 
     /// The end of the blocks that a shortfall costs. A disk that is given up also costs those behind its gaps.
     fn lost_end(&self, load: &Load, path: Path, shortfall: Shortfall) -> usize {
         let is_given_up = path == DISK && matches!(shortfall.reason, LoadEnd::SlowStorage | LoadEnd::Stalled);
-        let index = self.tiers.disk().filter(|_| is_given_up && self.batch.pool().windows().is_none());
+        let index = self.stores.disk().filter(|_| is_given_up && self.batch.pool().windows().is_none());
         index.map_or(shortfall.to, |index| index.end_behind_gaps(&load.chain.names, shortfall.to))
     }
 
     /// Adds a sequence's load to the report of its attempt, and says what the sequence does next.
     pub(super) fn report_load(&mut self, id: AttemptId, load: &Load, shortfalls: &[(Path, Shortfall)]) -> AfterLoad {
         self.confirm_shared_gap(id, load);
-        let report = self.tiers.loaded.entry(id).or_default();
+        let report = self.loads.loaded.entry(id).or_default();
         report.hits.add(&load.hits);
         report.holder_listed = load.sources.holder_listed;
         if let Some(end) = load.sources.shorter_fetch {
@@ -179,25 +177,25 @@ impl Node {
 
     /// The end of the last run on shared storage in which an attempt has met damage, or 0. Only a write of all its blocks replaces it.
     pub(super) fn damaged_run_end(&self, id: AttemptId) -> usize {
-        let group_blocks = self.tiers.store(Medium::Shared).map_or(1, |shared| shared.group_blocks());
+        let group_blocks = self.stores.store(Medium::Shared).map_or(1, |shared| shared.group_blocks());
         let run_end = |miss: &Miss| match miss {
             Miss::Explained(short) if short.source() == LoadSource::Shared && short.end() == LoadEnd::Damaged => {
                 Shortfall::of(short).to.next_multiple_of(group_blocks)
             }
             _ => 0,
         };
-        self.tiers.loaded.get(&id).into_iter().flat_map(|report| &report.misses).map(run_end).max().unwrap_or(0)
+        self.loads.loaded.get(&id).into_iter().flat_map(|report| &report.misses).map(run_end).max().unwrap_or(0)
     }
 
     /// Sweeps shorten a chain from its end. So a file that was missing has been lost if this load found blocks after it, unless
     /// the storage has been too slow to take every block.
     fn confirm_shared_gap(&mut self, id: AttemptId, load: &Load) {
-        if load.hits.shared == 0 || self.tiers.store(Medium::Shared).is_some_and(Store::has_dropped_blocks) {
+        if load.hits.shared == 0 || self.stores.store(Medium::Shared).is_some_and(Store::has_dropped_blocks) {
             return;
         }
-        let Some(report) = self.tiers.loaded.get_mut(&id) else { return };
+        let Some(report) = self.loads.loaded.get_mut(&id) else { return };
         let lost = report.confirm_missing_files();
-        let Some(shared) = self.tiers.store_mut(Medium::Shared) else { return };
+        let Some(shared) = self.stores.store_mut(Medium::Shared) else { return };
         for blocks in lost {
             if let Some(last) = load.chain.names.get(blocks.end as usize - 1) {
                 shared.on_gap_found(self.now, *last, blocks.len() as u64);

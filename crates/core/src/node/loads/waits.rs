@@ -57,7 +57,7 @@ impl Node {
     /// Notes what the engine waits for from now on. Comes after a turn has begun its steps.
     pub(in crate::node) fn time_load_waits(&mut self) {
         let awaited = self.awaited();
-        let clock = &mut self.tiers.loads.clock;
+        let clock = &mut self.loads.clock;
         clock.advance(self.now);
         clock.awaited = awaited;
         clock.at_arrival.retain(|attempt, _| self.gateways.contains_key(attempt));
@@ -68,7 +68,7 @@ impl Node {
         if self.loading().next().is_none() || self.batch.running_prompts().next().is_some() {
             return awaited;
         }
-        let loads = &self.tiers.loads;
+        let loads = &self.loads;
         awaited.storage = loads.loads.values().any(|load| load.phase == Phase::Probing);
         let is_for_sequence = |id| loads.loads.get(id).is_some_and(|load| load.purpose == Purpose::Sequence);
         for part in loads.parts.values().filter(|part| is_for_sequence(&part.load)) {

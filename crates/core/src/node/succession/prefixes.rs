@@ -37,18 +37,18 @@ impl Node {
             prefixes.push((if idle_us <= RECENT_US { Value::RecentSession(idle_us) } else { Value::OldSession(idle_us) }, prefix));
         }
 
-        let pins = &self.tiers.succession.pins;
-        let on_disk = self.tiers.disk().into_iter().flat_map(|disk| disk.kept_ends(pins));
+        let pins = &self.succession.pins;
+        let on_disk = self.stores.disk().into_iter().flat_map(|disk| disk.kept_ends(pins));
         let kept = self.batch.pool().kept_ends().into_iter().chain(on_disk).map(|end| (Value::Retained, end));
-        for (value, end) in kept.chain(self.tiers.succession.hot_ends().map(|end| (Value::Hot, end))) {
+        for (value, end) in kept.chain(self.succession.hot_ends().map(|end| (Value::Hot, end))) {
             let in_pool = self.batch.pool().depth(&end).map(|depth| depth as usize + 1);
             let Some(blocks) = in_pool.or_else(|| Some(self.held_chain(end)?.1.len())) else { continue };
             let value = if pins.contains(&end) { Value::Pinned } else { value };
             prefixes.push((value, (end, Queued { blocks: blocks as u64, is_session: false, is_stored: false })));
         }
 
-        if let Some(disk) = self.tiers.disk().filter(|_| !planted_tier(TierBug::DiskHistoryDropped)) {
-            let blocks_min = STORED_TOKENS_MIN / usize::from(self.layout.block_tokens);
+        if let Some(disk) = self.stores.disk().filter(|_| !planted_tier(TierBug::DiskHistoryDropped)) {
+            let blocks_min = STORED_TOKENS_MIN / usize::from(self.geometry.layout.block_tokens);
             for (end, blocks) in disk.unused_ends(blocks_min).take(STORED_MAX) {
                 prefixes.push((Value::Stored, (end, Queued { blocks: blocks.into(), is_session: false, is_stored: true })));
             }
@@ -64,13 +64,13 @@ impl Node {
         if planted_tier(TierBug::PausedHistoryDropped) && expected_us(&report) == 0 {
             return None;
         }
-        let &(end, blocks) = report.turn.marks.iter().find(|(mark, _)| self.tier_of(mark).is_some())?;
+        let &(end, blocks) = report.turn.marks.iter().find(|(mark, _)| self.stores.tier_of(&self.batch, mark).is_some())?;
         Some((report.idle_us?, (end, Queued { blocks: blocks.into(), is_session: true, is_stored: false })))
     }
 
     /// The offer for a queued prefix. `None` if it is gone, or if its session runs or has moved.
     pub(super) fn prepare_offer(&self, end: BlockHash, queued: Queued) -> Option<Current> {
-        let is_pinned = self.tiers.succession.pins.contains(&end);
+        let is_pinned = self.succession.pins.contains(&end);
         let key = self.sessions.marked_by(&end);
         let session = key.and_then(|key| self.sessions.report(self.now, key)).filter(|(report, _)| report.idle_us.is_some());
         let has_moved = session.is_none() && (queued.is_session || key.is_some() || self.batch.pool().is_left(&end));
@@ -79,8 +79,8 @@ impl Node {
         }
 
         let (owner, mut hashes) = self.held_chain(end)?;
-        let on_disk_us = self.tiers.store(Medium::Disk).map_or(0, |disk| disk.retained_us(self.now, &end));
-        let keep_us = self.tiers.retention.left_us(self.now, &end).max(on_disk_us);
+        let on_disk_us = self.stores.store(Medium::Disk).map_or(0, |disk| disk.retained_us(self.now, &end));
+        let keep_us = self.stores.retention().left_us(self.now, &end).max(on_disk_us);
         let mut idle_us = 0;
         if let Some((report, _)) = &session {
             self.end_at_next_hit(&mut hashes);
@@ -107,7 +107,11 @@ impl Node {
             return;
         }
 
-        let hit = |blocks: usize| self.shorter_fetch(&hashes[..blocks], 0..blocks, self.window_before(blocks)).unwrap_or(blocks);
+        let hit = |blocks: usize| {
+            self.stores
+                .shorter_fetch(&self.batch, &hashes[..blocks], 0..blocks, self.geometry.window_before(blocks))
+                .unwrap_or(blocks)
+        };
         let in_prompt = hit(prompt_blocks);
         let blocks = if in_prompt >= prompt_blocks - prompt_blocks / 8 { in_prompt } else { hit(hashes.len()) };
         hashes.truncate(blocks);
@@ -115,7 +119,7 @@ impl Node {
 
     fn held_chain(&self, end: BlockHash) -> Option<(Owner, Vec<BlockHash>)> {
         let pool = self.batch.pool();
-        pool.record(&end).map(|(key, _)| (key.owner, pool.chain(end))).or_else(|| self.tiers.disk()?.chain(end))
+        pool.record(&end).map(|(key, _)| (key.owner, pool.chain(end))).or_else(|| self.stores.disk()?.chain(end))
     }
 }
 

@@ -9,11 +9,14 @@ use alloc::vec::Vec;
 
 use hashbrown::HashMap;
 
-use super::Node;
+use super::Stores;
+use crate::batch::Batch;
 use crate::holders::toggle;
 use crate::ids::BlockHash;
 use crate::message::{BlockOp, DELTA_OPS_MAX, Tier};
+use crate::node::context::Context;
 use crate::planted::{TierBug, planted_tier};
+use crate::publish::Publisher;
 use crate::tier::{Index, TierConfig};
 
 /// A node that can hold no more blocks lists all, and walks its disk for each digest. The KV index has room for that on every node.
@@ -116,19 +119,21 @@ impl Listing {
     }
 
     /// Lists what the node holds, over the next turns.
-    pub(super) const fn begin_scan(&mut self) {
+    const fn begin_scan(&mut self) {
         self.scan = Some(Scan::Disk(0));
     }
 
     /// Begins anew, after an empty snapshot.
-    pub(super) fn reset(&mut self) {
+    fn reset(&mut self) {
         self.entries.clear();
         (self.by_age, self.digest) = Default::default();
         self.begin_scan();
     }
 
-    pub(super) const fn is_scanning(&self) -> bool {
-        self.scan.is_some()
+    pub(super) fn check(&self) {
+        assert_eq!(self.entries.len(), self.by_age[0].len() + self.by_age[1].len(), "each entry has one age");
+        assert!(self.entries.len() <= self.share, "the node lists more than its share");
+        assert!(self.ops.is_empty(), "the KV index has not been told of a change");
     }
 }
 
@@ -152,34 +157,32 @@ const fn search_span(depth: u32) -> usize {
     1 << (depth + 1).trailing_zeros()
 }
 
-impl Node {
+impl Stores {
     /// The blocks that the KV index should list for this node, in no order. O(those).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn listed_blocks(&self) -> Vec<BlockHash> {
+    pub fn listed_blocks(&self, batch: &Batch) -> Vec<BlockHash> {
         let listed = |listing: &Listing| listing.by_age.iter().flat_map(BTreeMap::values).copied().collect();
-        self.tiers.listing.as_ref().map_or_else(|| self.held_blocks(), listed)
+        self.listing.as_ref().map_or_else(|| self.held(batch), listed)
     }
 
     /// Their number and digest.
-    pub(super) fn listed_digest(&self) -> (u64, u128) {
-        let Some(listing) = &self.tiers.listing else {
-            if self.tiers.disk().is_none() {
-                return self.batch.pool().cached_digest();
+    pub fn listed_digest(&self, batch: &Batch) -> (u64, u128) {
+        let Some(listing) = &self.listing else {
+            if self.disk().is_none() {
+                return batch.pool().cached_digest();
             }
-            let held = self.held_blocks();
+            let held = self.held(batch);
             return (held.len() as u64, held.iter().fold(0, toggle));
         };
         (listing.entries.len() as u64, listing.digest)
     }
 
     /// A block has come to the pool, or has left the pool or the disk.
-    pub(super) fn relist(&mut self, name: BlockHash, is_new: bool) {
-        let depth = self.batch.pool().depth(&name).filter(|_| is_new);
-        let tier = self.tier_of(&name);
-        let lists_all = self.lists_all();
-        self.change_listing(|listing| listing.is_sparse = !lists_all);
-        self.change_listing(|listing| match depth {
+    fn relist(&mut self, cx: &mut Context, name: BlockHash, is_new: bool) {
+        let depth = cx.batch.pool().depth(&name).filter(|_| is_new);
+        let tier = self.tier_of(cx.batch, &name);
+        let lists_all = self.lists_all(cx.batch);
+        self.change_listing(cx, |listing| listing.is_sparse = !lists_all);
+        self.change_listing(cx, |listing| match depth {
             Some(depth) if is_on_grid(depth, listing.stride) => listing.add(name, true, Tier::Device),
             Some(_) if lists_all => listing.add(name, false, Tier::Device),
             // A history that returns from the disk drops the ends of its earlier turns.
@@ -188,58 +191,67 @@ impl Node {
         });
 
         // No request lists the end of a chain that was computed or loaded in the background.
-        if !lists_all && self.batch.pool().is_idle_leaf(&name) {
-            self.list_end(&self.batch.pool().chain(name));
+        if !lists_all && cx.batch.pool().is_idle_leaf(&name) {
+            let chain = cx.batch.pool().chain(name);
+            self.list_end(cx, &chain);
         }
     }
 
     /// A request uses a chain. Renews the grid of what the node holds of it, and lists that end.
-    pub(super) fn list_chain(&mut self, chain: &[BlockHash]) {
-        let Some(stride) = self.tiers.listing.as_ref().map(|listing| listing.stride) else { return };
-        let held = &chain[..chain.partition_point(|name| self.tier_of(name).is_some())];
-        self.list_end(held);
+    pub fn list_chain(&mut self, cx: &mut Context, chain: &[BlockHash]) {
+        let Some(stride) = self.listing.as_ref().map(|listing| listing.stride) else { return };
+        let held = &chain[..chain.partition_point(|name| self.tier_of(cx.batch, name).is_some())];
+        self.list_end(cx, held);
 
         // The start of a chain comes last, so that it is withdrawn last.
         let blocks = held.len() as u32;
         let lengths = (1..(2 * stride).min(blocks + 1)).chain((2..=blocks / stride).map(|step| step * stride));
         for depth in lengths.rev().map(|length| length - 1).filter(|depth| is_on_grid(*depth, stride)) {
             let name = held[depth as usize];
-            if self.tiers.listing.as_ref().is_some_and(|listing| !listing.is_fresh(&name)) {
-                self.list(name, true);
+            if self.listing.as_ref().is_some_and(|listing| !listing.is_fresh(&name)) {
+                self.list(cx, name, true);
             }
         }
     }
 
     /// Lists the blocks by which the router's search gets from the grid to the end of a chain.
-    pub(super) fn list_end(&mut self, chain: &[BlockHash]) {
-        let Some(stride) = self.tiers.listing.as_ref().map(|listing| listing.stride) else { return };
+    pub(super) fn list_end(&mut self, cx: &mut Context, chain: &[BlockHash]) {
+        let Some(stride) = self.listing.as_ref().map(|listing| listing.stride) else { return };
         let mut blocks = chain.len();
         while blocks > 0 && !is_on_grid(blocks as u32 - 1, stride) {
-            self.list(chain[blocks - 1], false);
+            self.list(cx, chain[blocks - 1], false);
             blocks &= blocks - 1;
         }
     }
 
     /// Whether the node holds so few blocks that it lists each.
-    fn lists_all(&self) -> bool {
-        let held = self.tiers.disk().map_or(0, Index::len).max(self.batch.pool_stats().cached as usize);
-        self.tiers
-            .listing
-            .as_ref()
-            .is_some_and(|listing| !listing.is_sparse && held <= listing.share.min(SMALL_BLOCKS_MAX as usize))
+    fn lists_all(&self, batch: &Batch) -> bool {
+        let held = self.disk().map_or(0, Index::len).max(batch.pool_stats().cached as usize);
+        self.listing.as_ref().is_some_and(|listing| !listing.is_sparse && held <= listing.share.min(SMALL_BLOCKS_MAX as usize))
     }
 
     /// Whether a scan can go on. It waits for the log, so that few operations are pending.
-    pub(super) fn is_scan_due(&self) -> bool {
-        let has_room = self.uplinks.publisher.as_ref().is_some_and(|publisher| publisher.has_room_for(2 * DELTA_OPS_MAX));
-        has_room && self.tiers.listing.as_ref().is_some_and(Listing::is_scanning)
+    pub fn is_scan_due(&self, publisher: Option<&Publisher>) -> bool {
+        self.is_scanning() && publisher.is_some_and(|publisher| publisher.has_room_for(2 * DELTA_OPS_MAX))
     }
 
-    pub(super) fn scan_some(&mut self) {
-        let Some(listing) = self.tiers.listing.as_ref().filter(|_| self.is_scan_due()) else { return };
-        let (pool, disk) = (self.batch.pool(), self.tiers.disk());
+    /// Whether the node holds blocks that it has yet to list.
+    pub fn is_scanning(&self) -> bool {
+        self.listing.as_ref().is_some_and(|listing| listing.scan.is_some())
+    }
+
+    /// The blocks of a new snapshot. That of a large cache is empty, and a scan lists its entries anew.
+    pub fn begin_snapshot(&mut self, batch: &Batch) -> Vec<BlockHash> {
+        let Some(listing) = &mut self.listing else { return self.held(batch) };
+        listing.reset();
+        Vec::new()
+    }
+
+    pub fn scan_some(&mut self, cx: &mut Context) {
+        let Some(listing) = self.listing.as_ref().filter(|_| self.is_scan_due(cx.uplinks.publisher.as_ref())) else { return };
+        let (pool, disk) = (cx.batch.pool(), self.disk());
         let stats = pool.stats();
-        let stride = if self.lists_all() { 1 } else { listing.stride };
+        let stride = if self.lists_all(cx.batch) { 1 } else { listing.stride };
         let (mut scan, mut found, mut steps) = (listing.scan, Vec::new(), 0);
         while steps + found.len() < SCANNED_PER_TURN
             && let Some(at) = scan
@@ -262,26 +274,73 @@ impl Node {
             };
         }
         let grid_stride = listing.stride;
-        self.change_listing(|listing| listing.scan = scan);
-        found.into_iter().for_each(|(name, depth)| self.list(name, is_on_grid(depth, grid_stride)));
+        self.change_listing(cx, |listing| listing.scan = scan);
+        found.into_iter().for_each(|(name, depth)| self.list(cx, name, is_on_grid(depth, grid_stride)));
     }
 
-    fn list(&mut self, name: BlockHash, is_grid: bool) {
-        if let Some(tier) = self.tier_of(&name) {
-            self.change_listing(|listing| listing.add(name, is_grid, tier));
+    fn list(&mut self, cx: &mut Context, name: BlockHash, is_grid: bool) {
+        if let Some(tier) = self.tier_of(cx.batch, &name) {
+            self.change_listing(cx, |listing| listing.add(name, is_grid, tier));
         }
     }
 
-    pub(super) fn tier_of(&self, name: &BlockHash) -> Option<Tier> {
-        let on_disk = || self.tiers.disk().is_some_and(|disk| disk.has(name)).then_some(Tier::Disk);
-        self.batch.resident(name).map(|_| Tier::Device).or_else(on_disk)
+    pub fn tier_of(&self, batch: &Batch, name: &BlockHash) -> Option<Tier> {
+        let on_disk = || self.disk().is_some_and(|disk| disk.has(name)).then_some(Tier::Disk);
+        batch.resident(name).map(|_| Tier::Device).or_else(on_disk)
     }
 
-    fn change_listing(&mut self, change: impl FnOnce(&mut Listing)) {
-        let Some(listing) = &mut self.tiers.listing else { return };
+    fn change_listing(&mut self, cx: &mut Context, change: impl FnOnce(&mut Listing)) {
+        let Some(listing) = &mut self.listing else { return };
         change(listing);
-        for op in listing.ops.drain(..) {
-            self.uplinks.publisher.iter_mut().for_each(|publisher| publisher.push(self.now, op));
+        cx.announce(listing.ops.drain(..));
+    }
+
+    pub(super) fn list_pool_change(&mut self, cx: &mut Context, op: BlockOp, is_on_disk: bool) {
+        let name = *op.block();
+        match op {
+            _ if self.listing.is_some() => self.relist(cx, name, matches!(op, BlockOp::Stored(_))),
+            // The index has no operation for a move into the pool.
+            BlockOp::Stored(_) if is_on_disk => cx.announce([BlockOp::Evicted(name), op]),
+            BlockOp::Evicted(_) if is_on_disk => cx.announce([BlockOp::ToDisk(name)]),
+            _ => cx.announce([op]),
+        }
+    }
+
+    pub(super) fn list_opened_disk(&mut self, cx: &mut Context) {
+        if let Some(listing) = &mut self.listing {
+            return listing.begin_scan();
+        }
+        for name in self.held(cx.batch).into_iter().skip(cx.batch.pool_stats().cached as usize) {
+            cx.announce([BlockOp::Stored(name), BlockOp::ToDisk(name)]);
+        }
+    }
+
+    /// A large disk is not walked on the event loop. The node sends a new snapshot instead.
+    pub(super) fn unlist_closed_disk(&mut self, cx: &mut Context, index: &Index) {
+        let Some(listing) = &mut self.listing else {
+            return index.names().for_each(|name| self.unlist_lost(cx, name));
+        };
+        if index.len() > 0 {
+            listing.reset();
+            if let Some(publisher) = &mut cx.uplinks.publisher {
+                publisher.start_over();
+            }
+        }
+    }
+
+    pub(super) fn list_regained(&mut self, cx: &mut Context, name: BlockHash) {
+        match &mut self.listing {
+            Some(listing) => listing.begin_scan(),
+            None if cx.batch.resident(&name).is_some() => {}
+            None => cx.announce([BlockOp::Stored(name), BlockOp::ToDisk(name)]),
+        }
+    }
+
+    pub(super) fn unlist_lost(&mut self, cx: &mut Context, name: BlockHash) {
+        match self.listing {
+            _ if cx.batch.resident(&name).is_some() || planted_tier(TierBug::DiskLossUnsaid) => {}
+            Some(_) => self.relist(cx, name, false),
+            None => cx.announce([BlockOp::Evicted(name)]),
         }
     }
 }

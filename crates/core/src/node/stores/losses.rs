@@ -5,10 +5,10 @@
 
 use alloc::collections::VecDeque;
 
-use super::Node;
-use crate::batch::Batch;
+use super::Stores;
 use crate::ids::BlockHash;
-use crate::message::{EvictCount, LossReason, LossReport, LostBlocks};
+use crate::message::{LossReason, LossReport, LostBlocks};
+use crate::node::context::Context;
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::{Medium, Store};
 
@@ -26,8 +26,9 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    pub(super) const fn is_empty(&self) -> bool {
-        self.waiting_blocks == 0
+    pub(super) fn check(&self) {
+        let blocks: usize = self.groups.iter().map(|group| group.short_hashes.len()).sum();
+        assert_eq!(blocks, self.waiting_blocks, "the groups have the blocks that wait");
     }
 
     fn push(&mut self, hash: &BlockHash, mut reason: LossReason, was_on_disk: bool) {
@@ -48,52 +49,52 @@ impl Losses {
     }
 }
 
-impl Node {
-    /// Has the pool drop blocks for another reason than to make room.
-    pub(super) fn drop_blocks(&mut self, reason: LossReason, drop: impl FnOnce(&mut Batch) -> EvictCount) -> EvictCount {
-        self.drain_batch();
-        self.cache_use.losses.dropping = Some(reason);
-        let count = drop(&mut self.batch);
-        self.drain_batch();
-        self.cache_use.losses.dropping = None;
-        count
+impl Stores {
+    /// Whether losses wait for a report.
+    pub const fn has_losses(&self) -> bool {
+        self.losses.waiting_blocks > 0
+    }
+
+    /// The pool drops blocks for this reason from now on. With `None` it evicts them for space.
+    pub const fn set_drop_reason(&mut self, reason: Option<LossReason>) {
+        self.losses.dropping = reason;
     }
 
     /// The pool has given up a block.
-    pub(super) fn note_pool_loss(&mut self, hash: &BlockHash, is_on_disk: bool) {
+    pub(super) fn note_pool_loss(&mut self, cx: &Context, hash: &BlockHash, is_on_disk: bool) {
         if is_on_disk && planted_tier(TierBug::MoveCalledEviction) {
-            self.cache_use.losses.push(hash, LossReason::Evicted, true);
+            self.losses.push(hash, LossReason::Evicted, true);
         }
-        if self.cache_use.is_asked_for() && !is_on_disk && self.batch.resident(hash).is_none() {
-            let reason = self.cache_use.losses.dropping.unwrap_or_else(|| self.why_not_stored(hash));
-            self.cache_use.losses.push(hash, reason, false);
+        if cx.reports_losses && !is_on_disk && cx.batch.resident(hash).is_none() {
+            let reason = self.losses.dropping.unwrap_or_else(|| self.why_not_stored(hash));
+            self.losses.push(hash, reason, false);
         }
     }
 
     /// The disk has given up a block.
-    pub(super) fn note_disk_loss(&mut self, hash: &BlockHash, reason: LossReason) {
-        if self.cache_use.is_asked_for() && self.batch.resident(hash).is_none() {
+    pub(super) fn note_disk_loss(&mut self, cx: &Context, hash: &BlockHash, reason: LossReason) {
+        if cx.reports_losses && cx.batch.resident(hash).is_none() {
             let is_shared = reason == LossReason::Evicted && self.is_on_shared_storage(hash);
-            self.cache_use.losses.push(hash, if is_shared { LossReason::OnSharedStorage } else { reason }, true);
+            self.losses.push(hash, if is_shared { LossReason::OnSharedStorage } else { reason }, true);
         }
     }
 
     /// Corrects the report of a block that left the pool unwritten, because its writer had already copied it.
-    pub(super) fn note_late_write(&mut self, hash: &BlockHash) {
-        let is_on_disk = self.tiers.disk().is_some_and(|disk| disk.has(hash));
-        if self.cache_use.is_asked_for() && !is_on_disk && self.batch.resident(hash).is_none() {
-            self.cache_use.losses.push(hash, LossReason::OnSharedStorage, false);
+    pub(super) fn note_late_write(&mut self, cx: &Context, hash: &BlockHash) {
+        let is_on_disk = self.disk().is_some_and(|disk| disk.has(hash));
+        if cx.reports_losses && !is_on_disk && cx.batch.resident(hash).is_none() {
+            self.losses.push(hash, LossReason::OnSharedStorage, false);
         }
     }
 
-    pub(super) fn is_all_written(&self) -> bool {
-        self.tiers.stores.iter().any(|store| store.is_up() && store.unwritten_blocks() == 0)
+    pub fn is_all_written(&self) -> bool {
+        self.tiers.iter().any(|store| store.is_up() && store.unwritten_blocks() == 0)
     }
 
-    pub(super) fn take_loss_report(&mut self) -> LossReport {
+    pub fn take_loss_report(&mut self) -> LossReport {
         let mut report = LossReport::default();
         report.is_all_written = self.is_all_written();
-        let losses = &mut self.cache_use.losses;
+        let losses = &mut self.losses;
         let mut blocks = 0;
         while blocks < GROUP_BLOCKS_MAX
             && let Some(group) = losses.groups.pop_front()
@@ -107,7 +108,7 @@ impl Node {
 
     /// What becomes of a block that the pool evicts and the disk lacks.
     fn why_not_stored(&self, hash: &BlockHash) -> LossReason {
-        let stores = &self.tiers.stores;
+        let stores = &self.tiers;
         if self.is_on_shared_storage(hash) {
             LossReason::OnSharedStorage
         } else if !stores.iter().all(Store::is_up) {
@@ -120,6 +121,6 @@ impl Node {
     }
 
     fn is_on_shared_storage(&self, hash: &BlockHash) -> bool {
-        self.tiers.store(Medium::Shared).is_some_and(|shared| shared.is_up() && !shared.is_unwritten(hash))
+        self.store(Medium::Shared).is_some_and(|shared| shared.is_up() && !shared.is_unwritten(hash))
     }
 }

@@ -1,0 +1,40 @@
+//! What a node lends its storage objects for one call.
+//!
+//! They form layers: `Stores`, then `Loader`, then `FetchServer`. Each may call only those before it, and none may call the node.
+//! So a call into one of them cannot come back to it, and what concerns the rest of the node is returned.
+
+use alloc::collections::{BTreeMap, VecDeque};
+
+use super::geometry::Geometry;
+use super::rates::Rates;
+use super::upkeep::Upkeep;
+use super::uplinks::Uplinks;
+use super::NodeOutput;
+use crate::batch::Batch;
+use crate::ids::{AttemptId, ReplicaId, Time};
+use crate::message::BlockOp;
+
+pub(super) struct Context<'a> {
+    pub now: Time,
+    pub geometry: &'a Geometry,
+    /// The attempts that have not ended, and their gateways.
+    pub gateways: &'a BTreeMap<AttemptId, ReplicaId>,
+    /// Whether a gateway has asked why blocks leave the cache.
+    pub reports_losses: bool,
+    pub batch: &'a mut Batch,
+    pub rates: &'a mut Rates,
+    pub uplinks: &'a mut Uplinks,
+    pub upkeep: &'a mut Upkeep,
+    pub effects: &'a mut VecDeque<NodeOutput>,
+}
+
+impl Context<'_> {
+    /// Tells the KV index. Before the node has joined there is nothing to tell, because its first snapshot has all blocks.
+    pub fn announce(&mut self, ops: impl IntoIterator<Item = BlockOp>) {
+        if let Some(publisher) = &mut self.uplinks.publisher {
+            for op in ops {
+                publisher.push(self.now, op);
+            }
+        }
+    }
+}
