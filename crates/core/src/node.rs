@@ -27,7 +27,6 @@ mod leaving;
 mod loads;
 mod migrating;
 mod note;
-mod overlap;
 mod paths;
 mod peers;
 mod precopies;
@@ -196,7 +195,7 @@ impl Node {
     /// Takes one input. What comes late, twice, or from nobody known has no effect.
     pub fn feed(&mut self, now: Time, input: NodeInput) {
         self.now = now;
-        self.watchdog.advance(now, self.loads.overlap.as_ref().is_some_and(overlap::Overlap::may_wait));
+        self.watchdog.advance(now, self.loads.may_hold_up_engine());
         match input {
             NodeInput::UplinkUp(replica, link) => {
                 self.uplinks.up(now, replica, link);
@@ -216,12 +215,12 @@ impl Node {
             NodeInput::AdapterLoaded(digest, result) => self.batch.feed(now, SchedulerInput::AdapterLoaded(digest, result)),
             NodeInput::SpanSent { attempt, span, digest_sum } => self.send_input(attempt, send::Input::Sent { span, digest_sum }),
             NodeInput::SpanDrained { attempt, span, elapsed_us, error, .. } if self.serving.has(attempt) => {
-                self.on_served(attempt, span, error.is_none().then_some(elapsed_us));
+                self.with_fetch_server(|server| server.on_sent(attempt, span, error.is_none().then_some(elapsed_us)));
             }
             NodeInput::SpanDrained { attempt, link, span, elapsed_us, error } => {
                 self.on_drained(attempt, link, span, elapsed_us, error);
             }
-            NodeInput::Standing(gate, standing) if self.loads.has_gate(gate) => self.on_fetched_pages(gate, &standing),
+            NodeInput::Standing(gate, standing) if self.loads.has_gate(gate) => self.loader().on_fetched_pages(gate, &standing),
             NodeInput::Stands(gate, stands) if self.loads.has_gate(gate) => self.on_part_stands(gate, &stands),
             NodeInput::Standing(attempt, standing) => self.recv_input(attempt, recv::Input::Standing(standing)),
             NodeInput::Stands(attempt, stands) => self.on_stands(attempt, &stands),
@@ -260,7 +259,8 @@ impl Node {
     pub fn check(&self) {
         self.batch.check();
         self.stores.check();
-        self.check_loads();
+        self.loads.check(&self.batch);
+        self.serving.check(&self.loads);
         for (attempt, leaving) in &self.leaving {
             leaving.machine.check();
             assert!(!self.arriving.contains_key(attempt), "{attempt} leaves and arrives");
@@ -425,7 +425,7 @@ impl Node {
         self.turn_tiers();
         self.turn_startup();
         self.begin_step();
-        self.time_load_waits();
+        self.loader().time_load_waits();
         self.join_round();
         self.look_on();
         self.drain_batch();

@@ -76,7 +76,7 @@ impl Node {
             return self.batch.feed(self.now, SchedulerInput::Add { assignment, keep_windows: false });
         }
         self.reports.note_change();
-        self.loads.clock.start(self.now, attempt);
+        self.loads.begin_attempt(self.now, attempt);
         if split {
             self.splitting.insert(attempt, assignment.clone());
         }
@@ -115,7 +115,7 @@ impl Node {
 
     /// Ends the hand-overs of an attempt and frees its slots, at once or when nothing reads them any more.
     pub(super) fn end(&mut self, attempt: AttemptId, kind: FailKind, detail: &str) {
-        self.drop_load(attempt);
+        self.loader().cancel(attempt);
         self.recv_input(attempt, recv::Input::Cancel(kind, detail.into()));
         if self.leaving.contains_key(&attempt) {
             self.send_input(attempt, send::Input::Cancel(kind, detail.into()));

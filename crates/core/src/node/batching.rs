@@ -17,7 +17,8 @@ impl Node {
             }
             // Only now, so that the gates of sequences that have ended close before another opens on their slots.
             let Some((attempt, chain)) = self.batch.poll_miss() else { return };
-            self.on_miss(attempt, chain);
+            let decode = self.splitting.get(&attempt).and_then(|assignment| assignment.decode_node());
+            self.with_loader(|loader| loader.on_miss(attempt, chain, decode));
         }
     }
 
@@ -66,7 +67,7 @@ impl Node {
             self.cache_use.traffic.add_answer(token.index + 1);
         }
         if token.prefill.is_some() {
-            scored.load_waits = self.loads.clock.stop(self.now, attempt);
+            scored.load_waits = self.loads.take_waits(self.now, attempt);
             self.report_losses_now();
         }
         self.tell_gateway(attempt, Frame::ScoredToken(scored));
@@ -88,7 +89,9 @@ impl Node {
         if self.schedule() {
             while self.batch.takes_a_step() && self.schedule() {}
         } else {
-            self.turn_overlap();
+            if let Some(step) = self.loader().turn_overlap() {
+                self.start_step(step);
+            }
             self.drain_batch();
         }
     }
@@ -106,7 +109,7 @@ impl Node {
         self.start_step(step);
     }
 
-    pub(super) fn start_step(&mut self, step: StepInput) {
+    fn start_step(&mut self, step: StepInput) {
         self.rates.begun(self.now, &step);
         if self.batch.steps_in_background() {
             self.rates.mark_background();
@@ -125,7 +128,7 @@ impl Node {
     }
 
     pub(super) fn on_layer(&mut self, layer: u16) {
-        self.loads.overlap.iter_mut().for_each(|overlap| overlap.computed_layers = layer + 1);
+        self.loads.on_layer(layer);
         self.watchdog.progressed();
         let Some(rows) = self.in_flight.pop_front() else { return };
         rows.iter().for_each(|&(attempt, blocks)| self.send_input(attempt, send::Input::Ready { layer, blocks }));
@@ -134,10 +137,10 @@ impl Node {
 
     pub(super) fn on_stepped(&mut self, result: Result<StepOutput, EngineError>, elapsed_us: u64) {
         self.watchdog.ended(result.is_ok());
-        if self.loads.overlap.is_some() {
+        if self.loads.has_overlap() {
             self.rates.failed();
             result.into_iter().filter_map(|output| output.device).for_each(|report| self.batch.device_reported(report));
-            return self.discard_overlap();
+            return self.with_loader(|loader| loader.discard_overlap());
         }
         self.in_flight.pop_front();
         let (is_ok, accepted_before) = (result.is_ok(), self.batch.speculation_stats().accepted_tokens);

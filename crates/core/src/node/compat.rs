@@ -176,7 +176,7 @@ impl Node {
 
     /// [`NodeSetup::reads_by_layer`], after [`Self::enable_tiers`].
     pub fn overlap_loads(&mut self) {
-        self.allow_overlap();
+        self.loads.allow_overlap(self.geometry.layout.layers, 0);
     }
 
     /// Lets steps carry drafts, as far as the engine [allows](crate::engine::Engine::speculation).

@@ -6,29 +6,43 @@
 use alloc::collections::{BTreeMap, VecDeque};
 
 use super::geometry::Geometry;
+use super::paths::Paths;
+use super::peers::Peers;
 use super::rates::Rates;
 use super::upkeep::Upkeep;
 use super::uplinks::Uplinks;
-use super::NodeOutput;
+use super::{LinkNo, NodeOutput};
 use crate::batch::Batch;
-use crate::ids::{AttemptId, ReplicaId, Time};
-use crate::message::BlockOp;
+use crate::ids::{AttemptId, Generation, ReplicaId, Time};
+use crate::message::{BlockOp, Frame};
 
 pub(super) struct Context<'a> {
     pub now: Time,
+    /// This node's name.
+    pub name: &'a str,
     pub geometry: &'a Geometry,
     /// The attempts that have not ended, and their gateways.
     pub gateways: &'a BTreeMap<AttemptId, ReplicaId>,
     /// Whether a gateway has asked why blocks leave the cache.
     pub reports_losses: bool,
     pub batch: &'a mut Batch,
+    pub peers: &'a mut Peers,
+    pub paths: &'a mut Paths,
     pub rates: &'a mut Rates,
     pub uplinks: &'a mut Uplinks,
     pub upkeep: &'a mut Upkeep,
+    /// The last generation that a gate was given, here or for a KV transfer.
+    pub generation: &'a mut Generation,
+    /// Set when blocks come or go that the scheduler may be waiting for.
+    pub step_due: &'a mut bool,
     pub effects: &'a mut VecDeque<NodeOutput>,
 }
 
 impl Context<'_> {
+    pub fn send(&mut self, link: LinkNo, frame: Frame) {
+        self.effects.push_back(NodeOutput::Send(link, frame));
+    }
+
     /// Tells the KV index. Before the node has joined there is nothing to tell, because its first snapshot has all blocks.
     pub fn announce(&mut self, ops: impl IntoIterator<Item = BlockOp>) {
         if let Some(publisher) = &mut self.uplinks.publisher {

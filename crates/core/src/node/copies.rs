@@ -73,7 +73,7 @@ impl Node {
             return false;
         }
         let from = self.geometry.window_before(blocks);
-        let id = self.fresh_id();
+        let id = self.loader().fresh_id();
         let wanted = Wanted { least: from, is_all_or_cached: true, ..Wanted::whole(copy.owner, &copy.chain, from) };
         let Some(chain) = self.batch.hold(id, wanted) else { return false };
         if chain.names.len() < blocks {
@@ -81,7 +81,7 @@ impl Node {
             return false;
         }
         self.copies.running.insert(id);
-        self.begin_load(id, Purpose::Copy, chain, Sources::linked(copy.link, blocks));
+        self.with_loader(|loader| loader.begin(id, Purpose::Copy, chain, Sources::linked(copy.link, blocks)));
         true
     }
 

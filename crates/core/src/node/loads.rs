@@ -3,15 +3,21 @@
 //! A load runs in rounds. A round divides the missing blocks into [parts], one for each source, which are read at the same time. Each
 //! part has a gate of its own, and only what that gate verified counts. A source that falls short is tried again if its trouble may
 //! pass ([`ends`]). Whatever no source delivers is computed, and the request is told why ([`report`]).
+//!
+//! The loader never calls whoever waits for a load. A call in which a load can end returns its [`Ended`], and the caller acts on that
+//! before anything else, so the order of outputs is that of the events.
 
 mod ends;
 mod fetching;
+mod finish;
 mod link_rate;
+mod overlap;
 mod parts;
 mod plan;
 mod reading;
 mod report;
 mod sources;
+mod turn;
 mod waits;
 
 use alloc::boxed::Box;
@@ -20,17 +26,21 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use self::ends::Outlook;
+pub(super) use self::finish::{Ended, EndedPiece, EndedSequence};
+use self::overlap::Overlap;
 use self::parts::Part;
+pub(super) use self::parts::VerifiedLayers;
 use self::plan::{Plan, PlannedSource};
-pub(super) use self::report::Report;
+use self::report::Report;
 use self::sources::{Holder, Shared};
 pub(super) use self::sources::{Shortfall, Sources};
 use self::waits::WaitClock;
-use super::overlap::Overlap;
-use super::{LinkNo, Node};
-use crate::batch::Chain;
+use super::LinkNo;
+use super::context::Context;
+use super::stores::Stores;
+use crate::batch::{Batch, Chain};
 use crate::ids::{AttemptId, RequestId, Time};
-use crate::message::{Frame, Hits, LoadEnd, LoadSource};
+use crate::message::{Hits, LoadEnd, LoadSource, LoadWaits, Source};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::{ChainUse, Job, Key, Medium, TierConfig};
 use crate::transfer::Skip;
@@ -170,6 +180,14 @@ struct Load {
     may_overlap: bool,
 }
 
+/// A node's loads, with what they need of the node for one call.
+pub(super) struct Loader<'a> {
+    pub cx: Context<'a>,
+    pub stores: &'a mut Stores,
+    pub loads: &'a mut Loads,
+}
+
+/// The state of the [`Loader`].
 #[derive(Debug, Default)]
 pub(super) struct Loads {
     loads: BTreeMap<AttemptId, Load>,
@@ -179,13 +197,13 @@ pub(super) struct Loads {
     /// Counts the reads that were started.
     reads: u64,
     /// What each attempt has loaded, until its first token.
-    pub(super) loaded: BTreeMap<AttemptId, Report>,
+    loaded: BTreeMap<AttemptId, Report>,
     /// Whether the engine can compute beside a load, and the step that does.
-    pub(super) overlaps: bool,
-    pub(super) overlap: Option<Overlap>,
+    overlaps: bool,
+    overlap: Option<Overlap>,
     /// The pages that such a step may touch beyond the one that it is allowed.
-    pub(super) pages_ahead: u16,
-    pub(super) clock: WaitClock,
+    pages_ahead: u16,
+    clock: WaitClock,
 }
 
 impl Loads {
@@ -203,6 +221,35 @@ impl Loads {
         self.parts.contains_key(&gate)
     }
 
+    /// Whether the part behind a gate may still get pages.
+    pub(super) fn is_arriving(&self, gate: AttemptId) -> bool {
+        self.parts[&gate].is_open()
+    }
+
+    pub(super) fn has(&self, id: AttemptId) -> bool {
+        self.loads.contains_key(&id)
+    }
+
+    /// The sequences that wait for a load.
+    pub(super) fn sequences(&self) -> impl Iterator<Item = AttemptId> + '_ {
+        self.loads.iter().filter(|(_, load)| load.purpose == Purpose::Sequence).map(|(id, _)| *id)
+    }
+
+    /// An attempt has arrived.
+    pub(super) fn begin_attempt(&mut self, now: Time, attempt: AttemptId) {
+        self.clock.start(now, attempt);
+    }
+
+    /// How long the engine has waited for loads since an attempt arrived. Asked once, at its first token.
+    pub(super) fn take_waits(&mut self, now: Time, attempt: AttemptId) -> LoadWaits {
+        self.clock.stop(now, attempt)
+    }
+
+    /// What an attempt's loads have delivered, and what they have not. Asked once, at its first token.
+    pub(super) fn take_report(&mut self, attempt: AttemptId) -> Report {
+        self.loaded.remove(&attempt).unwrap_or_default()
+    }
+
     /// The gates of all parts, in order.
     pub(super) fn open_gates(&self) -> Vec<AttemptId> {
         self.gates(|_| true)
@@ -214,7 +261,7 @@ impl Loads {
     }
 
     /// The blocks that a load has once its round succeeds, and how many of their layers are verified. `None` if a part falls short.
-    pub(super) fn verified(&self, id: AttemptId, all_layers: u16) -> Option<(usize, u16)> {
+    fn verified(&self, id: AttemptId, all_layers: u16) -> Option<(usize, u16)> {
         let load = self.loads.get(&id)?;
         let ended = load.finished.iter().map(|part| (part.asked.start, part.reached, all_layers));
         let running = self.parts.values().filter(|part| part.load == id);
@@ -227,7 +274,7 @@ impl Loads {
     }
 
     /// A load whose first layer is verified and which has had no step yet, with what [`Self::verified`] says of it.
-    pub(super) fn take_overlappable(&mut self, all_layers: u16, ahead: u16) -> Option<(AttemptId, usize, u16)> {
+    fn take_overlappable(&mut self, all_layers: u16, ahead: u16) -> Option<(AttemptId, usize, u16)> {
         let by_layer = self.parts.values().filter(|part| part.layers > Some(0) && self.loads[&part.load].may_overlap);
         let mut ready =
             by_layer.filter_map(|part| self.verified(part.load, all_layers).map(|(end, layers)| (part.load, end, layers)));
@@ -236,7 +283,7 @@ impl Loads {
         Some(found)
     }
 
-    pub(super) fn elapsed_us(&self, id: AttemptId, now: Time) -> u64 {
+    fn elapsed_us(&self, id: AttemptId, now: Time) -> u64 {
         now.since(self.loads[&id].began)
     }
 
@@ -244,6 +291,16 @@ impl Loads {
     pub(super) fn deadline(&self) -> Option<Time> {
         let retry = |load: &Load| if let Phase::Backoff(until) = load.phase { Some(until) } else { None };
         self.loads.values().filter_map(retry).min()
+    }
+
+    pub(super) fn check(&self, batch: &Batch) {
+        for (id, load) in &self.loads {
+            let has_part = self.parts.values().any(|part| part.load == *id);
+            let is_in_round = matches!(load.phase, Phase::Round | Phase::LastRound);
+            assert_eq!(has_part, is_in_round, "the parts of the load of {id} do not fit its phase {:?}", load.phase);
+            assert!(load.phase != Phase::StoppingStep || self.has_step_beside(*id), "the load of {id} waits for no step");
+            assert!(load.purpose != Purpose::Sequence || batch.knows(*id), "the load of {id} outlived its sequence");
+        }
     }
 
     fn load(&mut self, id: AttemptId) -> &mut Load {
@@ -263,45 +320,41 @@ impl Loads {
     }
 }
 
-impl Node {
+impl Loader<'_> {
     /// An id that no other node, and no earlier process, uses.
     pub(super) fn fresh_id(&mut self) -> AttemptId {
         self.loads.ids += 1;
-        AttemptId { request: RequestId(self.uplinks.instance() << 64 | u128::from(self.loads.ids)), attempt: FETCH }
+        AttemptId { request: RequestId(self.cx.uplinks.instance() << 64 | u128::from(self.loads.ids)), attempt: FETCH }
     }
 
     /// What the load or the hold `id` does without.
     pub(super) fn load_skip(&self, id: AttemptId) -> Skip {
-        self.geometry.skip(self.batch.load_window_from(id))
+        self.cx.geometry.skip(self.cx.batch.load_window_from(id))
     }
 
-    /// A sequence lacks blocks.
-    pub(super) fn on_miss(&mut self, attempt: AttemptId, chain: Chain) {
-        self.with_stores(|stores, cx| stores.note_branch(cx, attempt, &chain));
+    /// A sequence lacks blocks. `decode` is the node that will decode it, if that is another.
+    pub(super) fn on_miss(&mut self, attempt: AttemptId, chain: Chain, decode: Option<Source>) -> Option<Ended> {
+        self.stores.note_branch(&mut self.cx, attempt, &chain);
         if let Some(report) = self.loads.loaded.get_mut(&attempt) {
             report.forget_from(chain.cached);
         }
-        let reads = self.batch.options(attempt).map(|options| options.reads.clone()).unwrap_or_default();
-        let holder = reads.holder.filter(|(source, _)| source.peer.name != self.name);
-        let decode = self.splitting.get(&attempt).and_then(|assignment| assignment.decode_node());
+        let reads = self.cx.batch.options(attempt).map(|options| options.reads.clone()).unwrap_or_default();
+        let holder = reads.holder.filter(|(source, _)| source.peer.name != self.cx.name);
+
         let mut sources = Sources::default();
         let holder_end = self.loads.loaded.get(&attempt).and_then(|report| report.holder_end).unwrap_or(usize::MAX);
         sources.holder = holder.map(|(source, blocks)| (Holder::Unlinked(source), holder_end.min(blocks as usize)));
-        sources.may_return = reads.may_return && self.batch.awaits_first_token(attempt);
+        sources.may_return = reads.may_return && self.cx.batch.awaits_first_token(attempt);
         sources.holder_ns_per_token = reads.compute_ns_per_token;
         sources.decode = decode.map(|source| (Holder::Unlinked(source), reads.decode_percent.min(100).into()));
         if self.loads.loaded.get(&attempt).is_some_and(|report| report.holder_listed.is_some()) {
             sources.look_behind_listed();
         }
-        self.begin_load(attempt, Purpose::Sequence, chain, sources);
+        self.begin(attempt, Purpose::Sequence, chain, sources)
     }
 
-    /// The attempts whose cached blocks are being loaded from storage or from another node.
-    pub fn loading(&self) -> impl Iterator<Item = AttemptId> + '_ {
-        self.loads.loads.iter().filter(|(_, load)| load.purpose == Purpose::Sequence).map(|(id, _)| *id)
-    }
-
-    pub(super) fn begin_load(&mut self, id: AttemptId, purpose: Purpose, chain: Chain, sources: Sources) {
+    /// Begins to fill the slots of `chain`, which the sequence or the hold `id` has. A load without a source ends at once.
+    pub(super) fn begin(&mut self, id: AttemptId, purpose: Purpose, chain: Chain, sources: Sources) -> Option<Ended> {
         let have = purpose.first_block().max(chain.cached);
         let mut load = Load {
             purpose,
@@ -312,21 +365,21 @@ impl Node {
             finished: Vec::new(),
             unwritten: Vec::new(),
             hits: Hits::default(),
-            began: self.now,
-            heard: self.now,
-            until: self.now,
-            latest: self.now,
+            began: self.cx.now,
+            heard: self.cx.now,
+            until: self.cx.now,
+            latest: self.cx.now,
             may_overlap: purpose == Purpose::Sequence,
         };
         let fetch_us = FETCH_US + 3 * self.recompute_us(&load, have..load.chain.names.len());
-        load.until = self.now.after(fetch_us);
-        load.latest = self.now.after(FETCH_EXTENSION * fetch_us);
+        load.until = self.cx.now.after(fetch_us);
+        load.latest = self.cx.now.after(FETCH_EXTENSION * fetch_us);
         self.loads.loads.insert(id, load);
-        self.next_round(id);
+        self.next_round(id)
     }
 
     /// Gives a load up. Nothing writes its slots after the effects that this queues.
-    pub(super) fn drop_load(&mut self, id: AttemptId) {
+    pub(super) fn cancel(&mut self, id: AttemptId) {
         if self.loads.loads.remove(&id).is_none() {
             return;
         }
@@ -339,86 +392,47 @@ impl Node {
         }
     }
 
-    /// The step beside a load has ended.
-    pub(super) fn resume_load(&mut self, id: AttemptId) {
-        if self.loads.is_in(id, |phase| phase == Phase::StoppingStep) {
-            self.next_round(id);
-        }
-    }
-
-    /// Ends the parts and the probes that are not worth waiting for, and tries sources again.
-    pub(super) fn turn_loads(&mut self) {
-        let loads = &self.loads;
-        let over = Vec::from_iter(loads.parts.iter().filter_map(|(gate, part)| Some((*gate, self.reason_to_end(part)?))));
-        let is_late = |load: &Load| self.now >= load.until || self.stores.readable(Medium::Shared, &load.chain).is_none();
-        let unanswered = loads.loads.iter().filter(|(_, load)| load.phase == Phase::Probing && is_late(load));
-        let unanswered = Vec::from_iter(unanswered.map(|(id, _)| *id));
-        let now = self.now;
-        let is_due = |phase| matches!(phase, Phase::Backoff(until) if until <= now);
-        let due = loads.loads.iter().filter(|(_, load)| is_due(load.phase));
-        let due = Vec::from_iter(due.map(|(id, _)| *id));
-        for id in unanswered {
-            self.give_up_probe(id);
-        }
-        for id in due {
-            // The end of one load may have ended another.
-            if self.loads.is_in(id, is_due) {
-                self.next_round(id);
-            }
-        }
-        for (gate, end) in over {
-            self.give_up_part(gate, end);
-        }
-        self.poll_fetches();
-        self.stores.forget_from_shared();
-        self.read_more();
-    }
-
-    pub(super) fn check_loads(&self) {
-        let loads = &self.loads;
-        for (id, load) in &loads.loads {
-            let has_part = loads.parts.values().any(|part| part.load == *id);
-            let is_in_round = matches!(load.phase, Phase::Round | Phase::LastRound);
-            assert_eq!(has_part, is_in_round, "the parts of the load of {id} do not fit its phase {:?}", load.phase);
-            assert!(load.phase != Phase::StoppingStep || self.overlaps(*id), "the load of {id} waits for no step");
-            assert!(load.purpose != Purpose::Sequence || self.batch.knows(*id), "the load of {id} outlived its sequence");
-        }
+    /// Verified layers of a load are being sent on, so it must begin no further round.
+    pub(super) fn make_round_last(&mut self, id: AttemptId) {
+        self.loads.load(id).phase = Phase::LastRound;
     }
 
     /// The time to compute the blocks at these positions here.
     fn compute_us(&self, blocks: Range<usize>) -> u64 {
-        let block_tokens = u64::from(self.geometry.layout.block_tokens);
-        self.rates.compute_us(blocks.start as u64 * block_tokens..blocks.end as u64 * block_tokens)
+        let block_tokens = u64::from(self.cx.geometry.layout.block_tokens);
+        self.cx.rates.compute_us(blocks.start as u64 * block_tokens..blocks.end as u64 * block_tokens)
     }
 
     /// The same, for weighing a fetch. Until this node has computed a long prompt, the holder's speed is the better guess.
     fn recompute_us(&self, load: &Load, blocks: Range<usize>) -> u64 {
         let ns_per_token = load.sources.holder_ns_per_token;
-        if ns_per_token == 0 || self.rates.has_long_step {
+        if ns_per_token == 0 || self.cx.rates.has_long_step {
             return self.compute_us(blocks);
         }
-        let tokens = blocks.len() as u64 * u64::from(self.geometry.layout.block_tokens);
+        let tokens = blocks.len() as u64 * u64::from(self.cx.geometry.layout.block_tokens);
         tokens.saturating_mul(ns_per_token) / 1_000
     }
 
-    fn next_round(&mut self, id: AttemptId) {
+    fn next_round(&mut self, id: AttemptId) -> Option<Ended> {
         let load = &self.loads.loads[&id];
-        let is_late = load.purpose.is_background() && self.now >= load.until;
+        let is_late = load.purpose.is_background() && self.cx.now >= load.until;
         if load.phase == Phase::LastRound || load.sources.shorter_fetch.is_some() || is_late {
-            return self.finish_load(id, Plan::default());
+            return self.finish(id, Plan::default());
         }
         let mut plan = self.plan(load);
         let Some(end) = plan.parts.last().map(|part| part.blocks.end) else { return self.go_on_without_parts(id, plan) };
-        if self.overlaps(id) {
+        if self.loads.has_step_beside(id) {
             // These parts would write where the step reads or writes.
-            return self.wait_for_step(id);
+            self.wait_for_step(id);
+            return None;
         }
-        if !self.batch.aim_windows(id, end) {
+        if !self.cx.batch.aim_windows(id, end) {
             let skipped = plan.parts.iter().map(|part| (part.path(), Shortfall::new(LoadEnd::NoCapacity, part.blocks.end)));
             plan.skipped.extend(skipped);
-            return self.finish_load(id, plan);
+            return self.finish(id, plan);
         }
         self.begin_round(id, plan, end);
+        None
     }
 
     /// Begins the parts of a plan, which reach up to block `end`.
@@ -428,9 +442,9 @@ impl Node {
         let overlaps = self.loads.overlaps && load.may_overlap;
         let sends_layers = matches!(load.purpose, Purpose::Serve(Piece { by_layer: true, .. }));
         // Slices take more reads, which pays only if something waits for them.
-        let slices = if overlaps && !self.batch.has_runnable() || sends_layers { self.slices() } else { 1 };
-        self.with_stores(|stores, cx| stores.map_pages(cx));
-        self.batch.expect(id, end);
+        let slices = if overlaps && !self.cx.batch.has_runnable() || sends_layers { self.slices() } else { 1 };
+        self.stores.map_pages(&mut self.cx);
+        self.cx.batch.expect(id, end);
         for part in plan.parts {
             // Nothing is gained while a part follows that delivers whole blocks.
             let is_fetch = matches!(part.source, PlannedSource::Peer { .. });
@@ -447,25 +461,27 @@ impl Node {
     }
 
     /// No source that is known delivers more now. Shared storage is asked only then, and after it a source is waited for.
-    fn go_on_without_parts(&mut self, id: AttemptId, plan: Plan) {
+    fn go_on_without_parts(&mut self, id: AttemptId, plan: Plan) -> Option<Ended> {
         let load = &self.loads.loads[&id];
         let chain = &load.chain;
         let may_probe = load.sources.shared == Shared::Unknown && load.have < chain.names.len();
         if may_probe && self.stores.readable(Medium::Shared, chain).is_some() {
             let job = self.probe_job(id, load);
-            let until = self.now.after(FETCH_US);
+            let until = self.cx.now.after(FETCH_US);
             let load = self.loads.load(id);
             load.phase = Phase::Probing;
             load.until = load.until.max(until);
-            self.stores.store_mut(Medium::Shared).expect("it is readable").probe(self.now, job);
-            return self.with_stores(|stores, cx| stores.drain(cx));
+            self.stores.store_mut(Medium::Shared).expect("it is readable").probe(self.cx.now, job);
+            self.stores.drain(&mut self.cx);
+            return None;
         }
         match self.next_try(load, &plan) {
             Some(retry) => {
                 self.loads.load(id).phase = Phase::Backoff(retry);
                 self.stop_overlap(id);
+                None
             }
-            None => self.finish_load(id, plan),
+            None => self.finish(id, plan),
         }
     }
 
@@ -487,33 +503,33 @@ impl Node {
             .unwrap_or(record_bytes)
             .checked_div(slice_bytes_min)
             .unwrap_or(1)
-            .clamp(1, SLICES_MAX.min(self.geometry.layout.layers).into()) as u8
+            .clamp(1, SLICES_MAX.min(self.cx.geometry.layout.layers).into()) as u8
     }
 
-    fn on_probed(&mut self, id: AttemptId, blocks: usize) {
-        let Some(load) = self.loads.loads.get_mut(&id).filter(|load| load.phase == Phase::Probing) else { return };
+    fn on_probed(&mut self, id: AttemptId, blocks: usize) -> Option<Ended> {
+        let load = self.loads.loads.get_mut(&id).filter(|load| load.phase == Phase::Probing)?;
         let stored = blocks.min(load.chain.names.len());
         load.sources.shared = Shared::Holds(stored);
         let usage = ChainUse { owner: load.chain.owner, chain: &load.chain.names, cached: load.chain.cached, retain: &[] };
         for store in self.stores.iter_mut() {
-            store.on_probed(self.now, usage, stored);
+            store.on_probed(self.cx.now, usage, stored);
         }
-        self.with_stores(|stores, cx| stores.drain(cx));
-        self.next_round(id);
+        self.stores.drain(&mut self.cx);
+        self.next_round(id)
     }
 
-    fn end_round(&mut self, id: AttemptId) {
+    fn end_round(&mut self, id: AttemptId) -> Option<Ended> {
         let rewritten_end = self.damaged_run_end(id);
         let load = self.loads.load(id);
         load.finished.sort_by_key(|part| part.asked.start);
         for mut part in core::mem::take(&mut load.finished) {
             if let Some(shortfall) = part.shortfall.take() {
-                load.set_back(self.now, &part, shortfall);
+                load.set_back(self.cx.now, &part, shortfall);
             }
             let arrived = part.asked.start..part.reached;
             if arrived.start == load.have || planted_tier(TierBug::GapSkipped) {
                 load.have = arrived.end;
-                load.count(part.path, arrived.len() as u64 * u64::from(self.geometry.layout.block_tokens));
+                load.count(part.path, arrived.len() as u64 * u64::from(self.cx.geometry.layout.block_tokens));
                 if matches!(part.path, Path::Forwarded | Path::Storage(Medium::Shared)) {
                     self.stores.expect_from_shared(load.chain.names[..arrived.end].iter().skip(arrived.start.max(rewritten_end)));
                 }
@@ -523,54 +539,7 @@ impl Node {
                 load.finished.push(part);
             }
         }
-        self.next_round(id);
-    }
-
-    /// `plan` is the last one, of which no part is begun.
-    fn finish_load(&mut self, id: AttemptId, plan: Plan) {
-        let load = &self.loads.loads[&id];
-        let shortfalls = self.shortfalls(load, plan);
-        let goes_on = self.overlap_holds(id, load.have) && shortfalls.iter().all(|(_, shortfall)| !shortfall.is_gap);
-        if self.overlaps(id) && !goes_on && self.batch.pool().windows().is_some() {
-            // The sequence will give back the blocks and the windows that the step writes.
-            return self.wait_for_step(id);
-        }
-        let load = self.loads.loads.remove(&id).expect("it is finished once");
-        self.step_due = true;
-        if load.purpose == Purpose::Sequence {
-            if let Some(link) = load.sources.fetched_from {
-                self.copy_places(id, link, load.have);
-            }
-            let after = self.report_load(id, &load, &shortfalls);
-            self.end_overlap(id, load.have, after);
-            self.promise_writes(&load);
-            return self.return_attempt(id, &load, &shortfalls);
-        }
-        // The pool caches only whole prefixes.
-        if load.purpose.first_block() <= load.chain.cached {
-            self.batch.publish_held(&load.chain, load.have);
-        }
-        match load.purpose {
-            Purpose::Offer(link) => self.on_offer_loaded(id, link, load.have),
-            Purpose::Copy => self.on_copied(id),
-            Purpose::Precopy => self.on_round_loaded(id, load.have),
-            Purpose::Serve(piece) => self.on_piece_loaded(piece.fetch, id, load.have, shortfalls.first().map(|(_, first)| *first)),
-            Purpose::Transfer | Purpose::Sequence => self.on_preloaded(id),
-        }
-    }
-
-    /// Tells holders which of their unwritten blocks this node has cached and will write, so that they need not.
-    fn promise_writes(&mut self, load: &Load) {
-        let chain = &load.chain;
-        if !self.stores.store(Medium::Disk).is_some_and(|disk| disk.will_write(chain.owner, chain.names.len())) {
-            return;
-        }
-        // A holder gives up blocks only from the end of its chain.
-        for (link, blocks) in load.unwritten.iter().rev() {
-            if let Some(last) = chain.names[blocks.clone()].last().filter(|last| self.batch.resident(last).is_some()) {
-                self.send(*link, Frame::WillWrite(*last, blocks.len() as u32));
-            }
-        }
+        self.next_round(id)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Links to other nodes: the ones that this node dialled to hand over KV, and the ones on which others hand over to it; and who may say what
 //! on them.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -41,6 +41,42 @@ impl Peers {
             *used = now;
         }
     }
+
+    /// The link to a node to fetch from; `Some(None)` while it is being dialed, `None` if it is in doubt.
+    pub(super) fn link_to(&mut self, now: Time, source: &Source, effects: &mut VecDeque<NodeOutput>) -> Option<Option<LinkNo>> {
+        let peer = &source.peer;
+        match self.dialed.get(&peer.name).copied() {
+            Some((link, epoch)) if epoch >= peer.epoch => {
+                self.note_use(now, link);
+                return Some(Some(link));
+            }
+            Some((link, _)) => {
+                self.dialed.remove(&peer.name);
+                effects.push_back(NodeOutput::Close(link, "meant for a newer node epoch"));
+            }
+            None => {}
+        }
+        if self.doubts.about(now, peer).is_some() {
+            return None;
+        }
+        self.dial_as(peer.clone(), source.role, effects);
+        Some(None)
+    }
+
+    /// Dials a node whose certificate must name `role`.
+    pub(super) fn dial_as(&mut self, peer: Peer, role: Role, effects: &mut VecDeque<NodeOutput>) {
+        self.prefills.extend((role == Role::Prefill).then(|| peer.name.clone()));
+        self.dial(peer, effects);
+    }
+
+    /// Dials a node, unless that is being done.
+    fn dial(&mut self, peer: Peer, effects: &mut VecDeque<NodeOutput>) {
+        if !self.dialing.contains_key(&peer.name) {
+            self.dialing.insert(peer.name.clone(), peer.clone());
+            let is_prefill = self.prefills.contains(&peer.name);
+            effects.push_back(NodeOutput::Dial(Source::new(peer, if is_prefill { Role::Prefill } else { Role::Decode })));
+        }
+    }
 }
 
 impl Node {
@@ -54,7 +90,7 @@ impl Node {
         self.peers.dialed.insert(name.clone(), (link, epoch));
         let waiting = self.waiting_for(&name);
         self.peers.by_link.insert(link, (name.clone(), epoch));
-        self.on_holder_dialed(&name, Some(link));
+        self.loader().on_holder_dialed(&name, Some(link));
         self.peers.used.insert(link, self.now);
         self.on_receiver_dialed(&name, Some(link));
         for (attempt, meant) in waiting {
@@ -74,8 +110,8 @@ impl Node {
         self.paces.remove(&link);
         self.paths.forget(link);
         self.negotiation.links.remove(&link);
-        self.on_holder_down(link);
-        self.end_fetches(link, None);
+        self.loader().on_holder_down(link);
+        self.with_fetch_server(|server| server.end(link, None));
         let is_lost = |over: &mut LinkNo| *over == link && !planted(Bug::LossUnheard);
         let leaving = self.leaving.iter_mut().filter_map(|(attempt, leaving)| leaving.link.take_if(is_lost).map(|_| *attempt));
         for attempt in leaving.collect::<Vec<_>>() {
@@ -98,7 +134,7 @@ impl Node {
         let Some(failed) = self.peers.dialing.remove(name) else { return };
         let dialed = failed.epoch;
         self.peers.doubts.failed(self.now, &self.name, failed, reason);
-        self.on_holder_dialed(name, None);
+        self.loader().on_holder_dialed(name, None);
         self.on_receiver_dialed(name, None);
         for (attempt, meant) in self.waiting_for(name) {
             if meant > dialed {
@@ -124,44 +160,13 @@ impl Node {
         }
         match self.peers.doubts.about(self.now, &peer) {
             Some(reason) => self.send_input(attempt, send::Input::Aborted(FailKind::PeerLost, reason)),
-            None => self.dial_as(peer, role),
+            None => self.peers.dial_as(peer, role, &mut self.effects),
         }
     }
 
-    /// The link to a node to fetch from; `Some(None)` while it is being dialed, `None` if it is in doubt.
+    /// See [`Peers::link_to`].
     pub(super) fn link_to(&mut self, source: &Source) -> Option<Option<LinkNo>> {
-        let peer = &source.peer;
-        match self.peers.dialed.get(&peer.name).copied() {
-            Some((link, epoch)) if epoch >= peer.epoch => {
-                self.peers.note_use(self.now, link);
-                return Some(Some(link));
-            }
-            Some((link, _)) => {
-                self.peers.dialed.remove(&peer.name);
-                self.effects.push_back(NodeOutput::Close(link, "meant for a newer node epoch"));
-            }
-            None => {}
-        }
-        if self.peers.doubts.about(self.now, peer).is_some() {
-            return None;
-        }
-        self.dial_as(peer.clone(), source.role);
-        Some(None)
-    }
-
-    /// Dials a node whose certificate must name `role`.
-    pub(super) fn dial_as(&mut self, peer: Peer, role: Role) {
-        self.peers.prefills.extend((role == Role::Prefill).then(|| peer.name.clone()));
-        self.dial(peer);
-    }
-
-    /// Dials a node, unless that is being done.
-    fn dial(&mut self, peer: Peer) {
-        if !self.peers.dialing.contains_key(&peer.name) {
-            self.peers.dialing.insert(peer.name.clone(), peer.clone());
-            let is_prefill = self.peers.prefills.contains(&peer.name);
-            self.effects.push_back(NodeOutput::Dial(Source::new(peer, if is_prefill { Role::Prefill } else { Role::Decode })));
-        }
+        self.peers.link_to(self.now, source, &mut self.effects)
     }
 
     /// All work on a link begins at the node that dialed it, so that node can close it without a race.
@@ -182,7 +187,7 @@ impl Node {
 
     /// Dials those again that did not answer.
     pub(super) fn dial_again(&mut self) {
-        self.peers.doubts.due(self.now).into_iter().for_each(|peer| self.dial(peer));
+        self.peers.doubts.due(self.now).into_iter().for_each(|peer| self.peers.dial(peer, &mut self.effects));
         self.peers.prefills.retain(|name| self.peers.dialing.contains_key(name) || self.peers.doubts.has(name));
     }
 

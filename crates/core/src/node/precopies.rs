@@ -41,7 +41,7 @@ impl Node {
     /// The node on `link` starts a round.
     pub(super) fn on_precopy(&mut self, link: LinkNo, precopy: &Precopy) {
         let attempt = precopy.attempt;
-        let id = self.stop_precopy(attempt.request).unwrap_or_else(|| self.fresh_id());
+        let id = self.stop_precopy(attempt.request).unwrap_or_else(|| self.loader().fresh_id());
         let takes = self.stores.is_enabled() && self.stopping.is_none() && self.precopies.len() < PRECOPIES_MAX;
         let Some(mut chain) = takes.then(|| self.batch.hold_precopy(id, precopy)).flatten() else {
             self.batch.release(id);
@@ -54,7 +54,7 @@ impl Node {
         if end == 0 {
             return self.on_round_loaded(id, 0);
         }
-        self.begin_load(id, Purpose::Precopy, chain, Sources::linked(link, end));
+        self.with_loader(|loader| loader.begin(id, Purpose::Precopy, chain, Sources::linked(link, end)));
     }
 
     /// The load of a round has ended with so many leading blocks.
@@ -97,7 +97,7 @@ impl Node {
     /// Ends its round, if one runs, and returns the id of its hold.
     fn stop_precopy(&mut self, request: RequestId) -> Option<AttemptId> {
         let id = self.precopies.0.remove(&request)?.id;
-        self.drop_load(id);
+        self.loader().cancel(id);
         Some(id)
     }
 }

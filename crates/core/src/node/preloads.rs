@@ -46,12 +46,12 @@ impl Node {
         if stored <= cached {
             return self.reserve(link, open);
         }
-        let id = self.fresh_id();
+        let id = self.loader().fresh_id();
         // The windows that decoding needs come with the transfer.
         let wanted = Wanted { least: cached, ..Wanted::whole(owner, &names[..stored], stored) };
         let Some(chain) = self.batch.hold(id, wanted) else { return self.reserve(link, open) };
         self.preloads.0.insert(attempt, Preload { link, open, since: self.now, id });
-        self.begin_load(id, Purpose::Transfer, chain, Sources::storage(0));
+        self.with_loader(|loader| loader.begin(id, Purpose::Transfer, chain, Sources::storage(0)));
     }
 
     /// The load has ended, and the pool caches what it brought.
@@ -69,7 +69,7 @@ impl Node {
     pub(super) fn end_preloads(&mut self, link: LinkNo, only: Option<AttemptId>) {
         let is_over = |attempt: &AttemptId, preload: &mut Preload| preload.link == link && only.is_none_or(|only| only == *attempt);
         for id in alloc::vec::Vec::from_iter(self.preloads.0.extract_if(.., is_over).map(|(_, preload)| preload.id)) {
-            self.drop_load(id);
+            self.loader().cancel(id);
             self.batch.release(id);
         }
     }

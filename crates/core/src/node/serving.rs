@@ -7,8 +7,8 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::loads::{self, FETCH, Purpose, SILENCE_US, Shortfall, Sources};
-use super::{LinkNo, Node, NodeOutput, SpanJob};
+use super::loads::{self, Ended, EndedPiece, FETCH, Loader, Loads, Purpose, SILENCE_US, Shortfall, Sources, VerifiedLayers};
+use super::{LinkNo, NodeOutput, SpanJob};
 use crate::batch::{Chain, Wanted};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Generation, Time};
@@ -16,7 +16,7 @@ use crate::layout::KvLayout;
 use crate::message::{Fetch, FetchRequest, Frame, LoadEnd, LoadSource, STREAM_CELLS_MAX};
 use crate::planted::{TierBug, planted_tier};
 use crate::tier::{Hidden, Medium, Store};
-use crate::transfer::{SPAN_BYTES_MAX, Skip, Span};
+use crate::transfer::{SPAN_BYTES_MAX, Span};
 
 /// Fetches served at a time. A further one gets no block.
 const SERVED_MAX: usize = 256;
@@ -81,13 +81,48 @@ struct Served {
     has_failed: bool,
 }
 
+/// The fetches that a node answers, with what they need of the node for one call.
+pub(super) struct FetchServer<'a> {
+    pub loader: Loader<'a>,
+    pub serving: &'a mut Serving,
+    /// Whether a request's own KV transfer is sending, which needs the links more.
+    pub is_transfer_sending: bool,
+}
+
+/// The state of the [`FetchServer`].
 #[derive(Debug, Default)]
 pub(super) struct Serving {
     fetches: BTreeMap<AttemptId, Served>,
-    pub(super) served_blocks: u64,
+    served_blocks: u64,
+    /// The chains that other nodes have fetched whole, until the node takes them.
+    fetched: Vec<Vec<BlockHash>>,
 }
 
 impl Serving {
+    pub(super) const fn served_blocks(&self) -> u64 {
+        self.served_blocks
+    }
+
+    pub(super) fn take_fetched(&mut self) -> Vec<Vec<BlockHash>> {
+        core::mem::take(&mut self.fetched)
+    }
+
+    /// Whether a request with this id is a new fetch.
+    pub(super) fn is_new(&self, id: AttemptId) -> bool {
+        id.attempt == FETCH && !self.has(id)
+    }
+
+    pub(super) fn check(&self, loads: &Loads) {
+        assert!(self.fetches.len() <= SERVED_MAX && self.fetched.is_empty());
+        for (id, served) in &self.fetches {
+            assert!(served.pieces.len() <= PIECES_MAX, "the fetch {id} holds too many pieces");
+            assert!(served.pieces.iter().is_sorted_by_key(|piece| piece.from), "the pieces of {id} are out of order");
+            for piece in &served.pieces {
+                assert_eq!(piece.is_loading, loads.has(piece.id), "a piece of {id} and its load disagree");
+            }
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
         self.fetches.len()
     }
@@ -122,20 +157,21 @@ impl Served {
     }
 }
 
-impl Node {
+impl FetchServer<'_> {
     pub(super) fn on_fetch(&mut self, link: LinkNo, request: FetchRequest) {
         let FetchRequest { fetch, window_from, by_layer, head, wants_reports, .. } = request;
         let Fetch { id, generation, owner, names, from, shared, .. } = fetch;
-        if id.attempt != FETCH || self.serving.has(id) {
-            self.counts.stale_frames += 1;
-            return;
-        }
+        assert!(self.serving.is_new(id), "a fetch is served once");
+
         let from = names.len().min(from as usize);
         let is_readable = |store: &Store| store.is_up() && store.hides(owner, &names).is_none();
-        let forwards = shared && self.stores.config().forwards && self.stores.store(Medium::Shared).is_some_and(is_readable);
+        let forwards =
+            shared && self.loader.stores.config().forwards && self.loader.stores.store(Medium::Shared).is_some_and(is_readable);
         let (end, shortfall) = if forwards { (names.len(), None) } else { self.held_end(owner, &names, from) };
-        let has_head = self.geometry.shares_head(head);
-        let is_copy = !wants_reports && self.batch.pool().windows().is_some() && from >= self.geometry.window_before(names.len());
+        let has_head = self.loader.cx.geometry.shares_head(head);
+        let is_copy = !wants_reports
+            && self.loader.cx.batch.pool().windows().is_some()
+            && from >= self.loader.cx.geometry.window_before(names.len());
         let mut served = Served {
             link,
             generation,
@@ -146,46 +182,47 @@ impl Node {
             wants_reports,
             forwards,
             is_copy,
-            layers: self.geometry.grid(0, has_head).layers,
+            layers: self.loader.cx.geometry.grid(0, has_head).layers,
             unheld: from..end,
             shortfall,
             pieces: VecDeque::new(),
-            asked: self.now,
-            progress: self.now,
-            told: self.now,
+            asked: self.loader.cx.now,
+            progress: self.loader.cx.now,
+            told: self.loader.cx.now,
             is_answered: false,
             has_failed: false,
         };
-        if !self.stores.is_enabled() || self.serving.len() >= SERVED_MAX {
+        if !self.loader.stores.is_enabled() || self.serving.len() >= SERVED_MAX {
             served.cut(from, Shortfall::new(LoadEnd::HolderBusy, served.hashes.len()));
         }
         let is_evicted = served.shortfall.is_none_or(|shortfall| shortfall.reason == LoadEnd::Evicted && !shortfall.is_gap);
         if wants_reports
             && is_evicted
-            && let Some(shorter) = self.stores.shorter_fetch(&self.batch, &served.hashes, served.unheld.clone(), served.window_from)
+            && let Some(shorter) =
+                self.loader.stores.shorter_fetch(self.loader.cx.batch, &served.hashes, served.unheld.clone(), served.window_from)
         {
             // Blocks without the windows at their end save nothing, so none is sent before the asker has asked for that prefix.
             let short = Shortfall::new(LoadEnd::Evicted, served.hashes.len()).report(LoadSource::Peer, shorter);
-            self.send(link, Frame::ShortFetch(id, short));
-            return self.send(link, Frame::Fetching(id, Some(from as u32)));
+            self.loader.cx.send(link, Frame::ShortFetch(id, short));
+            return self.loader.cx.send(link, Frame::Fetching(id, Some(from as u32)));
         }
         if served.unheld.is_empty() {
-            return answer(id, &served, &mut self.effects);
+            return answer(id, &served, self.loader.cx.effects);
         }
         if has_head {
-            self.send(link, Frame::SameHead(id));
+            self.loader.cx.send(link, Frame::SameHead(id));
         }
-        if wants_reports && shortfall.is_none() && self.stores.disk().is_some_and(|disk| disk.has_strays()) {
+        if wants_reports && shortfall.is_none() && self.loader.stores.disk().is_some_and(|disk| disk.has_strays()) {
             let unlisted = Shortfall { is_gap: true, ..Shortfall::new(LoadEnd::Damaged, end) };
-            self.send(link, Frame::ShortFetch(id, unlisted.report(LoadSource::Peer, end)));
+            self.loader.cx.send(link, Frame::ShortFetch(id, unlisted.report(LoadSource::Peer, end)));
         }
         self.begin_serving(id, served);
     }
 
     /// The end of what this node has of a chain from block `from` on, and why it has no more.
     fn held_end(&self, owner: Owner, chain: &[BlockHash], from: usize) -> (usize, Option<Shortfall>) {
-        let cached = self.batch.pool().prefix(chain).max(from);
-        let disk = self.stores.store(Medium::Disk);
+        let cached = self.loader.cx.batch.pool().prefix(chain).max(from);
+        let disk = self.loader.stores.store(Medium::Disk);
         let shown = disk.filter(|disk| disk.hides(owner, chain) != Some(Hidden::ForGood));
         let extent = shown.and_then(|disk| disk.index()).map(|index| index.extent(chain, cached));
         let end = extent.map_or(cached, |extent| extent.end);
@@ -193,7 +230,7 @@ impl Node {
             _ if end == chain.len() => return (end, None),
             Some(gap) => gap,
             None if disk.is_some_and(|disk| !disk.is_up()) => Shortfall::new(LoadEnd::StorageDown, chain.len()),
-            None => Shortfall::new(self.why_gone(owner, chain), chain.len()),
+            None => Shortfall::new(self.loader.stores.why_gone(self.loader.cx.now, owner, chain), chain.len()),
         };
         (end, Some(shortfall))
     }
@@ -207,15 +244,15 @@ impl Node {
         // A decode node that forwards from shared storage needs the whole prefix itself.
         let whole = Wanted::whole(served.owner, held, served.window_from);
         let wanted = Wanted { least: from, needs_prefix: forwards, is_all_or_cached: stages, ..whole };
-        let hold = self.fresh_id();
-        let chain = self.batch.hold(hold, wanted);
-        self.with_stores(|stores, cx| stores.retain(cx, served.owner, held, &[]));
-        if let Some(disk) = self.stores.store_mut(Medium::Disk) {
+        let hold = self.loader.fresh_id();
+        let chain = self.loader.cx.batch.hold(hold, wanted);
+        self.loader.stores.retain(&mut self.loader.cx, served.owner, held, &[]);
+        if let Some(disk) = self.loader.stores.store_mut(Medium::Disk) {
             if planted_tier(TierBug::FetchExcusesTooMuch) {
                 disk.excuse(&held[end - 1], end);
             }
             if served.wants_reports && disk.delays(&held[end - 1]) {
-                self.send(served.link, Frame::Unwritten(id));
+                self.loader.cx.send(served.link, Frame::Unwritten(id));
             }
         }
         let held_end = chain.as_ref().map_or(from, |chain| chain.names.len());
@@ -235,7 +272,7 @@ impl Node {
     fn begin_piece(&mut self, fetch: AttemptId, piece: Piece) {
         let served = self.serving.served(fetch);
         served.unheld.start = piece.chain.names.len();
-        served.progress = self.now;
+        served.progress = self.loader.cx.now;
         let purpose = Purpose::Serve(loads::Piece {
             fetch,
             asked: served.asked,
@@ -248,24 +285,28 @@ impl Node {
         let id = piece.id;
         let chain = piece.chain.clone();
         served.pieces.push_back(piece);
-        self.begin_load(id, purpose, chain, sources);
+        match self.loader.begin(id, purpose, chain, sources) {
+            Some(Ended::Piece(ended)) => self.on_piece_loaded(ended),
+            Some(other) => unreachable!("the load of a piece has ended as {other:?}"),
+            None => {}
+        }
     }
 
-    /// The load `id` of a fetch has ended with the blocks before `end` in place.
-    pub(super) fn on_piece_loaded(&mut self, fetch: AttemptId, id: AttemptId, end: usize, shortfall: Option<Shortfall>) {
-        let skip = self.load_skip(id);
+    pub(super) fn on_piece_loaded(&mut self, ended: EndedPiece) {
+        let EndedPiece { fetch, id, blocks: end, shortfall } = ended;
+        let skip = self.loader.load_skip(id);
         let Some(served) = self.serving.fetches.get_mut(&fetch) else { return };
         let Some(at) = served.pieces.iter().position(|piece| piece.id == id) else { return };
         let piece = &mut served.pieces[at];
         piece.is_loading = false;
         let end = end.max(piece.from);
-        let rest = spans(&self.geometry.layout, piece.early_layers..served.layers, piece.from..end, served.by_layer);
+        let rest = spans(&self.loader.cx.geometry.layout, piece.early_layers..served.layers, piece.from..end, served.by_layer);
         piece.spans.extend(rest.into_iter().flat_map(|span| span.without(&skip)));
         if end < piece.chain.names.len() {
             // The load knew only its piece of the chain.
             let (owner, hashes) = (served.owner, served.hashes.clone());
-            let gap = self.stores.disk().map(|disk| disk.extent(&hashes, end)).filter(|extent| extent.end == end);
-            let rest = shortfall.unwrap_or(Shortfall::new(self.why_gone(owner, &hashes), 0));
+            let gap = self.loader.stores.disk().map(|disk| disk.extent(&hashes, end)).filter(|extent| extent.end == end);
+            let rest = shortfall.unwrap_or(Shortfall::new(self.loader.stores.why_gone(self.loader.cx.now, owner, &hashes), 0));
             let rest = Shortfall { to: hashes.len(), is_gap: false, ..rest };
             self.serving.served(fetch).cut(end, gap.and_then(Shortfall::of_gap).unwrap_or(rest));
             self.drop_pieces(fetch, at + 1);
@@ -273,55 +314,58 @@ impl Node {
         self.send_more(fetch);
     }
 
-    /// So many leading `layers` of a fetch's first `blocks` blocks are verified. Sends them if it is by layer, and says whether it is.
-    pub(super) fn send_layers(&mut self, fetch: AttemptId, blocks: usize, layers: u16, skip: &Skip) -> bool {
-        let Some(served) = self.serving.fetches.get_mut(&fetch).filter(|served| served.by_layer) else { return false };
-        let Some(piece) = served.pieces.front_mut().filter(|piece| blocks == piece.chain.names.len()) else { return false };
-        let verified = spans(&self.geometry.layout, piece.early_layers..layers, piece.from..blocks, true);
-        piece.spans.extend(verified.into_iter().flat_map(|span| span.without(skip)));
+    /// Sends verified layers while their load goes on, if the fetch is by layer.
+    pub(super) fn send_layers(&mut self, verified: VerifiedLayers) {
+        let VerifiedLayers { fetch, load, blocks, layers } = verified;
+        let skip = self.loader.load_skip(load);
+        let Some(served) = self.serving.fetches.get_mut(&fetch).filter(|served| served.by_layer) else { return };
+        let Some(piece) = served.pieces.front_mut().filter(|piece| blocks == piece.chain.names.len()) else { return };
+        let verified = spans(&self.loader.cx.geometry.layout, piece.early_layers..layers, piece.from..blocks, true);
+        piece.spans.extend(verified.into_iter().flat_map(|span| span.without(&skip)));
         piece.early_layers = piece.early_layers.max(layers);
         self.send_more(fetch);
-        true
+        self.loader.make_round_last(load);
     }
 
     /// A stream of a fetch no longer reads its slots. It took `elapsed_us`, or failed.
-    pub(super) fn on_served(&mut self, id: AttemptId, span: Span, elapsed_us: Option<u64>) {
+    pub(super) fn on_sent(&mut self, id: AttemptId, span: Span, elapsed_us: Option<u64>) {
         let Some(served) = self.serving.fetches.get_mut(&id) else { return };
         let has_span = |piece: &&mut Piece| (piece.from..piece.chain.names.len()).contains(&(span.block as usize));
         if let Some(piece) = served.pieces.iter_mut().find(has_span) {
             piece.undrained -= 1;
         }
         if let Some(elapsed_us) = elapsed_us {
-            let bytes = span.cells() * self.geometry.layout.cell_bytes() as u64;
-            self.rates.sent(self.now, bytes, elapsed_us);
-            self.paths.sent(self.now, served.link, bytes, elapsed_us);
+            let bytes = span.cells() * self.loader.cx.geometry.layout.cell_bytes() as u64;
+            self.loader.cx.rates.sent(self.loader.cx.now, bytes, elapsed_us);
+            self.loader.cx.paths.sent(self.loader.cx.now, served.link, bytes, elapsed_us);
             let completes = span.layer + span.layers == served.layers;
             self.serving.served_blocks += if completes { u64::from(span.blocks) } else { 0 };
         } else if !served.has_failed {
             let whole = if served.by_layer { 0 } else { span.block as usize };
             served.cut(whole, Shortfall::new(LoadEnd::TransferFailed, served.hashes.len()));
-            answer(id, served, &mut self.effects);
+            answer(id, served, self.loader.cx.effects);
             self.give_up_fetch(id);
         }
         self.send_more(id);
     }
 
     /// The node on `link` wants no more of one fetch, or of any.
-    pub(super) fn end_fetches(&mut self, link: LinkNo, only: Option<AttemptId>) {
+    pub(super) fn end(&mut self, link: LinkNo, only: Option<AttemptId>) {
         let fetches = self.serving.fetches.iter();
         let over = fetches.filter(|(id, served)| served.link == link && only.is_none_or(|only| only == **id));
         for id in Vec::from_iter(over.map(|(id, _)| *id)) {
             self.give_up_fetch(id);
-            self.effects.push_back(NodeOutput::StopSpans(id));
+            self.loader.cx.effects.push_back(NodeOutput::StopSpans(id));
             self.send_more(id);
         }
     }
 
     /// Gives staging blocks to the fetches in turns, and tells those who wait that this node is alive.
-    pub(super) fn turn_serving(&mut self) {
+    pub(super) fn turn(&mut self) {
         while self.stage_piece() {}
-        let is_starved =
-            |served: &Served| served.pieces.is_empty() && self.now.since(served.progress) > self.patience_us(served.unheld.clone());
+        let is_starved = |served: &Served| {
+            served.pieces.is_empty() && self.loader.cx.now.since(served.progress) > self.loader.patience_us(served.unheld.clone())
+        };
         let starved = self.serving.fetches.iter().filter(|(_, served)| is_starved(served));
         for id in Vec::from_iter(starved.map(|(id, _)| *id)) {
             let served = self.serving.served(id);
@@ -329,9 +373,9 @@ impl Node {
             self.send_more(id);
         }
         for (id, served) in &mut self.serving.fetches {
-            if served.waits_for_blocks() && self.now.since(served.told) >= SILENCE_US / 4 {
-                served.told = self.now;
-                self.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(*id, None)));
+            if served.waits_for_blocks() && self.loader.cx.now.since(served.told) >= SILENCE_US / 4 {
+                served.told = self.loader.cx.now;
+                self.loader.cx.effects.push_back(NodeOutput::Send(served.link, Frame::Fetching(*id, None)));
             }
         }
     }
@@ -342,11 +386,11 @@ impl Node {
         let Some(fetch) = waiting.min_by_key(|(_, served)| (served.pieces.len(), served.progress)).map(|(id, _)| *id) else {
             return false;
         };
-        let id = self.fresh_id();
+        let id = self.loader.fresh_id();
         let served = self.serving.served(fetch);
         let from = served.unheld.start;
         let wanted = Wanted::whole(served.owner, &served.hashes, served.window_from);
-        let Some(chain) = self.batch.hold_staging(id, wanted, served.unheld.clone()) else { return false };
+        let Some(chain) = self.loader.cx.batch.hold_staging(id, wanted, served.unheld.clone()) else { return false };
         self.begin_piece(fetch, Piece::new(id, chain, from));
         true
     }
@@ -369,7 +413,7 @@ impl Node {
             loads.push(piece.id);
         }
         for id in loads {
-            self.drop_load(id);
+            self.loader.cancel(id);
         }
     }
 
@@ -379,35 +423,36 @@ impl Node {
         let served = self.serving.served(id);
         if !served.is_answered && served.unheld.is_empty() && served.pieces.iter().all(|piece| !piece.is_loading) {
             served.is_answered = true;
-            answer(id, served, &mut self.effects);
+            answer(id, served, self.loader.cx.effects);
         }
         let is_drained = |piece: &Piece| piece.undrained == 0 || planted_tier(TierBug::ServedFreedEarly);
         let is_sent = |piece: &Piece| !piece.is_loading && piece.spans.is_empty() && is_drained(piece);
         let sent = Vec::from_iter(served.pieces.iter().filter(|piece| is_sent(piece)).map(|piece| piece.id));
         served.pieces.retain(|piece| !is_sent(piece));
         if !sent.is_empty() {
-            served.progress = self.now;
+            served.progress = self.loader.cx.now;
         }
         let is_over = served.is_answered && served.pieces.is_empty();
         for hold in sent {
-            self.batch.release(hold);
-            self.step_due = true;
+            self.loader.cx.batch.release(hold);
+            *self.loader.cx.step_due = true;
         }
         if is_over
-            && let Some(served) = self.serving.fetches.remove(&id)
+            && let Some(mut served) = self.serving.fetches.remove(&id)
             && !served.has_failed
             && !served.is_copy
         {
-            self.on_history_fetched(&served.hashes[..served.unheld.end]);
+            served.hashes.truncate(served.unheld.end);
+            self.serving.fetched.push(served.hashes);
         }
     }
 
     fn start_streams(&mut self, id: AttemptId) {
-        let streams_max = if self.leaving.values().any(|leaving| leaving.undrained > 0) { 1 } else { STREAMS_MAX };
+        let streams_max = if self.is_transfer_sending { 1 } else { STREAMS_MAX };
         let served = self.serving.served(id);
         let mut streams: u32 = served.pieces.iter().map(|piece| piece.undrained).sum();
         for piece in &mut served.pieces {
-            while streams < streams_max * self.paths.scale(served.link)
+            while streams < streams_max * self.loader.cx.paths.scale(served.link)
                 && let Some(span) = piece.spans.pop_front()
             {
                 let Chain { table, names, .. } = &piece.chain;
@@ -415,7 +460,7 @@ impl Node {
                     span.iter().map(|(layer, block)| (layer, block, table[block as usize], names[block as usize])).collect();
                 let job =
                     SpanJob { attempt: id, link: served.link, span, generation: served.generation, priority: i32::MIN, cells };
-                self.effects.push_back(NodeOutput::Span(job));
+                self.loader.cx.effects.push_back(NodeOutput::Span(job));
                 piece.undrained += 1;
                 streams += 1;
             }

@@ -207,8 +207,7 @@ impl Node {
         };
         tiers.into_iter().for_each(|config| node.open_tiers(config));
         if reads_by_layer && pipeline_depth <= 1 {
-            node.allow_overlap();
-            node.loads.pages_ahead = layer_pages_max.saturating_sub(1);
+            node.loads.allow_overlap(node.geometry.layout.layers, layer_pages_max.saturating_sub(1));
         }
         if node.stores.is_opening() {
             node.startup = Startup::Scanning { until: None };

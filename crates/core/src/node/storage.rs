@@ -1,15 +1,19 @@
 //! Connects a node's storage objects with the rest of it: it lends them their [`Context`], and acts on what they return.
 
+use alloc::format;
 use alloc::vec::Vec;
 
 use super::context::Context;
+use super::loads::{Ended, EndedSequence, Loader};
+use super::serving::{FetchServer, Serving};
 use super::stores::Stores;
 use super::succession::Incoming;
 use super::{LinkNo, Node};
 use crate::batch::Batch;
 use crate::ids::{AttemptId, BlockHash, Time};
-use crate::message::{Evict, EvictCount, Frame, LossReason, StoragePolicy};
+use crate::message::{Evict, EvictCount, FETCH_FAILED_PREFIX, FailKind, Frame, LossReason, StoragePolicy};
 use crate::tier::{Done, Medium, Store, TierConfig};
+use crate::transfer::Cells;
 
 impl Node {
     /// Every block in the pool or on the disk. O(blocks).
@@ -25,19 +29,92 @@ impl Node {
         self.stores.listed_blocks(&self.batch)
     }
 
+    /// The attempts whose cached blocks are being loaded from storage or from another node.
+    pub fn loading(&self) -> impl Iterator<Item = AttemptId> + '_ {
+        self.loads.sequences()
+    }
+
     pub(super) fn with_stores<T>(&mut self, act: impl FnOnce(&mut Stores, &mut Context) -> T) -> T {
-        let mut cx = Context {
+        let Loader { mut cx, stores, .. } = self.loader();
+        act(stores, &mut cx)
+    }
+
+    pub(super) fn loader(&mut self) -> Loader<'_> {
+        self.lend().0
+    }
+
+    pub(super) fn with_fetch_server(&mut self, act: impl FnOnce(&mut FetchServer)) {
+        let is_transfer_sending = self.leaving.values().any(|leaving| leaving.undrained > 0);
+        let (loader, serving) = self.lend();
+        act(&mut FetchServer { loader, serving, is_transfer_sending });
+
+        for chain in self.serving.take_fetched() {
+            self.on_history_fetched(&chain);
+        }
+    }
+
+    fn lend(&mut self) -> (Loader<'_>, &mut Serving) {
+        let cx = Context {
             now: self.now,
+            name: &self.name,
             geometry: &self.geometry,
             gateways: &self.gateways,
             reports_losses: self.cache_use.is_asked_for(),
             batch: &mut self.batch,
+            peers: &mut self.peers,
+            paths: &mut self.paths,
             rates: &mut self.rates,
             uplinks: &mut self.uplinks,
             upkeep: &mut self.upkeep,
+            generation: &mut self.generation,
+            step_due: &mut self.step_due,
             effects: &mut self.effects,
         };
-        act(&mut self.stores, &mut cx)
+        (Loader { cx, stores: &mut self.stores, loads: &mut self.loads }, &mut self.serving)
+    }
+
+    /// Makes a call in which a load may end, and tells whoever waits for that load.
+    pub(super) fn with_loader(&mut self, act: impl FnOnce(&mut Loader) -> Option<Ended>) {
+        let Some(ended) = act(&mut self.loader()) else { return };
+        match ended {
+            Ended::Sequence(ended) => self.on_sequence_loaded(&ended),
+            Ended::Piece(ended) => self.with_fetch_server(|server| server.on_piece_loaded(ended)),
+            Ended::Offer { id, link, blocks } => self.on_offer_loaded(id, link, blocks),
+            Ended::Precopy { id, blocks } => self.on_round_loaded(id, blocks),
+            Ended::Transfer { id } => self.on_preloaded(id),
+            Ended::Copy { id } => self.on_copied(id),
+        }
+    }
+
+    fn on_sequence_loaded(&mut self, ended: &EndedSequence) {
+        // The scheduler knows which windows the load left out only until it hears of the end.
+        if let Some(link) = ended.fetched_from {
+            self.copy_places(ended.attempt, link, ended.blocks);
+        }
+
+        if let Some(adopted) = self.loader().resume_sequence(ended) {
+            // The sequence's KV transfer has missed the layers that were computed beside the load.
+            self.follow_layers(&adopted.step);
+            for layer in 0..adopted.computed_layers {
+                self.on_layer(layer);
+            }
+        }
+        self.loader().promise_writes(ended);
+
+        if let Some(reason) = ended.returned {
+            let detail = format!("{FETCH_FAILED_PREFIX}{}", reason.as_str());
+            self.fail(ended.attempt, FailKind::PeerLost, detail.clone());
+            self.end(ended.attempt, FailKind::PeerLost, &detail);
+        }
+    }
+
+    /// What the gate of a load's part holds.
+    pub(super) fn on_part_stands(&mut self, gate: AttemptId, stands: &Cells) {
+        if !self.loads.is_arriving(gate) {
+            self.with_loader(|loader| loader.finish_part(gate, stands));
+        } else if let Some(verified) = self.loader().count_layers(gate, stands) {
+            self.with_fetch_server(|server| server.send_layers(verified));
+        }
     }
 
     /// Turns on storage tiers, retention and fetching.
@@ -50,7 +127,8 @@ impl Node {
         let read = matches!(done, Done::Read(..) | Done::Probed(..)).then(|| done.clone());
         self.with_stores(|stores, cx| stores.on_done(cx, medium, done));
         if let Some(done) = read {
-            self.on_read(done);
+            self.with_loader(|loader| loader.on_read(done));
+            self.loader().read_more();
         }
     }
 
@@ -114,10 +192,12 @@ impl Node {
         self.with_stores(|stores, cx| stores.turn(cx, &open_gates));
         self.drain_batch();
 
-        self.loads.loaded.retain(|attempt, _| self.gateways.contains_key(attempt));
         self.turn_copies();
-        self.turn_loads();
-        self.turn_serving();
+        for due in self.loader().begin_turn() {
+            self.with_loader(|loader| loader.on_due(due));
+        }
+        self.loader().end_turn();
+        self.with_fetch_server(|server| server.turn());
         self.turn_succession();
         self.drain_batch();
         self.report_tiers();
@@ -155,16 +235,18 @@ impl Node {
             Frame::AdaptersRemoved(adapters) if from_replica => self.batch.note_removed_adapters(adapters),
             Frame::Tenants(owners) if from_replica => self.with_stores(|stores, cx| stores.keep_tenants(cx, &owners)),
             Frame::StoragePolicy(policy) if from_replica => self.on_storage_policy(&policy),
-            Frame::FetchRequest(request) if from_node => self.on_fetch(link, request),
-            Frame::Fetching(id, end) => self.on_fetching(link, id, end),
-            Frame::ShortFetch(id, short) => self.on_short_fetch(link, id, &short),
-            Frame::Unwritten(id) => self.on_unwritten(link, id),
+            Frame::FetchRequest(request) if from_node && self.serving.is_new(request.fetch.id) => {
+                self.with_fetch_server(|server| server.on_fetch(link, request));
+            }
+            Frame::Fetching(id, end) => self.loader().on_fetching(link, id, end),
+            Frame::ShortFetch(id, short) => self.loader().on_short_fetch(link, id, &short),
+            Frame::Unwritten(id) => self.loader().on_unwritten(link, id),
             Frame::WillWrite(last, blocks) if from_node => {
                 if let Some(disk) = self.stores.store_mut(Medium::Disk) {
                     disk.excuse(&last, blocks as usize);
                 }
             }
-            Frame::FetchEnd(id) => self.end_fetches(link, Some(id)),
+            Frame::FetchEnd(id) => self.with_fetch_server(|server| server.end(link, Some(id))),
             Frame::Offer(offer) if from_node => self.on_offer(link, Incoming { offer, session: None, wants_result: false }),
             Frame::HistoryOffer(offer, session) if from_node => {
                 self.on_offer(link, Incoming { offer, session, wants_result: true })

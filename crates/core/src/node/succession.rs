@@ -209,13 +209,13 @@ impl Node {
         }
 
         self.with_stores(|stores, cx| stores.retain(cx, owner, names, &[(names.len(), keep_us)]));
-        let id = self.fresh_id();
+        let id = self.loader().fresh_id();
         let blocks = names.len();
         let Some(chain) = self.batch.hold(id, Wanted::whole(owner, names, self.geometry.window_before(blocks))) else {
             return self.answer_offer(link, incoming, false);
         };
         self.succession.incoming.insert(id, incoming);
-        self.begin_load(id, Purpose::Offer(link), chain, Sources::linked(link, blocks));
+        self.with_loader(|loader| loader.begin(id, Purpose::Offer(link), chain, Sources::linked(link, blocks)));
     }
 
     pub(super) fn on_offer_loaded(&mut self, id: AttemptId, link: LinkNo, blocks: usize) {

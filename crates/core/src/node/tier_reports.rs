@@ -36,14 +36,14 @@ impl Node {
         load.forwards = config.forwards;
         load.retained_blocks = self.stores.retention().len() as u64;
         load.hits = self.tier_reports.hits;
-        load.served_blocks = self.serving.served_blocks;
+        load.served_blocks = self.serving.served_blocks();
         load
     }
 
     /// Counts the hits of a prompt, and tells its gateway where they came from. Returns what its loads did not deliver.
     pub(super) fn count_hits(&mut self, token: &TokenOut) -> Vec<ShortLoad> {
         let Some(stats) = &token.prefill else { return Vec::new() };
-        let report = self.loads.loaded.remove(&token.attempt).unwrap_or_default();
+        let report = self.loads.take_report(token.attempt);
         let hits = report.hits.within(stats.cached_tokens.into());
         self.tier_reports.hits.add(&hits);
 

@@ -253,6 +253,24 @@ pub fn code(line: &str) -> &str {
     line.split("//").next().unwrap()
 }
 
+/// Each of a node's storage objects may use only those before it, so no call comes back to one that is under way.
+#[test]
+fn the_storage_objects_of_a_node_do_not_name_it_or_a_later_one() {
+    let layers = [("geometry", "Geometry"), ("stores", "Stores"), ("loads", "Loader"), ("serving", "FetchServer"), ("", "Node")];
+    let files = sources();
+    for (at, (module, _)) in layers.iter().enumerate().take(layers.len() - 1) {
+        let folder = Path::new("crates/core/src/node").join(module);
+        let own = Vec::from_iter(files.iter().filter(|(path, _)| path.with_extension("").starts_with(&folder)));
+        assert!(!own.is_empty(), "{module} has no file");
+        for (path, text) in own {
+            let words = BTreeSet::from_iter(text.lines().flat_map(|line| code(line).split(|c: char| !c.is_alphanumeric())));
+            for (_, later) in &layers[at + 1..] {
+                assert!(!words.contains(later), "{} names {later}", path.display());
+            }
+        }
+    }
+}
+
 /// A measuring tool must not share its faults with what it measures.
 #[test]
 fn the_load_generators_library_uses_no_cluster_code() {

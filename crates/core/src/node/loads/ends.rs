@@ -4,16 +4,14 @@
 //! or not the source comes back. A holder that cannot be dialed is waited for [a few seconds](super::sources::Outage), or the attempt
 //! goes back to its gateway if that has allowed it.
 
-use alloc::format;
 use core::ops::Range;
 
 use super::parts::{Part, PartSource, PartState};
 use super::plan::Plan;
 use super::sources::Setback;
-use super::{Finished, Load, Path, Phase, SILENCE_US, Shared, Shortfall};
+use super::{Ended, Finished, Load, Loader, Path, Phase, SILENCE_US, Shared, Shortfall};
 use crate::ids::{AttemptId, Time};
-use crate::message::{FETCH_FAILED_PREFIX, FailKind, LoadEnd};
-use crate::node::Node;
+use crate::message::LoadEnd;
 use crate::tier::Medium;
 
 /// The longest wait for a source that makes no progress. A node that has not measured its engine expects it to be slow.
@@ -77,7 +75,7 @@ impl Load {
     }
 }
 
-impl Node {
+impl Loader<'_> {
     /// How long a load of the blocks at these positions waits for a source that makes no progress.
     pub(in crate::node) fn patience_us(&self, blocks: Range<usize>) -> u64 {
         patience_us(self.compute_us(blocks))
@@ -96,7 +94,7 @@ impl Node {
     pub(super) fn note_outage(&mut self, part: &Part) {
         if let Some(fetching) = part.fetching().filter(|_| part.path() == Path::Peer)
             && let PartState::GivenUp(reason) = part.state
-            && (reason != LoadEnd::Stalled || self.now.since(fetching.heard) > SILENCE_US)
+            && (reason != LoadEnd::Stalled || self.cx.now.since(fetching.heard) > SILENCE_US)
         {
             self.loads.load(part.load).sources.outage.begin(fetching.heard);
         }
@@ -115,9 +113,9 @@ impl Node {
             (_, LoadEnd::Stalled) => !returns(),
             // A link that broke is dialed again at once.
             (_, LoadEnd::HolderLost) if part.link().is_some() => true,
-            (_, LoadEnd::HolderLost) if outage.is_awaited(self.now) && !returns() => return Outlook::Awaited,
+            (_, LoadEnd::HolderLost) if outage.is_awaited(self.cx.now) && !returns() => return Outlook::Awaited,
             // A holder that took its time to say so has waited for free blocks itself.
-            (_, LoadEnd::HolderBusy) => part.fetching().is_some_and(|fetching| self.now.since(fetching.began) < SILENCE_US),
+            (_, LoadEnd::HolderBusy) => part.fetching().is_some_and(|fetching| self.cx.now.since(fetching.began) < SILENCE_US),
             // A holder of an earlier release sends what fits its free blocks each time.
             (_, LoadEnd::Unexplained) => reached > part.asked.start,
             _ => false,
@@ -130,10 +128,10 @@ impl Node {
         load.sources.may_return && path == Path::Peer && self.recompute_us(load, blocks) > RETURN_COMPUTE_US_MIN
     }
 
-    /// Fails the attempt of a load that has ended without the blocks of a holder that it cannot reach, if it may. The gateway then
-    /// places it where those blocks are.
-    pub(super) fn return_attempt(&mut self, id: AttemptId, load: &Load, shortfalls: &[(Path, Shortfall)]) {
-        let Some((path, shortfall)) = shortfalls.iter().find(|(path, _)| *path == Path::Peer) else { return };
+    /// Why the attempt of a load goes back to its gateway, if it does: the load has ended without the blocks of a holder that it
+    /// cannot reach. The gateway then places it where those blocks are.
+    pub(super) fn reason_to_return(&self, load: &Load, shortfalls: &[(Path, Shortfall)]) -> Option<LoadEnd> {
+        let (path, shortfall) = shortfalls.iter().find(|(path, _)| *path == Path::Peer)?;
         let is_unreachable = match shortfall.reason {
             LoadEnd::HolderLost | LoadEnd::TransferFailed => true,
             // A holder that reports its own disk as stalled is no better place.
@@ -141,29 +139,25 @@ impl Node {
             _ => false,
         };
         let missing_end = load.gap_end(shortfalls).map_or(shortfall.to, |end| end.min(shortfall.to));
-        if is_unreachable && self.may_return(load, *path, load.have..missing_end) {
-            let detail = format!("{FETCH_FAILED_PREFIX}{}", shortfall.reason.as_str());
-            self.fail(id, FailKind::PeerLost, detail.clone());
-            self.end(id, FailKind::PeerLost, &detail);
-        }
+        (is_unreachable && self.may_return(load, *path, load.have..missing_end)).then_some(shortfall.reason)
     }
 
     /// Gives up a probe of shared storage that has no answer.
-    pub(super) fn give_up_probe(&mut self, id: AttemptId) {
-        let Some(load) = self.loads.loads.get(&id).filter(|load| load.phase == Phase::Probing) else { return };
+    pub(super) fn give_up_probe(&mut self, id: AttemptId) -> Option<Ended> {
+        let load = self.loads.loads.get(&id).filter(|load| load.phase == Phase::Probing)?;
         if self.stores.readable(Medium::Shared, &load.chain).is_some() {
             let shortfall = Shortfall::new(LoadEnd::Stalled, load.chain.names.len());
             let setback = Setback { shortfall, at: load.have, tries: 1, retry: None };
             self.loads.load(id).sources.setbacks.insert(Path::Storage(Medium::Shared), setback);
         }
-        self.on_probed(id, 0);
+        self.on_probed(id, 0)
     }
 
     /// Whether another source may have the blocks of a part.
     pub(super) fn has_other_source(&self, load: &Load, part: &Part) -> bool {
         let sources = &load.sources;
         let from = part.asked.start;
-        let is_other = |path: Path| path != part.path() && sources.may_use(path, self.now, from);
+        let is_other = |path: Path| path != part.path() && sources.may_use(path, self.cx.now, from);
         let shared_may_have = !matches!(sources.shared, Shared::Holds(end) if end <= from);
         let is_shared_readable = self.stores.readable(Medium::Shared, &load.chain).is_some();
         is_other(Path::Storage(Medium::Shared)) && shared_may_have && is_shared_readable
@@ -173,11 +167,11 @@ impl Node {
     /// When a load without parts should plan again; `None` if it should end.
     pub(super) fn next_try(&self, load: &Load, plan: &Plan) -> Option<Time> {
         let rest = load.have..load.chain.names.len() + load.purpose.later_blocks();
-        if load.purpose.is_background() || self.now.since(load.heard) > self.patience_us(rest) {
+        if load.purpose.is_background() || self.cx.now.since(load.heard) > self.patience_us(rest) {
             return None;
         }
         let lacking = load.sources.setbacks.values().filter(|setback| setback.shortfall.to > load.have);
-        let retries = lacking.filter_map(|setback| setback.retry).filter(|retry| *retry > self.now);
-        retries.chain(plan.is_hidden_for_now.then(|| self.now.after(RETRY_US / 10))).min()
+        let retries = lacking.filter_map(|setback| setback.retry).filter(|retry| *retry > self.cx.now);
+        retries.chain(plan.is_hidden_for_now.then(|| self.cx.now.after(RETRY_US / 10))).min()
     }
 }

@@ -3,10 +3,10 @@
 use super::ends::patience_us;
 use super::link_rate::LinkRate;
 use super::parts::{Part, PartSource, PartState};
-use super::{Holder, Load, Loads, Path, Purpose, SILENCE_US, Shortfall};
+use super::{Holder, Load, Loader, Loads, Path, Purpose, SILENCE_US, Shortfall};
 use crate::ids::{AttemptId, Time};
 use crate::message::{Fetch, FetchRequest, Frame, LoadEnd, ShortLoad, Source};
-use crate::node::{LinkNo, Node, NodeOutput};
+use crate::node::{LinkNo, NodeOutput};
 use crate::transfer::gate::Standing;
 
 /// A gate is asked what has arrived when no stream has ended for this long. On a slow link, a stream takes many seconds.
@@ -88,14 +88,14 @@ impl Loads {
     }
 }
 
-impl Node {
+impl Loader<'_> {
     /// Asks for a new part from a peer, now or when that has been dialed.
     pub(super) fn reach_holder(&mut self, gate: AttemptId) {
         let part = &self.loads.parts[&gate];
         let Some(fetching) = part.fetching() else { return };
         let link = match fetching.holder.clone() {
-            Holder::Linked(link) => self.peers.by_link.contains_key(&link).then_some(Some(link)),
-            Holder::Unlinked(source) if fetching.is_forwarded => self.link_to(&source),
+            Holder::Linked(link) => self.cx.peers.by_link.contains_key(&link).then_some(Some(link)),
+            Holder::Unlinked(source) if fetching.is_forwarded => self.cx.peers.link_to(self.cx.now, &source, self.cx.effects),
             Holder::Unlinked(source) => self.link_to_holder(part.load, &source),
         };
         match link {
@@ -105,27 +105,27 @@ impl Node {
         }
     }
 
-    /// As [`Self::link_to`], but a load that waits for its holder does not wait for the circuit breaker's backoff as well.
+    /// As `Peers::link_to`, but a load that waits for its holder does not wait for the circuit breaker's backoff as well.
     fn link_to_holder(&mut self, id: AttemptId, source: &Source) -> Option<Option<LinkNo>> {
-        if let Some(link) = self.link_to(source) {
+        if let Some(link) = self.cx.peers.link_to(self.cx.now, source, self.cx.effects) {
             return Some(link);
         }
         let outage = &mut self.loads.load(id).sources.outage;
-        outage.begin(self.peers.doubts.since(&source.peer.name)?);
-        if !outage.is_awaited(self.now) {
+        outage.begin(self.cx.peers.doubts.since(&source.peer.name)?);
+        if !outage.is_awaited(self.cx.now) {
             return None;
         }
-        self.dial_as(source.peer.clone(), source.role);
+        self.cx.peers.dial_as(source.peer.clone(), source.role, self.cx.effects);
         Some(None)
     }
 
     fn send_fetch(&mut self, gate: AttemptId, link: LinkNo) {
-        let Loads { parts, loads, .. } = &mut self.loads;
+        let Loads { parts, loads, .. } = &mut *self.loads;
         let Some(part) = parts.get_mut(&gate).filter(|part| part.is_open()) else { return };
         let PartSource::Peer(fetching) = &mut part.source else { return };
         fetching.holder = Holder::Linked(link);
-        fetching.heard = self.now;
-        fetching.rate.restart(self.now);
+        fetching.heard = self.cx.now;
+        fetching.rate.restart(self.cx.now);
         let load = &loads[&part.load];
         let mut fetch = Fetch::default();
         fetch.id = gate;
@@ -135,12 +135,12 @@ impl Node {
         fetch.from = part.asked.start as u32;
         fetch.shared = fetching.is_forwarded;
         let mut request = FetchRequest::new(fetch);
-        request.window_from = self.batch.load_window_from(part.load) as u32;
+        request.window_from = self.cx.batch.load_window_from(part.load) as u32;
         request.by_layer = part.layers.is_some();
-        request.head = self.geometry.head;
+        request.head = self.cx.geometry.head;
         request.wants_reports = load.purpose == Purpose::Sequence && !fetching.is_forwarded;
-        self.effects.push_back(NodeOutput::MoveGate(gate, link));
-        self.send(link, Frame::FetchRequest(request));
+        self.cx.effects.push_back(NodeOutput::MoveGate(gate, link));
+        self.cx.send(link, Frame::FetchRequest(request));
     }
 
     /// A dial has ended, with a link or without.
@@ -161,14 +161,14 @@ impl Node {
 
     /// A holder is still working on a fetch, or says up to which block it sends.
     pub(in crate::node) fn on_fetching(&mut self, link: LinkNo, gate: AttemptId, end: Option<u32>) {
-        let Loads { parts, loads, .. } = &mut self.loads;
+        let Loads { parts, loads, .. } = &mut *self.loads;
         let Some(part) = parts.get_mut(&gate).filter(|part| part.link() == Some(link)) else { return };
         let PartSource::Peer(fetching) = &mut part.source else { return };
-        fetching.heard = self.now;
+        fetching.heard = self.cx.now;
         let Some(end) = end else {
-            fetching.rate.restart(self.now);
+            fetching.rate.restart(self.cx.now);
             if let Some(load) = loads.get_mut(&part.load) {
-                load.extend(self.now);
+                load.extend(self.cx.now);
                 if !fetching.is_forwarded {
                     load.sources.outage.end();
                 }
@@ -190,7 +190,7 @@ impl Node {
         if short.blocks > 0 {
             fetching.told = Some(Shortfall::of(short));
         }
-        let has_windows = self.batch.pool().windows().is_some();
+        let has_windows = self.cx.batch.pool().windows().is_some();
         let id = self.loads.parts[&gate].load;
         let Some(load) = self.loads.loads.get_mut(&id) else { return };
         if short.blocks == 0 {
@@ -224,14 +224,14 @@ impl Node {
 
     /// So many pages of a part from a peer have arrived in all.
     pub(super) fn note_pages(&mut self, gate: AttemptId, pages: u64) {
-        let Loads { parts, loads, .. } = &mut self.loads;
+        let Loads { parts, loads, .. } = &mut *self.loads;
         let Some(part) = parts.get_mut(&gate).filter(|part| pages > part.pages) else { return };
         let PartSource::Peer(fetching) = &mut part.source else { return };
         let new_pages = pages - part.pages;
         part.pages = pages;
-        fetching.heard = self.now;
+        fetching.heard = self.cx.now;
         if let Some(load) = loads.get_mut(&part.load) {
-            load.heard = self.now;
+            load.heard = self.cx.now;
             if !fetching.is_forwarded {
                 load.sources.outage.end();
             }
@@ -242,7 +242,7 @@ impl Node {
             if let PartSource::Peer(fetching) = &mut part.source
                 && fetching.link() == link
             {
-                fetching.rate.add(self.now, new_pages);
+                fetching.rate.add(self.cx.now, new_pages);
             }
         }
     }
@@ -252,30 +252,30 @@ impl Node {
         for (gate, part) in self.loads.parts.iter_mut().filter(|(_, part)| part.is_open()) {
             if let PartSource::Peer(fetching) = &mut part.source
                 && fetching.link().is_some()
-                && self.now.since(fetching.heard.max(fetching.polled)) >= POLL_US
+                && self.cx.now.since(fetching.heard.max(fetching.polled)) >= POLL_US
             {
-                fetching.polled = self.now;
-                self.effects.push_back(NodeOutput::ReadGate(*gate));
+                fetching.polled = self.cx.now;
+                self.cx.effects.push_back(NodeOutput::ReadGate(*gate));
             }
         }
     }
 
     /// The pages that a peer has yet to send of a part.
     pub(super) fn missing_pages(&self, part: &Part, fetching: &Fetching) -> u64 {
-        let grid = self.geometry.grid(part.end, fetching.has_head != Some(false));
+        let grid = self.cx.geometry.grid(part.end, fetching.has_head != Some(false));
         self.load_skip(part.load).moved(grid, part.asked.start as u32).saturating_sub(part.pages)
     }
 
     /// Why a part from a peer should be given up now, if it should.
     pub(super) fn reason_to_stop_fetch(&self, load: &Load, part: &Part, fetching: &Fetching) -> Option<LoadEnd> {
-        let is_silent = self.now.since(fetching.heard) > SILENCE_US;
-        let silent_us = self.now.since(load.heard);
+        let is_silent = self.cx.now.since(fetching.heard) > SILENCE_US;
+        let silent_us = self.cx.now.since(load.heard);
         // An earlier release does not say when a second stream fails, so nothing more may come.
         if is_silent && fetching.cut.is_some_and(|cut| cut.reason == LoadEnd::Unexplained) {
             return Some(LoadEnd::Stalled);
         }
         let patience_us = patience_us(self.recompute_us(load, part.asked.start..part.end));
-        if self.now >= load.until || is_silent && silent_us > patience_us {
+        if self.cx.now >= load.until || is_silent && silent_us > patience_us {
             return Some(match fetching.holder {
                 Holder::Unlinked(_) if load.sources.outage.has_begun() => LoadEnd::HolderLost,
                 Holder::Linked(_) if fetching.is_answered => LoadEnd::SlowLink,
@@ -291,16 +291,16 @@ impl Node {
 
     /// Whether the rest of a part should be computed, at the rate that its link has now.
     fn is_link_too_slow(&self, load: &Load, part: &Part, fetching: &Fetching) -> bool {
-        let page_bytes = self.geometry.layout.cell_bytes() as u64;
+        let page_bytes = self.cx.geometry.layout.cell_bytes() as u64;
         let Some(bytes_per_s) = fetching.rate.bytes_per_s(page_bytes) else { return false };
         let fetch_us = (self.missing_pages(part, fetching) * page_bytes).saturating_mul(1_000_000) / bytes_per_s.max(1);
-        let first_unsaved = if self.batch.pool().windows().is_some() {
+        let first_unsaved = if self.cx.batch.pool().windows().is_some() {
             // Blocks without the windows at their end save nothing.
             load.chain.cached
         } else if part.layers.is_some() {
             part.asked.start
         } else {
-            part.asked.start + (part.pages / u64::from(self.geometry.grid(0, true).layers)) as usize
+            part.asked.start + (part.pages / u64::from(self.cx.geometry.grid(0, true).layers)) as usize
         };
         !self.is_worth_waiting(load, fetch_us, self.recompute_us(load, first_unsaved..part.end))
     }
@@ -310,8 +310,8 @@ impl Node {
         match (fetching.cut.filter(|_| reached == part.end), part.state) {
             (Some(cut), _) => Shortfall { to: cut.to.clamp(reached + 1, part.asked.end), ..cut },
             (None, PartState::GivenUp(LoadEnd::SlowLink)) => {
-                let page_bytes = self.geometry.layout.cell_bytes() as u64;
-                let mean = (part.pages * page_bytes).saturating_mul(1_000_000) / self.now.since(fetching.began).max(1);
+                let page_bytes = self.cx.geometry.layout.cell_bytes() as u64;
+                let mean = (part.pages * page_bytes).saturating_mul(1_000_000) / self.cx.now.since(fetching.began).max(1);
                 let read_bytes_per_s = fetching.rate.bytes_per_s(page_bytes).unwrap_or(mean);
                 Shortfall { read_bytes_per_s, ..Shortfall::new(LoadEnd::SlowLink, part.asked.end) }
             }

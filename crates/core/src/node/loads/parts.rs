@@ -11,10 +11,10 @@ use super::ends::Outlook;
 use super::fetching::Fetching;
 use super::plan::{PlannedPart, PlannedSource};
 use super::reading::Reading;
-use super::{Finished, Path, Phase, Purpose, Shortfall};
+use super::{Ended, Finished, Loader, Path, Purpose, Shortfall};
 use crate::ids::{AttemptId, Generation};
 use crate::message::{Frame, LoadEnd};
-use crate::node::{LinkNo, Node, NodeOutput};
+use crate::node::{LinkNo, NodeOutput};
 use crate::planted::{TierBug, planted_tier};
 use crate::transfer::gate::Gate;
 use crate::transfer::{Cells, Grid, Skip};
@@ -53,6 +53,15 @@ pub(super) enum PartState {
     GivenUp(LoadEnd),
 }
 
+/// Leading layers of a load for another node's fetch, which are verified in its first `blocks` blocks and can be sent.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::node) struct VerifiedLayers {
+    pub fetch: AttemptId,
+    pub load: AttemptId,
+    pub blocks: usize,
+    pub layers: u16,
+}
+
 impl Part {
     pub(super) const fn path(&self) -> Path {
         match &self.source {
@@ -75,32 +84,37 @@ impl Part {
     }
 }
 
-impl Node {
+impl Loader<'_> {
     /// With `slices`, the part arrives by layer.
     pub(super) fn begin_part(&mut self, id: AttemptId, planned: PlannedPart, slices: Option<u8>) {
         let asked = planned.blocks;
         let end = asked.end;
         let gate = self.fresh_id();
-        self.generation = Generation(self.generation.0.wrapping_add(1));
+        *self.cx.generation = Generation(self.cx.generation.0.wrapping_add(1));
         let chain = &self.loads.loads[&id].chain;
         let table = chain.table[..end].to_vec();
-        let open =
-            Gate::new(self.geometry.grid(end, true), asked.start as u32, self.generation, table, chain.names[..end].to_vec());
-        self.effects.push_back(NodeOutput::OpenGate(gate, NO_LINK, Box::new(open.skipping(self.load_skip(id)))));
+        let open = Gate::new(
+            self.cx.geometry.grid(end, true),
+            asked.start as u32,
+            *self.cx.generation,
+            table,
+            chain.names[..end].to_vec(),
+        );
+        self.cx.effects.push_back(NodeOutput::OpenGate(gate, NO_LINK, Box::new(open.skipping(self.load_skip(id)))));
         let source = match planned.source {
             PlannedSource::Storage(medium) => {
-                PartSource::Storage(Reading::new(medium, &asked, self.batch.load_window_from(id), slices.unwrap_or(1)))
+                PartSource::Storage(Reading::new(medium, &asked, self.cx.batch.load_window_from(id), slices.unwrap_or(1)))
             }
             PlannedSource::Peer { holder, is_forwarded } => {
                 let compute_us = self.recompute_us(&self.loads.loads[&id], asked.clone());
                 if !is_forwarded {
                     self.loads.load(id).sources.outage.weigh(compute_us);
                 }
-                PartSource::Peer(Fetching::new(self.now, holder, is_forwarded, compute_us))
+                PartSource::Peer(Fetching::new(self.cx.now, holder, is_forwarded, compute_us))
             }
         };
         let layers = slices.map(|_| 0);
-        let part = Part { load: id, source, state: PartState::Open, generation: self.generation, asked, end, pages: 0, layers };
+        let part = Part { load: id, source, state: PartState::Open, generation: *self.cx.generation, asked, end, pages: 0, layers };
         self.loads.parts.insert(gate, part);
         self.reach_holder(gate);
     }
@@ -132,7 +146,7 @@ impl Node {
     fn end_part(&mut self, gate: AttemptId, state: PartState) {
         if let Some(part) = self.loads.parts.get_mut(&gate).filter(|part| part.is_open()) {
             part.state = state;
-            self.effects.push_back(NodeOutput::ReadGate(gate));
+            self.cx.effects.push_back(NodeOutput::ReadGate(gate));
         }
     }
 
@@ -141,49 +155,39 @@ impl Node {
         let may_have_a_layer_more = |layers: u16| {
             // Reads count the pages that a bare record lacks too, and streams do not.
             let skip = if part.fetching().is_some() { self.load_skip(part.load) } else { Skip::default() };
-            let grid = Grid { layers: layers + 1, ..self.geometry.grid(part.end, false) };
+            let grid = Grid { layers: layers + 1, ..self.cx.geometry.grid(part.end, false) };
             part.pages >= skip.moved(grid, part.asked.start as u32)
         };
         if part.is_open() && part.layers.is_some_and(may_have_a_layer_more) {
-            self.effects.push_back(NodeOutput::ReadGate(gate));
+            self.cx.effects.push_back(NodeOutput::ReadGate(gate));
         }
     }
 
-    /// What a part's gate holds.
-    pub(in crate::node) fn on_part_stands(&mut self, gate: AttemptId, stands: &Cells) {
-        if self.loads.parts[&gate].is_open() {
-            self.note_pages(gate, stands.count());
-            self.count_layers(gate, stands);
-        } else {
-            self.finish_part(gate, stands);
-        }
-    }
-
-    /// Notes the layers of an open part that are verified, and passes them on if another node waits for them.
-    fn count_layers(&mut self, gate: AttemptId, stands: &Cells) {
+    /// Takes what the gate of an open part holds. Returns the layers that are verified, if another node waits for them.
+    pub(in crate::node) fn count_layers(&mut self, gate: AttemptId, stands: &Cells) -> Option<VerifiedLayers> {
+        self.note_pages(gate, stands.count());
         let id = self.loads.parts[&gate].load;
         let skip = self.load_skip(id);
         let part = self.loads.part(gate);
         let blocks = |layer: u16| skip.first_block(layer).max(part.asked.start as u32)..part.end as u32;
         let is_whole = |layer: &u16| blocks(*layer).all(|block| stands.has(*layer, block));
-        part.layers = part.layers.map(|known| known + (known..self.geometry.layout.layers).take_while(is_whole).count() as u16);
-        if let Some((blocks, layers @ 1..)) = self.loads.verified(id, self.geometry.layout.layers)
-            && let Purpose::Serve(piece) = self.loads.loads[&id].purpose
-            && self.send_layers(piece.fetch, blocks, layers, &skip)
-        {
-            self.loads.load(id).phase = Phase::LastRound;
-        }
+        part.layers = part.layers.map(|known| known + (known..self.cx.geometry.layout.layers).take_while(is_whole).count() as u16);
+
+        let Purpose::Serve(piece) = self.loads.loads.get(&id)?.purpose else { return None };
+        let (blocks, layers) = self.loads.verified(id, self.cx.geometry.layout.layers)?;
+        (layers > 0).then_some(VerifiedLayers { fetch: piece.fetch, load: id, blocks, layers })
     }
 
-    /// Closes a part's gate, and gives its load the whole blocks behind it.
-    fn finish_part(&mut self, gate: AttemptId, stands: &Cells) {
-        let Some(part) = self.close_part(gate) else { return };
+    /// Takes what the gate of a part holds in the end. Closes it, and gives its load the whole blocks behind it.
+    pub(in crate::node) fn finish_part(&mut self, gate: AttemptId, stands: &Cells) -> Option<Ended> {
+        let part = self.close_part(gate)?;
         let skip = self.load_skip(part.load);
-        let layers = if planted_tier(TierBug::HalfBlockLoaded) { 1 } else { self.geometry.layout.layers };
+        let layers = if planted_tier(TierBug::HalfBlockLoaded) { 1 } else { self.cx.geometry.layout.layers };
         let is_whole = |&block: &usize| (0..layers).all(|layer| stands.has(layer, block as u32) || skip.has(layer, block as u32));
         let reached = part.asked.start + part.asked.clone().take_while(is_whole).count();
-        let Some(load) = self.loads.loads.get(&part.load) else { return };
-        let head = self.geometry.layout.layers..self.geometry.grid(0, true).layers;
+
+        let load = self.loads.loads.get(&part.load)?;
+        let head = self.cx.geometry.layout.layers..self.cx.geometry.grid(0, true).layers;
         let lacks_head = |block: &usize| !head.clone().all(|layer| stands.has(layer, *block as u32));
         let headless: Vec<_> = (part.asked.start..reached).filter(lacks_head).map(|block| load.chain.table[block]).collect();
         let shortfall = self.shortfall_of(&part, reached);
@@ -201,10 +205,10 @@ impl Node {
         if part.path() == Path::Peer && reached > part.asked.start {
             load.sources.fetched_from = part.link();
         }
-        self.effects.extend(self.geometry.clear_head(headless.into_iter()));
-        if self.loads.parts.values().all(|other| other.load != part.load) {
-            self.end_round(part.load);
-        }
+        self.cx.effects.extend(self.cx.geometry.clear_head(headless.into_iter()));
+
+        let is_round_over = self.loads.parts.values().all(|other| other.load != part.load);
+        if is_round_over { self.end_round(part.load) } else { None }
     }
 
     /// Why a part has ended with the blocks before `reached`; `None` if those are all.
@@ -220,9 +224,9 @@ impl Node {
 
     pub(super) fn close_part(&mut self, gate: AttemptId) -> Option<Part> {
         let part = self.loads.parts.remove(&gate)?;
-        self.effects.push_back(NodeOutput::CloseGate(gate));
+        self.cx.effects.push_back(NodeOutput::CloseGate(gate));
         if let Some(link) = part.link() {
-            self.send(link, Frame::FetchEnd(gate));
+            self.cx.send(link, Frame::FetchEnd(gate));
         }
         Some(part)
     }

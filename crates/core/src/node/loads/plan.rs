@@ -3,9 +3,8 @@
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use super::{Holder, Load, Path, Purpose, Shared, Shortfall};
+use super::{Holder, Load, Loader, Path, Purpose, Shared, Shortfall};
 use crate::message::LoadEnd;
-use crate::node::Node;
 use crate::route::reads;
 use crate::tier::{Hidden, Medium};
 
@@ -42,7 +41,7 @@ pub(super) struct Plan {
     unplanned: Range<usize>,
 }
 
-impl Node {
+impl Loader<'_> {
     /// The decode node takes the front of what is on shared storage, because its pool caches only whole prefixes. Those blocks then
     /// need no KV transfer later.
     pub(super) fn plan(&self, load: &Load) -> Plan {
@@ -50,7 +49,7 @@ impl Node {
         let hashes = &load.chain.names[..end];
         let mut plan = Plan { unplanned: load.have..end, ..Plan::default() };
         let on_disk = match load.purpose {
-            Purpose::Sequence => self.stores.usable_on_disk(&self.geometry, hashes, load.have, self.reach_without_disk(load)),
+            Purpose::Sequence => self.stores.usable_on_disk(self.cx.geometry, hashes, load.have, self.reach_without_disk(load)),
             Purpose::Copy => 0,
             _ => self.stores.disk().map_or(0, |disk| disk.extent(hashes, load.have).end),
         };
@@ -61,7 +60,7 @@ impl Node {
         let Shared::Holds(stored) = load.sources.shared else { return plan };
         let shared = plan.unplanned.start..stored.min(end);
         if let Some((decode, percent)) = &load.sources.decode
-            && load.sources.may_use(Path::Storage(Medium::Shared), self.now, shared.start)
+            && load.sources.may_use(Path::Storage(Medium::Shared), self.cx.now, shared.start)
             && self.stores.readable(Medium::Shared, &load.chain).is_some()
         {
             let forwarded = (shared.len() * percent + 50) / 100;
@@ -86,13 +85,13 @@ impl Node {
 
     /// Whether a source that needs `read_us` more is better than computing for `compute_us`.
     pub(super) fn is_worth_waiting(&self, load: &Load, read_us: u64, compute_us: u64) -> bool {
-        let busy_us = || self.batch.running_prompts().map(|tokens| self.rates.compute_us(tokens)).sum();
+        let busy_us = || self.cx.batch.running_prompts().map(|tokens| self.cx.rates.compute_us(tokens)).sum();
         reads::is_worth_reading(read_us, compute_us)
             || load.purpose == Purpose::Sequence && reads::is_worth_reading(read_us.saturating_sub(busy_us()), compute_us)
     }
 
     pub(super) fn read_rate(&self, medium: Medium) -> u64 {
-        self.stores.store(medium).map_or(0, |store| store.read_rate(self.now))
+        self.stores.store(medium).map_or(0, |store| store.read_rate(self.cx.now))
     }
 
     /// Has a tier deliver the unplanned blocks before `end`, if it may.
@@ -100,7 +99,7 @@ impl Node {
         let path = Path::Storage(medium);
         let blocks = plan.unplanned.start..end.min(plan.unplanned.end);
         let Some(store) = self.stores.store(medium) else { return };
-        if blocks.is_empty() || !load.sources.may_use(path, self.now, blocks.start) {
+        if blocks.is_empty() || !load.sources.may_use(path, self.cx.now, blocks.start) {
             return;
         }
         let hidden = store.hides(load.chain.owner, &load.chain.names);
@@ -122,7 +121,7 @@ impl Node {
     /// Has another node deliver the unplanned blocks before `end`, if it may.
     fn plan_fetch(&self, load: &Load, plan: &mut Plan, (path, holder): (Path, &Holder), end: usize) {
         let blocks = plan.unplanned.start..end.min(plan.unplanned.end);
-        if !blocks.is_empty() && load.sources.may_use(path, self.now, blocks.start) {
+        if !blocks.is_empty() && load.sources.may_use(path, self.cx.now, blocks.start) {
             plan.unplanned.start = blocks.end;
             let source = PlannedSource::Peer { holder: holder.clone(), is_forwarded: path == Path::Forwarded };
             plan.parts.push(PlannedPart { source, blocks });
@@ -134,12 +133,12 @@ impl Node {
         let sources = &load.sources;
         let mut reach = load.finished.iter().map(|part| part.reached).max().unwrap_or(0);
         if let Shared::Holds(end) = sources.shared
-            && sources.may_use(Path::Storage(Medium::Shared), self.now, load.have)
+            && sources.may_use(Path::Storage(Medium::Shared), self.cx.now, load.have)
         {
             reach = reach.max(end);
         }
         if let Some((_, end)) = &sources.holder
-            && sources.may_use(Path::Peer, self.now, load.have)
+            && sources.may_use(Path::Peer, self.cx.now, load.have)
         {
             reach = reach.max(*end);
         }

@@ -4,11 +4,10 @@ use alloc::collections::BTreeSet;
 use core::ops::Range;
 
 use super::parts::{Part, PartSource, PartState};
-use super::{Load, Loads, Purpose, SILENCE_US, Shortfall};
+use super::{Ended, Load, Loader, Loads, Purpose, SILENCE_US, Shortfall};
 use crate::batch::Chain;
 use crate::ids::AttemptId;
 use crate::message::{FaultKind, LoadEnd};
-use crate::node::Node;
 use crate::tier::run::Slice;
 use crate::tier::{BlockRead, Done, Medium, Read};
 
@@ -117,12 +116,12 @@ impl Part {
     }
 }
 
-impl Node {
+impl Loader<'_> {
     /// Starts as many reads as each tier takes.
     ///
     /// They go in turns to the oldest load and to the one with the least left. So a short load passes long ones, and none starves.
-    pub(super) fn read_more(&mut self) {
-        let Loads { parts, loads, reads, .. } = &mut self.loads;
+    pub(in crate::node) fn read_more(&mut self) {
+        let Loads { parts, loads, reads, .. } = &mut *self.loads;
         for store in self.stores.iter_mut() {
             let medium = store.medium();
             while store.may_read() {
@@ -134,37 +133,37 @@ impl Node {
                 };
                 let Some((gate, part)) = unread.min_by_key(|(_, part)| order(part)) else { break };
                 let chain = &loads[&part.load].chain;
-                store.read(self.now, part.take_read(*gate, chain));
+                store.read(self.cx.now, part.take_read(*gate, chain));
                 *reads += 1;
             }
         }
-        self.with_stores(|stores, cx| stores.drain(cx));
+        self.stores.drain(&mut self.cx);
     }
 
-    /// The result of a read or a probe.
-    pub(in crate::node) fn on_read(&mut self, done: Done) {
+    /// The result of a read or a probe. [`Self::read_more`] follows, once a load that has ended has been acted on.
+    pub(in crate::node) fn on_read(&mut self, done: Done) -> Option<Ended> {
         match done {
-            Done::Probed(id, blocks) => self.on_probed(id, blocks as usize),
+            Done::Probed(id, blocks) => return self.on_probed(id, blocks as usize),
             Done::Read(_, gate, block, read) if self.loads.has_gate(gate) => {
-                self.loads.part(gate).note_read(block as usize, read, self.geometry.layout.layers);
+                self.loads.part(gate).note_read(block as usize, read, self.cx.geometry.layout.layers);
                 self.on_progress(gate);
             }
             _ => {}
         }
-        self.read_more();
+        None
     }
 
     /// Why a part from storage should be given up now, if it should.
     pub(super) fn reason_to_stop_reads(&self, load: &Load, part: &Part, reading: &Reading) -> Option<LoadEnd> {
         let store = self.stores.store(reading.medium)?;
-        let silent_us = store.silent_us(self.now);
+        let silent_us = store.silent_us(self.cx.now);
         let rest = part.asked.start..part.end + load.purpose.later_blocks();
         if !store.is_up() {
             Some(LoadEnd::StorageDown)
         } else if store.hides(load.chain.owner, &load.chain.names).is_some() {
             Some(LoadEnd::Deleted)
         } else if load.purpose.is_background() {
-            (self.now >= load.until).then_some(LoadEnd::Stalled)
+            (self.cx.now >= load.until).then_some(LoadEnd::Stalled)
         } else if silent_us > SILENCE_US && (silent_us > self.patience_us(rest) || self.has_other_source(load, part)) {
             Some(LoadEnd::Stalled)
         } else {
@@ -198,7 +197,9 @@ impl Node {
                 let chain = &self.loads.loads[&part.load].chain;
                 let disk = self.stores.disk().filter(|_| reading.medium == Medium::Disk);
                 let extent = disk.map(|disk| disk.extent(&chain.names, reached)).filter(|extent| extent.end == reached);
-                extent.and_then(Shortfall::of_gap).unwrap_or_else(|| rest(self.why_gone(chain.owner, &chain.names)))
+                extent
+                    .and_then(Shortfall::of_gap)
+                    .unwrap_or_else(|| rest(self.stores.why_gone(self.cx.now, chain.owner, &chain.names)))
             }
         }
     }
@@ -213,7 +214,7 @@ impl Node {
         let file_end = if group_end <= part.asked.end { group_end } else { block_end };
         let gap = |reason, to| Shortfall { is_gap: to < part.asked.end, ..Shortfall::new(reason, to) };
         match read {
-            Read::Missing => gap(self.why_gone(chain.owner, &chain.names), file_end),
+            Read::Missing => gap(self.stores.why_gone(self.cx.now, chain.owner, &chain.names), file_end),
             Read::Lost(fault) if fault.kind() != FaultKind::Corrupt => gap(LoadEnd::Damaged, file_end),
             _ => gap(LoadEnd::Damaged, block_end),
         }

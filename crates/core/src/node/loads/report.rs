@@ -5,12 +5,10 @@ use core::ops::Range;
 
 use super::ends::TRIES_MAX;
 use super::plan::Plan;
-use super::{Load, Path, Purpose, Shortfall};
+use super::{Load, Loader, Path, Purpose, Shortfall};
 use crate::batch::AfterLoad;
-use crate::identity::Owner;
-use crate::ids::{AttemptId, BlockHash};
+use crate::ids::AttemptId;
 use crate::message::{Hits, LoadEnd, LoadSource, ShortLoad};
-use crate::node::Node;
 use crate::tier::{Medium, Store};
 
 /// The short loads that one attempt reports. Further blocks are added to the last.
@@ -98,11 +96,7 @@ impl Report {
     }
 }
 
-impl Node {
-    pub(in crate::node) fn why_gone(&self, owner: Owner, chain: &[BlockHash]) -> LoadEnd {
-        self.stores.why_gone(self.now, owner, chain)
-    }
-
+impl Loader<'_> {
     /// What each source has not delivered to a load that ends. The nearest gap comes first.
     ///
     /// A source has one reason: the first that applies of the last plan, the disk's index, its last part, and its health.
@@ -123,7 +117,7 @@ impl Node {
     fn disk_gap(&self, load: &Load) -> Option<(Path, Shortfall)> {
         let extent = self.stores.disk()?.extent(&load.chain.names, load.have);
         // With windows, a load ends at the last stored window before a gap.
-        let is_next = extent.end == load.have || self.batch.pool().windows().is_some();
+        let is_next = extent.end == load.have || self.cx.batch.pool().windows().is_some();
         Shortfall::of_gap(extent).filter(|_| is_next).map(|gap| (DISK, gap))
     }
 
@@ -138,7 +132,7 @@ impl Node {
     /// The end of the blocks that a shortfall costs. A disk that is given up also costs those behind its gaps.
     fn lost_end(&self, load: &Load, path: Path, shortfall: Shortfall) -> usize {
         let is_given_up = path == DISK && matches!(shortfall.reason, LoadEnd::SlowStorage | LoadEnd::Stalled);
-        let index = self.stores.disk().filter(|_| is_given_up && self.batch.pool().windows().is_none());
+        let index = self.stores.disk().filter(|_| is_given_up && self.cx.batch.pool().windows().is_none());
         index.map_or(shortfall.to, |index| index.end_behind_gaps(&load.chain.names, shortfall.to))
     }
 
@@ -158,7 +152,7 @@ impl Node {
         // Blocks without the window at their end save nothing. The disk now knows what it can read, and may have an earlier window.
         let on_disk = load.sources.setbacks.get(&DISK);
         let met_damage = on_disk.is_some_and(|setback| setback.shortfall.reason == LoadEnd::Damaged && setback.at == load.have);
-        if self.batch.pool().windows().is_some() && met_damage && load.have > load.chain.cached && report.retries < TRIES_MAX {
+        if self.cx.batch.pool().windows().is_some() && met_damage && load.have > load.chain.cached && report.retries < TRIES_MAX {
             report.retries += 1;
             return AfterLoad::Retry;
         }
@@ -198,7 +192,7 @@ impl Node {
         let Some(shared) = self.stores.store_mut(Medium::Shared) else { return };
         for blocks in lost {
             if let Some(last) = load.chain.names.get(blocks.end as usize - 1) {
-                shared.on_gap_found(self.now, *last, blocks.len() as u64);
+                shared.on_gap_found(self.cx.now, *last, blocks.len() as u64);
             }
         }
     }

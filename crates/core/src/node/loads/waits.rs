@@ -6,10 +6,9 @@
 use alloc::collections::BTreeMap;
 
 use super::parts::PartSource;
-use super::{Phase, Purpose};
+use super::{Loader, Phase, Purpose};
 use crate::ids::{AttemptId, Time};
 use crate::message::LoadWaits;
-use crate::node::Node;
 
 /// What the engine waits for. Different loads may wait for both.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,7 +18,7 @@ struct Awaited {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::node) struct WaitClock {
+pub(super) struct WaitClock {
     /// Up to `updated`.
     total: LoadWaits,
     updated: Time,
@@ -29,13 +28,13 @@ pub(in crate::node) struct WaitClock {
 }
 
 impl WaitClock {
-    pub(in crate::node) fn start(&mut self, now: Time, attempt: AttemptId) {
+    pub(super) fn start(&mut self, now: Time, attempt: AttemptId) {
         self.advance(now);
         self.at_arrival.insert(attempt, self.total);
     }
 
     /// The waits since an attempt arrived.
-    pub(in crate::node) fn stop(&mut self, now: Time, attempt: AttemptId) -> LoadWaits {
+    pub(super) fn stop(&mut self, now: Time, attempt: AttemptId) -> LoadWaits {
         self.advance(now);
         let start = self.at_arrival.remove(&attempt).unwrap_or(self.total);
         LoadWaits::new(self.total.storage_us - start.storage_us, self.total.link_us - start.link_us)
@@ -53,19 +52,19 @@ impl WaitClock {
     }
 }
 
-impl Node {
+impl Loader<'_> {
     /// Notes what the engine waits for from now on. Comes after a turn has begun its steps.
     pub(in crate::node) fn time_load_waits(&mut self) {
         let awaited = self.awaited();
         let clock = &mut self.loads.clock;
-        clock.advance(self.now);
+        clock.advance(self.cx.now);
         clock.awaited = awaited;
-        clock.at_arrival.retain(|attempt, _| self.gateways.contains_key(attempt));
+        clock.at_arrival.retain(|attempt, _| self.cx.gateways.contains_key(attempt));
     }
 
     fn awaited(&self) -> Awaited {
         let mut awaited = Awaited::default();
-        if self.loading().next().is_none() || self.batch.running_prompts().next().is_some() {
+        if self.loads.sequences().next().is_none() || self.cx.batch.running_prompts().next().is_some() {
             return awaited;
         }
         let loads = &self.loads;
