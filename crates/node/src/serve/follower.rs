@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, bail};
-use millrace_api::probes::{HealthServer, Probe};
 use millrace_core::engine::FailureHandler;
 use millrace_core::message::Role;
+use millrace_probes::{HealthServer, Probe};
 use rustix::process::{Signal, getppid, kill_process};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};

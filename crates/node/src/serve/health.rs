@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytesize::ByteSize;
-use millrace_api::probes::Probe;
 use millrace_core::batch::{BackgroundEnd, BackgroundStats, FlexStats};
 use millrace_core::device::DeviceReport;
 use millrace_core::message::{Load, TierLoad};
 use millrace_core::pool::PoolStats;
 use millrace_core::speculate::SpeculationStats;
+use millrace_probes::Probe;
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::sync::watch;

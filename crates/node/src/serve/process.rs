@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use millrace_api::probes::HealthServer;
 use millrace_core::engine::Engine;
 use millrace_core::message::{ModelIdentity, Role};
 use millrace_kernels::slab::KvSlab;
+use millrace_probes::HealthServer;
 use tokio::sync::watch;
 
 use super::args::{NodeFlags, bind, check_listen, config};

@@ -19,7 +19,8 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-net", &["millrace-types", "millrace-files", "millrace-memory"]),
     ("millrace-options", &["millrace-checkpoint", "millrace-types", "millrace-net"]),
     ("millrace-control", &["millrace-core", "millrace-memory"]),
-    ("millrace-api", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-memory"]),
+    ("millrace-api", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-memory", "millrace-probes"]),
+    ("millrace-probes", &[]),
     ("millrace-proxy", &["millrace-net", "millrace-api", "millrace-memory"]),
     (
         "millctl",
@@ -69,12 +70,12 @@ const EDGES: &[(&str, &[&str])] = &[
     (
         "millrace-node",
         &[
-            "millrace-api",
             "millrace-checkpoint",
             "millrace-core",
             "millrace-kernels",
             "millrace-net",
             "millrace-options",
+            "millrace-probes",
             "millrace-storage",
             "millrace-types",
         ],
@@ -183,6 +184,13 @@ fn a_change_of_policy_recompiles_neither_the_model_nor_the_checkpoint_reader_nor
         let package = metadata.workspace_packages().into_iter().find(|package| package.name.as_str() == stable).unwrap();
         assert!(!closure(&metadata, &package.id).contains("millrace-core"), "{stable}");
     }
+}
+
+#[test]
+fn a_change_of_a_gateways_rule_recompiles_no_node() {
+    let metadata = metadata();
+    let node = metadata.workspace_packages().into_iter().find(|package| package.name.as_str() == "decode-node").unwrap();
+    assert!(!closure(&metadata, &node.id).contains("millrace-control"));
 }
 
 #[test]
