@@ -1,12 +1,13 @@
-"""The disk tier of one mock node: as it grows to tens of millions of blocks, and its rates beside fio's.
+"""The disk tier of one mock node: as it grows to tens of millions of blocks, and its rates and CPU time.
 
 The first part fills the disk with files that are holes but for their trailers, 5 KB each. The second needs fio and
-writes 5 GB. TMPDIR chooses the disk.
+writes 9 GB. TMPDIR chooses the disk.
 """
 
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import signal
 import subprocess
@@ -28,6 +29,7 @@ ALONE = "--served-model-name model --prefill 0 --decode 1 --coordinators 1 --spe
 IDLE_S = 10
 PROMPTS = 6
 PROMPT_TOKENS = 8000
+READ_BYTES = 2 << 20
 
 
 def node_pid(cluster: Cluster) -> int:
@@ -104,17 +106,42 @@ class Moved:
     gigabytes: float
     seconds: float
     cpu_s: float
+    event_loop_s: float
+
+
+def node_cpu_s(pid: int) -> tuple[float, float]:
+    """Of all threads but the engine's, and of the event loop."""
+    event_loop_ns = int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
+    return cpu_s(pid) - cpu_s(pid, "engine"), event_loop_ns / 1e9
 
 
 def watch(pid: int, counter: str, expected_bytes: float) -> Moved:
-    """Samples a node's storage threads from its first megabyte until nine tenths of the bytes have moved."""
+    """Samples a node from its first megabyte until nine tenths of the bytes have moved."""
     base = field(pid, "io", counter)
     while field(pid, "io", counter) < base + 1e6:
         time.sleep(0.002)
-    first, began, used_s = field(pid, "io", counter), time.monotonic(), cpu_s(pid, "kv-")
+    first, began, before = field(pid, "io", counter), time.monotonic(), node_cpu_s(pid)
     while (last := field(pid, "io", counter)) < base + 0.9 * expected_bytes:
         time.sleep(0.005)
-    return Moved((last - first) / 1e9, time.monotonic() - began, cpu_s(pid, "kv-") - used_s)
+    seconds, after = time.monotonic() - began, node_cpu_s(pid)
+    return Moved((last - first) / 1e9, seconds, after[0] - before[0], after[1] - before[1])
+
+
+def plain_read_and_copy(files: list[str]) -> float:
+    """The CPU seconds per GB of direct reads into a buffer and a copy from there to a pool, without checksums."""
+    buffer, pool = (mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE) for size in (READ_BYTES, 512 * READ_BYTES))
+    pool.madvise(mmap.MADV_HUGEPAGE)
+    for _ in range(512):
+        pool.write(buffer)
+    reads, began_s = 0, time.process_time()
+    for file in files:
+        descriptor = os.open(file, os.O_RDONLY | os.O_DIRECT)
+        while os.readv(descriptor, [buffer]) == READ_BYTES:
+            pool.seek(reads % 512 * READ_BYTES)
+            pool.write(buffer)
+            reads += 1
+        os.close(descriptor)
+    return (time.process_time() - began_s) / (reads * READ_BYTES / 1e9)
 
 
 def fio(direction: str, words: list[str]) -> float:
@@ -124,32 +151,45 @@ def fio(direction: str, words: list[str]) -> float:
     return float(job[direction]["bw_bytes"]) / 1e9
 
 
-def rates(binaries: Path, model: str) -> None:
-    head("Direction", "GB/s", "fio, GB/s", "Ratio", "CPU s/GB")
-    pool = "--dtype f32 --block-size 64 --kv-cache-size 6GiB --kv-populate --kv-disk-size 8GiB --kv-write-delay 600"
+def rates(binaries: Path, model: str, dtype: str, block_tokens: int) -> None:
+    pool = "--kv-cache-size 6GiB --kv-populate --kv-disk-size 8GiB --kv-write-delay 600"
+    flags = f"{ALONE} --checksum-engine 300 --dtype {dtype} --block-size {block_tokens} {pool}"
     prompts = [[100 + number] * PROMPT_TOKENS for number in range(PROMPTS)]
-    with Cluster(binaries) as cluster, ThreadPoolExecutor(PROMPTS) as clients:
-        cluster.up(model, f"{ALONE} --checksum-engine 300 {pool}")
+    with Cluster(binaries) as cluster:
+        cluster.up(model, flags)
         for prompt in prompts:
             cached_tokens(cluster, prompt)
-        shown = json.loads(cluster.millctl(["model", "show", model, "--kv-dtype=f32", "--block-size=64", "-o", "json"]))
-        block_bytes = next(kv["block_bytes"] for kv in shown["kv"] if kv["own"])
-        total_bytes, old = block_bytes * PROMPTS * (PROMPT_TOKENS // 64), node_pid(cluster)
+        show = ["model", "show", model, f"--kv-dtype={dtype}", f"--block-size={block_tokens}", "-o", "json"]
+        block_bytes = next(kv["block_bytes"] for kv in json.loads(cluster.millctl(show))["kv"] if kv["own"])
+        total_bytes, old = block_bytes * PROMPTS * (PROMPT_TOKENS // block_tokens), node_pid(cluster)
         os.kill(old, signal.SIGTERM)
         written = watch(old, "write_bytes", total_bytes)
         cluster.stop("millctl")
-        cluster.up(model, f"{ALONE} --checksum-engine 300 {pool}")
-        pid, asked = node_pid(cluster), [clients.submit(cached_tokens, cluster, prompt) for prompt in prompts]
-        read = watch(pid, "read_bytes", total_bytes)
-        if min(each.result() for each in asked) < PROMPT_TOKENS - 64:
-            sys.exit("a stored prompt missed")
+
+        cluster.up(model, flags)
+        read = load_each(cluster, prompts, total_bytes / PROMPTS)
         files = [str(file) for file in cluster.folder.rglob("*.kv")]
+        plain = plain_read_and_copy(files)
         readers = [word for job in range(8) for word in (f"--name={job}", f"--filename={':'.join(files[job::8])}")]
         writers = ["--name=write", f"--directory={cluster.folder}", "--numjobs=4", "--nrfiles=8", "--filesize=64M"]
         peers = fio("write", [*writers, "--file_service_type=sequential"]), fio("read", ["--readonly", *readers])
+
     for direction, moved, peer in zip(("Write", "Read"), (written, read), peers):
-        rate = moved.gigabytes / moved.seconds
-        row(direction, f"{rate:.2f}", f"{peer:.2f}", f"{rate / peer:.2f}", f"{moved.cpu_s / moved.gigabytes:.2f}")
+        rate, cost = moved.gigabytes / moved.seconds, moved.cpu_s / moved.gigabytes
+        figures = (rate, rate / peer, cost, cost / plain, moved.event_loop_s / moved.gigabytes)
+        row(f"{dtype}, {block_tokens}", direction, *(f"{figure:.3f}" for figure in figures))
+
+
+def load_each(cluster: Cluster, prompts: list[list[int]], prompt_bytes: float) -> Moved:
+    """The median load by CPU time. The prompts come one at a time, because an idle node's reads by layer cost most."""
+    pid, loads = node_pid(cluster), []
+    with ThreadPoolExecutor(1) as clients:
+        for prompt in prompts:
+            asked = clients.submit(cached_tokens, cluster, [*prompt, 5])
+            loads.append(watch(pid, "read_bytes", prompt_bytes))
+            if asked.result() < PROMPT_TOKENS:
+                sys.exit("a stored prompt missed")
+    return sorted(loads, key=lambda load: load.cpu_s / load.gigabytes)[len(loads) // 2]
 
 
 def main() -> None:
@@ -161,7 +201,9 @@ def main() -> None:
     if args.blocks:
         grow(args.bin, args.fill, args.blocks)
     if args.model:
-        rates(args.bin, args.model)
+        head("Blocks", "Direction", "GB/s", "Over fio", "CPU s/GB", "Over a read and copy", "Event loop, s/GB")
+        rates(args.bin, args.model, "f32", 64)
+        rates(args.bin, args.model, "bf16", 16)
 
 
 if __name__ == "__main__":

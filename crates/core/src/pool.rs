@@ -254,6 +254,12 @@ impl Pool {
         run
     }
 
+    /// Takes one more reference on a slot that somebody holds.
+    pub(crate) fn share(&mut self, at: SlotRef) {
+        assert!(self.holds(at), "only a held slot is shared");
+        self.entries[at.slot.0 as usize].refs += 1;
+    }
+
     /// From now on the block in `at` can be found under `name`, behind the block `parent` (`None` for a first block); it is `owner`'s.
     pub fn publish(&mut self, at: SlotRef, parent: Option<BlockHash>, name: BlockHash, owner: Owner) -> Published {
         let slot = at.slot.0;

@@ -32,7 +32,7 @@ pub(crate) use store::{BlockRead, ChainUse, Conditions, Demand, Event, Hidden, S
 pub use sweep::{Step, Sweep, Want};
 
 use self::index::Listed;
-use self::run::{FoundRun, Location, RunRead, RunWrite};
+use self::run::{BatchRead, FoundRun, Location, RunRead, RunWrite};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Generation, Slot};
 use crate::layout::{KvLayout, Windows};
@@ -127,6 +127,12 @@ pub struct TierConfig {
     /// Whether the driver takes [`Job::Check`] and [`Job::CloseFiles`].
     #[doc(hidden)]
     pub has_upkeep: bool,
+    /// Whether the driver takes [`Job::ReadBatch`].
+    #[doc(hidden)]
+    pub reads_batches: bool,
+    /// Whether it can read a batch from the disk straight into [its slots](BatchRead::slots).
+    #[doc(hidden)]
+    pub reads_into_slots: bool,
 }
 
 /// The sizes from which a node's [`TierConfig`] follows.
@@ -323,6 +329,9 @@ pub enum Job {
     /// Close the files that were read for a gate, which gets no further read: [`Done::FilesClosed`].
     #[doc(hidden)]
     CloseFiles(AttemptId),
+    /// As a [`Job::ReadRun`] or a [`Job::ReadShared`] for each of several blocks: [`Done::ReadBatch`].
+    #[doc(hidden)]
+    ReadBatch(Arc<BatchRead>),
 }
 
 impl Job {
@@ -334,6 +343,7 @@ impl Job {
             Self::Read { .. }
                 | Self::ReadRun(_)
                 | Self::ReadShared(..)
+                | Self::ReadBatch(_)
                 | Self::Probe(..)
                 | Self::ProbeHit(..)
                 | Self::ProbeAhead(..)
@@ -381,6 +391,9 @@ pub enum Done {
     /// Of [`Job::CloseFiles`].
     #[doc(hidden)]
     FilesClosed,
+    /// Of [`Job::ReadBatch`], with the result for each of its blocks.
+    #[doc(hidden)]
+    ReadBatch(Arc<BatchRead>, Vec<Read>),
 }
 
 /// How a read ended.

@@ -19,6 +19,8 @@ impl Buffer {
         if let Err(error) = memory.advise(Advice::DontDump) {
             tracing::warn!(%error, "a core dump would contain a buffer of KV");
         }
+        // A drive gets fewer and larger requests for memory that is contiguous. A system without huge pages does without.
+        let _ = memory.advise(Advice::HugePage);
         Self { memory, len: bytes }
     }
 

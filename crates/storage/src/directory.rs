@@ -6,6 +6,7 @@
 
 mod claim;
 mod clock;
+mod layered;
 mod legacy;
 mod links;
 mod listing;
@@ -24,7 +25,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use millrace_core::message::{FaultKind, StorageFault};
-use millrace_core::tier::record::VERSION;
+use millrace_core::tier::record::{ALIGN, VERSION};
 use millrace_core::tier::shared::window_file;
 use millrace_core::tier::{Key, Medium};
 use parking_lot::Mutex;
@@ -148,6 +149,11 @@ impl Directory {
     /// Opens a file of records for reading, past the page cache if possible.
     pub fn open_records(&self, path: &Path) -> io::Result<Box<dyn File>> {
         self.fs.open(path, Access::Read, self.is_direct.load(Relaxed))
+    }
+
+    /// Whether pages of this size can move between a file and the pool without a buffer.
+    pub fn can_move(&self, page_bytes: usize) -> bool {
+        page_bytes.is_multiple_of(ALIGN) || !self.is_direct.load(Relaxed)
     }
 
     /// The size of a block's plain record, if it has one.

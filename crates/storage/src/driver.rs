@@ -58,6 +58,8 @@ pub struct Config {
     pub sweep_window: Option<usize>,
     /// The files that loads keep open until [`Job::CloseFiles`]. With 0, every read opens its file.
     pub open_files_max: usize,
+    /// Whether a disk stores its runs [by layer](crate::layered). It must be the same in all processes of a model.
+    pub stores_by_layer: bool,
 }
 
 impl Config {
@@ -81,6 +83,7 @@ impl Config {
             write_bytes_min: 4 << 20,
             sweep_window: None,
             open_files_max: 0,
+            stores_by_layer: false,
         }
     }
 }

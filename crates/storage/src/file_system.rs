@@ -4,7 +4,8 @@
 
 use std::ffi::OsString;
 use std::fs::TryLockError;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSliceMut};
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -67,6 +68,22 @@ pub trait File: Send + Sync {
     fn metadata(&self) -> io::Result<Metadata>;
     /// Reads into `buffer` from `offset` on, and returns the number of bytes. It is 0 at the end of the file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
+    /// As [`Self::read_at`], into one buffer after the other.
+    fn read_vectored_at(&self, buffers: &mut [IoSliceMut<'_>], offset: u64) -> io::Result<usize> {
+        let mut filled = 0;
+        for buffer in buffers {
+            let read = self.read_at(buffer, offset + filled as u64)?;
+            filled += read;
+            if read < buffer.len() {
+                break;
+            }
+        }
+        Ok(filled)
+    }
+    /// The operating system's handle, if it is a real file.
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
     /// Writes all of `bytes` after those of the previous call.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
     /// Writes all of `bytes` at `offset`.

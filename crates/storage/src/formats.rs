@@ -19,7 +19,10 @@ pub(crate) struct Kind {
 
 impl Kind {
     fn new(format: Format, weight_format: Option<&str>) -> Self {
-        let usual = format.directory();
+        Self::in_directory(format, format.directory(), weight_format)
+    }
+
+    fn in_directory(format: Format, usual: [u8; 16], weight_format: Option<&str>) -> Self {
         let own = weight_format.map_or(usual, |weight_format| {
             let derived = blake3::derive_key("millrace weight formats 1", &[&usual, weight_format.as_bytes()].concat());
             *derived.first_chunk().expect("a key has 32 bytes")
@@ -41,6 +44,8 @@ pub(crate) struct Formats {
     pub run: Kind,
     /// The kind of the head's records in those runs.
     pub run_head: Option<Kind>,
+    /// The kind of a disk's runs that are stored by layer, if it has such runs.
+    pub layered: Option<Kind>,
     /// The model's sliding windows or recurrent states.
     pub windows: Option<Windows>,
     pub weight_format: Option<String>,
@@ -54,8 +59,10 @@ impl Formats {
         let unpacked = Format::new(*format.fingerprint(), format.layers(), format.page(0).len());
         let mut models = vec![kind(unpacked), kind(format)];
         models.dedup_by(|one, other| one.directory == other.directory);
+        let has_layered = config.stores_by_layer && config.medium == Medium::Disk;
         Self {
             models,
+            layered: has_layered.then(|| Kind::in_directory(format, format.layered_directory(), config.weight_format.as_deref())),
             whole: kind(config.whole_format),
             head: config.head.map(kind),
             window: config.windows.as_ref().map(|_| kind(format.of_windows())),
@@ -73,7 +80,7 @@ impl Formats {
 
     /// The kinds of a block's plain records, or of a disk's runs. The head's is first, so that it never outlives the model's.
     pub fn head_and_models(&self) -> impl Iterator<Item = &Kind> {
-        self.head.iter().chain(&self.models)
+        self.head.iter().chain(&self.models).chain(&self.layered)
     }
 
     /// The kinds of the runs that this tier writes. The head's is first, so that it never outlives the model's.

@@ -12,6 +12,7 @@ use millrace_core::tier::Key;
 use parking_lot::Mutex;
 
 use crate::File;
+use crate::layered::Headers;
 
 /// The place of an open file. The thread that opens it holds the lock, so that the others wait for the result.
 type Slot = Arc<Mutex<Option<Arc<dyn File>>>>;
@@ -26,15 +27,16 @@ impl<K: Ord, V: Clone> Answers<K, V> {
     }
 }
 
-/// What a load has looked up on shared storage.
+/// What a load has looked up: the files and links of shared storage, and the headers of a disk's runs.
 pub(crate) struct Lookups {
     pub files: Answers<Key, bool>,
     pub links: Answers<BlockHash, Option<Vec<BlockHash>>>,
+    pub headers: Answers<PathBuf, Option<Arc<Headers>>>,
 }
 
 impl Default for Lookups {
     fn default() -> Self {
-        Self { files: Answers(Mutex::default()), links: Answers(Mutex::default()) }
+        Self { files: Answers(Mutex::default()), links: Answers(Mutex::default()), headers: Answers(Mutex::default()) }
     }
 }
 

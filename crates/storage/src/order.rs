@@ -136,6 +136,8 @@ impl Order {
             Job::ReadRun(read) if read.window => last_write(&read.location.run.name).max(last_write(&read.key.name)),
             Job::ReadRun(read) => last_write(&read.location.run.name),
             Job::ReadShared(read, group) => last_write(&group.first.name).max(last_write(&read.key.name)),
+            // On shared storage each block may be a file of its own.
+            Job::ReadBatch(batch) => batch.hashes.iter().chain([&batch.first.location.run.name]).filter_map(last_write).max(),
             Job::Probe(_, keys) | Job::ProbeHit(_, keys) => {
                 keys.iter().skip(known_blocks).filter_map(|key| last_write(&key.name)).max()
             }

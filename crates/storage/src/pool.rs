@@ -1,10 +1,13 @@
 //! What the driver needs of a node's KV memory.
 
+use std::io::{self, IoSliceMut};
 use std::ops::{Deref, Range};
 
-use millrace_core::ids::{AttemptId, Generation, Slot};
+use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
 use millrace_core::tier::Key;
 use millrace_core::tier::record::Format;
+
+use crate::File;
 
 /// The pages of a node's blocks. Those of a draft head are numbered after the model's.
 pub trait Pool {
@@ -14,6 +17,37 @@ pub trait Pool {
     fn page(&self, slot: Slot, page: u16) -> Page<'_>;
     /// Verifies a record with [`Format::verify_some`], and copies each verified page through the gate. Returns whether it is intact.
     fn place(&self, record: &Record<'_>) -> bool;
+    /// Verifies the pages of a row, which follow one another in `bytes`, and copies the intact ones through the gate. Says which those are.
+    fn place_row(&self, row: &PageRow<'_>, bytes: &[u8]) -> Vec<bool>;
+    /// As [`Self::place_row`], but has `fill` write the pages into their slots, and verifies them there. `None` if the gate does not want
+    /// all of them, or if `fill` returns false.
+    fn fill_row(&self, _row: &PageRow<'_>, _fill: FillPages<'_>) -> Option<io::Result<Vec<bool>>> {
+        None
+    }
+    /// Appends one page of each slot to a file without a copy, if this pool can. It locks no page, because the write may hang. So the
+    /// bytes count only if nothing has changed them by the time that it returns.
+    fn append_row(&self, _file: &dyn File, _slots: &[Slot], _page: u16) -> Option<io::Result<()>> {
+        None
+    }
+}
+
+/// Fills pages, and says whether it has filled all.
+pub type FillPages<'a> = &'a dyn Fn(&mut [IoSliceMut<'_>]) -> io::Result<bool>;
+
+/// The same page of consecutive blocks.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub struct PageRow<'a> {
+    /// The gate through which the pages go.
+    pub gate: AttemptId,
+    /// The gate's generation.
+    pub generation: Generation,
+    /// Which page of each block it is.
+    pub page: u16,
+    /// The first block's position in its sequence.
+    pub first_block: u32,
+    /// Each block's hash, and the checksum that its page must have.
+    pub expected: &'a [(BlockHash, u64)],
 }
 
 /// The bytes of a page, which nothing changes while this value exists.

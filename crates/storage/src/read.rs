@@ -7,7 +7,7 @@ use std::path::Path;
 
 use millrace_core::ids::{AttemptId, Generation};
 use millrace_core::message::{FaultKind, StorageFault};
-use millrace_core::tier::run::{RunRead, Slice};
+use millrace_core::tier::run::{BatchRead, RunRead, Slice};
 use millrace_core::tier::{Done, Job, Key, Medium, Read};
 
 use crate::buffer::Buffer;
@@ -18,6 +18,7 @@ use crate::formats::Kind;
 use crate::{Driver, Pool, Record};
 
 /// Why a record was not read.
+#[derive(Clone)]
 pub(crate) enum Failure {
     /// No working drive has the file.
     Missing,
@@ -51,15 +52,14 @@ pub(crate) struct Reader<'a> {
 impl Driver {
     /// Executes a job that waits for no update.
     pub(crate) fn read(&self, job: &Job, pool: &dyn Pool) -> Done {
-        let reader = |key, gate, generation, block| {
-            let buffer = self.buffers.take(self.formats.buffer_bytes(0));
-            Reader { driver: self, pool, buffer, key, gate, generation, block }
-        };
-        let run_reader = |read: &RunRead| reader(read.key, read.gate, read.generation, read.block);
+        let done = |read: &RunRead, result| Done::Read(read.key, read.gate, read.block, result);
         match job {
-            Job::Read { key, gate, generation, block } => reader(*key, *gate, *generation, *block).run(Reader::read_plain),
-            Job::ReadRun(read) => run_reader(read).run(|reader| reader.read_run(read)),
-            Job::ReadShared(read, group) => run_reader(read).run(|reader| reader.read_shared(read, group)),
+            Job::Read { key, gate, generation, block } => {
+                Done::Read(*key, *gate, *block, self.reader(pool, *key, (*gate, *generation, *block)).run(Reader::read_plain))
+            }
+            Job::ReadRun(read) => done(read, self.read_batch(&BatchRead::new(*read, vec![read.key.name]), pool).remove(0)),
+            Job::ReadShared(read, group) => done(read, self.run_reader(pool, read).run(|reader| reader.read_shared(read, group))),
+            Job::ReadBatch(batch) => Done::ReadBatch(batch.clone(), self.read_batch(batch, pool)),
             Job::Probe(..) | Job::ProbeHit(..) => self.probe(job, 0),
             Job::ProbeAhead(known_blocks, probe) => self.probe(probe, *known_blocks),
             Job::Check => Done::Touched(self.drives.on_each(|directory| directory.check_claim())),
@@ -70,13 +70,52 @@ impl Driver {
             other => unreachable!("{other:?} is no read"),
         }
     }
+
+    fn read_batch(&self, batch: &BatchRead, pool: &dyn Pool) -> Vec<Read> {
+        let mut layered = self.read_layered(batch, pool).into_iter().flatten();
+        let mut results: Vec<Read> = Vec::with_capacity(batch.hashes.len());
+        for read in (0..batch.hashes.len()).map(|at| batch.read_at(at)) {
+            results.push(match (results.last(), &batch.group) {
+                // Storage that has failed may take long to fail again.
+                (Some(failed @ Read::Failed(_)), _) => failed.clone(),
+                (_, Some(group)) => self.run_reader(pool, &read).run(|reader| reader.read_shared(&read, group)),
+                (_, None) => self.run_reader(pool, &read).run(|reader| reader.read_run(&read, layered.next())),
+            });
+        }
+        results
+    }
+
+    fn run_reader<'a>(&'a self, pool: &'a dyn Pool, read: &RunRead) -> Reader<'a> {
+        self.reader(pool, read.key, (read.gate, read.generation, read.block))
+    }
+
+    fn reader<'a>(&'a self, pool: &'a dyn Pool, key: Key, (gate, generation, block): (AttemptId, Generation, u32)) -> Reader<'a> {
+        Reader { driver: self, pool, buffer: self.buffers.take(self.formats.buffer_bytes(0)), key, gate, generation, block }
+    }
+
+    /// Finds the reason for a failed read of the file at `path`. `Ok(None)` is a record that failed verification.
+    pub(crate) fn judge<T>(&self, result: io::Result<Option<T>>, drive: usize, path: &Path) -> Result<T, Failure> {
+        let directory = &self.drives[drive];
+        let damaged = |kind, error| Failure::Damaged(Box::new(directory.fault(kind, path, error)));
+        match result {
+            Ok(Some(value)) => Ok(value),
+            Ok(None) => Err(damaged(FaultKind::Corrupt, None)),
+            Err(error) if is_gone(&error) => Err(Failure::Missing),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(damaged(FaultKind::Cut, None)),
+            Err(error) => Err(match self.drives.diagnose(drive) {
+                Diagnosis::Works => Failure::Damaged(Box::new(directory.fault(FaultKind::Unreadable, path, Some(&error)))),
+                Diagnosis::Lost => Failure::Missing,
+                Diagnosis::Down => Failure::Down(directory.explain(&error)),
+            }),
+        }
+    }
 }
 
 impl Reader<'_> {
-    fn run(mut self, read: impl FnOnce(&mut Self) -> Read) -> Done {
+    fn run(mut self, read: impl FnOnce(&mut Self) -> Read) -> Read {
         let result = read(&mut self);
         self.driver.buffers.give_back(self.buffer);
-        Done::Read(self.key, self.gate, self.block, result)
+        result
     }
 
     /// Reads a record that is a file of its own, with the head's. A damaged file is deleted, so that the next write replaces it.
@@ -132,11 +171,11 @@ impl Reader<'_> {
         result
     }
 
-    /// Reads a record of a disk's run.
-    fn read_run(&mut self, read: &RunRead) -> Read {
+    /// Reads a record of a disk's run. `layered` is the result for the model's pages, if the run is stored by layer.
+    fn read_run(&mut self, read: &RunRead, layered: Option<Result<Slice, Failure>>) -> Read {
         let formats = &*self.driver.formats;
         let bytes = read.location.record_bytes as usize - formats.head_bytes();
-        let slice = match self.load_in_any_format(read, bytes) {
+        let slice = match layered.unwrap_or_else(|| self.load_in_any_format(read, bytes)) {
             Ok(slice) => slice,
             Err(Failure::Missing) => return self.explain_missing(&read.location.run),
             Err(failure) => return failure.into(),
@@ -198,7 +237,7 @@ impl Reader<'_> {
                     let stored = StoredRecord { kind, file: self.key, index: 0, bytes: bytes as usize };
                     Ok(self.place(&*file, &stored, Slice::WHOLE, 0)?.then_some(stored.bytes))
                 });
-                match self.judge(result, drive, &path) {
+                match self.driver.judge(result, drive, &path) {
                     Err(Failure::Missing) => {}
                     result => return result,
                 }
@@ -221,7 +260,7 @@ impl Reader<'_> {
                 }
                 self.place(&*open()?, stored, slice, first_page)
             });
-            match self.judge(is_intact.map(|is_intact| is_intact.then_some(())), drive, &path) {
+            match self.driver.judge(is_intact.map(|is_intact| is_intact.then_some(())), drive, &path) {
                 Err(Failure::Missing) => {}
                 result => return result,
             }
@@ -257,23 +296,6 @@ impl Reader<'_> {
             generation: self.generation,
             block: self.block,
         }))
-    }
-
-    /// Finds the reason for a failed read of the file at `path`. `Ok(None)` is a record that failed verification.
-    fn judge<T>(&self, result: io::Result<Option<T>>, drive: usize, path: &Path) -> Result<T, Failure> {
-        let directory = &self.driver.drives[drive];
-        let damaged = |kind, error| Failure::Damaged(Box::new(directory.fault(kind, path, error)));
-        match result {
-            Ok(Some(value)) => Ok(value),
-            Ok(None) => Err(damaged(FaultKind::Corrupt, None)),
-            Err(error) if is_gone(&error) => Err(Failure::Missing),
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(damaged(FaultKind::Cut, None)),
-            Err(error) => Err(match self.driver.drives.diagnose(drive) {
-                Diagnosis::Works => Failure::Damaged(Box::new(directory.fault(FaultKind::Unreadable, path, Some(&error)))),
-                Diagnosis::Lost => Failure::Missing,
-                Diagnosis::Down => Failure::Down(directory.explain(&error)),
-            }),
-        }
     }
 
     fn warn(&self, fault: &StorageFault, message: &str) {

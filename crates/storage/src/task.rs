@@ -1,7 +1,7 @@
 //! A job on its way through the driver.
 
 use millrace_core::ids::BlockHash;
-use millrace_core::tier::{Deleted, Done, Job, Medium};
+use millrace_core::tier::{Deleted, Done, Job, Medium, Read};
 
 use crate::plain::PlainWrite;
 use crate::sweep::Sweeper;
@@ -116,11 +116,12 @@ impl Task {
 }
 
 /// Whether a job could have ended like this because its storage is gone. On shared storage a missing file is no error.
-const fn may_hide_a_lost_mount(medium: Medium, done: &Done) -> bool {
+fn may_hide_a_lost_mount(medium: Medium, done: &Done) -> bool {
     match done {
         Done::Touched(Err(_)) => true,
         Done::Opened(_) | Done::FilesClosed => false,
         Done::Read(_, _, _, read) if read.is_intact() => false,
+        Done::ReadBatch(_, reads) if reads.iter().all(Read::is_intact) => false,
         _ => matches!(medium, Medium::Shared),
     }
 }

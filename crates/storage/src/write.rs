@@ -13,6 +13,7 @@ use crate::directory::{Appender, Temporary};
 use crate::drives::Diagnosis;
 use crate::file_system::is_full;
 use crate::formats::{Formats, Kind};
+use crate::layered::LayeredWrite;
 use crate::{Driver, Pool};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +46,8 @@ struct Attempt {
     /// The file that is being written, and the number of its records so far.
     appender: Option<Appender>,
     appended: usize,
+    /// `Some` if the model's file is stored by layer.
+    layered: Option<LayeredWrite>,
     buffer: Option<Buffer>,
     error: Option<io::Error>,
 }
@@ -149,7 +152,8 @@ impl RunWriter {
 
     /// Renames the files, and returns the job's result. Returns `None` if their drive is lost, so that they must be written again.
     pub fn commit(&mut self, driver: &Driver) -> Option<Done> {
-        let Attempt { drive, mut runs, error, .. } = self.attempt.take().expect("files are written before they are renamed");
+        let Attempt { drive, mut runs, error, layered, .. } =
+            self.attempt.take().expect("files are written before they are renamed");
         self.stage = Stage::Writing;
         if driver.drives.is_lost(drive) {
             return None;
@@ -161,7 +165,7 @@ impl RunWriter {
         let result = match error {
             Some(error) => Err(error),
             None if is_shared => driver.commit_shared(&self.run, runs).map(|added| Done::WrittenShared(Ok(added))),
-            None => self.commit_to_disk(driver, drive, runs).map(|blocks| Done::WrittenRun(Ok(blocks))),
+            None => self.commit_to_disk(driver, drive, runs, layered.is_some()).map(|blocks| Done::WrittenRun(Ok(blocks))),
         };
         let directory = &driver.drives[drive];
         let done = match result {
@@ -202,7 +206,10 @@ impl RunWriter {
             _ => vec![run(0..self.run.blocks.len())],
         };
         let drive = driver.drives.working_for(&self.run.key.name)[0];
-        Attempt { drive, runs, finished_files: 0, appender: None, appended: 0, buffer: None, error: None }
+        // A run that was copied at once is small, and a repair is one record.
+        let is_large = self.copies.is_none() && self.run.blocks.len() > 1 && self.run.pages == RunPages::Bare;
+        let layered = (is_large && driver.formats.layered.is_some()).then(LayeredWrite::default);
+        Attempt { drive, runs, finished_files: 0, appender: None, appended: 0, layered, buffer: None, error: None }
     }
 
     /// Fills the buffer with records and writes it. After a file's last record, finishes the file.
@@ -219,6 +226,22 @@ impl RunWriter {
             Some(appender) => appender,
             None => directory.begin_file(content.kind, self.serial * run::BLOCKS_MAX as u64 + first as u64)?,
         };
+        if let Some(layered) = attempt.layered.as_mut().filter(|_| number == 0) {
+            let last = written.blocks - 1;
+            let is_direct = directory.can_move(content.kind.format.page(0).len());
+            let is_done =
+                self.run.is_valid(last) && layered.write_some((driver, pool), &self.run, (&mut appender, buffer), is_direct)?;
+            if !self.run.is_valid(last) {
+                // The pool is evicting the run from its end. Record by record, the write keeps the blocks that it has reached.
+                attempt.layered = None;
+                return Ok(());
+            }
+            if !is_done {
+                attempt.appender = Some(appender);
+                return Ok(());
+            }
+            attempt.appended = written.blocks;
+        }
         while attempt.appended < written.blocks {
             let Some(record) = appender.space(buffer, bytes) else {
                 appender.flush(buffer)?;
@@ -239,7 +262,8 @@ impl RunWriter {
         if number == 0 {
             written.blocks = blocks;
             let hashes = Vec::from_iter(self.run.blocks[first..][..blocks].iter().map(|(hash, _)| *hash));
-            append_trailer(&mut appender, buffer, &run::trailer(&hashes, bytes as u64))?;
+            let trailer = run::trailer(&hashes, bytes as u64);
+            appender.reserve(buffer, trailer.len())?.copy_from_slice(&trailer);
         }
         if blocks > 0 {
             written.files.push(directory.finish_file(appender, buffer, self.run.keep_us)?);
@@ -257,7 +281,7 @@ impl RunWriter {
     }
 
     /// Returns the number of blocks that are stored.
-    fn commit_to_disk(&self, driver: &Driver, drive: usize, mut runs: Vec<WrittenRun>) -> io::Result<usize> {
+    fn commit_to_disk(&self, driver: &Driver, drive: usize, mut runs: Vec<WrittenRun>, is_layered: bool) -> io::Result<usize> {
         let written = runs.pop().expect("a disk gets one run");
         let mut blocks = written.blocks;
         for (number, (file, content)) in written.files.into_iter().zip(contents(&driver.formats, self.run.pages)).enumerate() {
@@ -269,29 +293,31 @@ impl RunWriter {
                 }
                 continue;
             }
-            driver.drives[drive].commit(file, content.kind, &self.run.key)?;
-            for other in driver.drives.working().into_iter().filter(|other| *other != drive) {
-                // The damaged file that this one replaces may be on another drive. If it stays, the next opening deletes it.
-                let _ = driver.drives[other].remove_file(content.kind, &self.run.key);
+            let layered = driver.formats.layered.as_ref().filter(|_| number == 0 && self.run.pages == RunPages::Bare);
+            let kind = layered.filter(|_| is_layered).unwrap_or(content.kind);
+            driver.drives[drive].commit(file, kind, &self.run.key)?;
+
+            // The damaged file that this one replaces may be on another drive, or in the other order. If it stays, it is deleted with
+            // this one.
+            for other in driver.drives.working() {
+                for stale in [content.kind].into_iter().chain(layered) {
+                    if other != drive || stale.directory != kind.directory {
+                        let _ = driver.drives[other].remove_file(stale, &self.run.key);
+                    }
+                }
             }
         }
         Ok(blocks)
     }
 }
 
-fn append_trailer(appender: &mut Appender, buffer: &mut Buffer, trailer: &[u8]) -> io::Result<()> {
-    if appender.space(buffer, trailer.len()).is_none() {
-        appender.flush(buffer)?;
-    }
-    appender.space(buffer, trailer.len()).expect("a buffer has two pages, and a trailer is less than one").copy_from_slice(trailer);
-    appender.advance(trailer.len());
-    Ok(())
-}
-
 /// Overwrites a record of a run, on whichever drive has it. Returns false if none has, or if the file cannot be written.
 fn patch(driver: &Driver, kind: &Kind, location: &Location, record: &[u8]) -> io::Result<bool> {
     for drive in driver.drives.working_for(&location.run.name) {
-        match driver.drives[drive].patch(kind, location, record) {
+        let directory = &driver.drives[drive];
+        let is_model = kind.directory == driver.formats.run.directory;
+        let in_layered = if is_model { directory.patch_layered(location, record) } else { Ok(false) };
+        match in_layered.and_then(|is_patched| Ok(is_patched || directory.patch(kind, location, record)?)) {
             Ok(true) => return Ok(true),
             Err(error) if is_full(&error) || driver.drives.diagnose(drive) == Diagnosis::Down => return Err(error),
             Ok(false) | Err(_) => {}

@@ -2,6 +2,7 @@
 //! (`millrace_core::node`). It keeps what the machine leaves to its shell: KV memory, the engine's step, the gates that streams ask.
 
 mod beside;
+mod direct_reads;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -37,6 +38,8 @@ pub struct Node {
     vocab: u32,
     /// The pages that its memory has.
     pages: usize,
+    pub page_bytes: usize,
+    pub direct_reads: direct_reads::DirectReads,
     /// The node's own time: no two nodes' clocks agree.
     now: Time,
     /// What decides.
@@ -106,6 +109,8 @@ impl Node {
             layers: plan.model.layout.layers,
             vocab: plan.vocab,
             pages: plan.slots as usize * usize::from(layout.layers),
+            page_bytes: usize::from(layout.block_tokens) * size_of::<u64>(),
+            direct_reads: Default::default(),
             now: Time(0),
             machine: node::Node::from_setup(setup),
             memory,
@@ -290,6 +295,7 @@ impl Node {
                 self.is_held_up = false;
             }
             NodeInput::Stop => self.stops = true,
+            NodeInput::StorageDone(_, millrace_core::tier::Done::ReadBatch(batch, _)) => self.direct_reads.on_done(batch),
             _ => {}
         }
         Some(input)
@@ -308,6 +314,7 @@ impl Node {
     }
 
     fn act(&mut self, output: NodeOutput) {
+        self.direct_reads.on_output(&output);
         match output {
             NodeOutput::Send(link, frame) => self.acts.push(Act::Send(link, frame)),
             NodeOutput::Dial(source) => self.acts.push(Act::Dial(source)),
@@ -343,7 +350,12 @@ impl Node {
                 let stands = self.gates[&attempt].1.stands().clone();
                 self.machine.feed(self.now, NodeInput::Stands(attempt, stands));
             }
-            NodeOutput::CloseGate(attempt) => self.closed.extend(self.gates.remove(&attempt).map(|(link, _)| (link, attempt))),
+            NodeOutput::CloseGate(attempt) => {
+                if let Some((link, gate)) = self.gates.remove(&attempt) {
+                    self.direct_reads.on_gate_closed(attempt, gate.stands(), self.layers);
+                    self.closed.push((link, attempt));
+                }
+            }
             NodeOutput::Digest(blocks) => {
                 let layers = self.layers;
                 let digested = blocks.into_iter().map(|block| (block, self.memory.digest_block(&block, layers))).collect();

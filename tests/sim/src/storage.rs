@@ -92,6 +92,10 @@ pub struct Counts {
     pub lost_drives: u64,
     /// Writes whose files were complete before those of an earlier write.
     pub overtaking_writes: u64,
+    /// Reads that could go straight into their slots.
+    pub direct_reads: u64,
+    /// Those that still owned slots when their load was given up.
+    pub abandoned_reads: u64,
 }
 
 /// The time for each block.
@@ -281,6 +285,7 @@ impl Storage {
         config.windows.clone_from(&self.windows);
         config.group_blocks = self.config.shared_run_blocks;
         config.write_bytes_min = 0;
+        config.stores_by_layer = self.config.reads_into_slots;
         if self.config.has_upkeep {
             config.open_files_max = if host.is_multiple_of(2) { 2 } else { 1024 };
         }

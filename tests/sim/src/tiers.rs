@@ -32,6 +32,8 @@ use crate::plan::Plan;
 use crate::random::Random;
 use crate::storage::{Access, Storage, Task};
 
+/// From this seed on, nodes read in batches, and most store their runs by layer. Lower seeds have the drivers of earlier releases.
+pub const BATCHED_SEEDS: u64 = 1_001;
 const HOSTS: [(&str, Role); 3] = [("prefill", Role::Prefill), ("decode-1", Role::Decode), ("decode-2", Role::Decode)];
 /// Time for the world to come to rest: more than a request's budget, a hang and the longest wait to reopen a tier.
 const REST_US: u64 = 400_000_000;
@@ -68,6 +70,10 @@ pub struct Reached {
     pub lost_drives: u64,
     /// Writes whose files were complete before those of an earlier write.
     pub overtaking_writes: u64,
+    /// Reads that could go straight into their slots.
+    pub direct_reads: u64,
+    /// Those that still owned slots when their load was given up.
+    pub abandoned_reads: u64,
 }
 
 enum Event {
@@ -190,6 +196,8 @@ fn run_world(mut world: World, seed: u64, steps: u64) -> Reached {
         broken_files: counts.broken_files,
         lost_drives: counts.lost_drives,
         overtaking_writes: counts.overtaking_writes,
+        direct_reads: counts.direct_reads,
+        abandoned_reads: counts.abandoned_reads,
         ..world.reached
     }
 }
@@ -198,7 +206,9 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let plan = Plan::draw(&mut random);
-        let storage = Storage::draw(&plan, 0..HOSTS.len(), &mut random);
+        let mut storage = Storage::draw(&plan, 0..HOSTS.len(), &mut random);
+        storage.config.reads_batches = seed >= BATCHED_SEEDS;
+        storage.config.reads_into_slots = seed >= BATCHED_SEEDS && !seed.is_multiple_of(4);
         Self::of_plan(plan, storage, Coordinators::new(1, None), random)
     }
 

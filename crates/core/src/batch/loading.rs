@@ -283,6 +283,15 @@ impl Batch {
         Some(Chain { owner: wanted.owner, names: wanted.names[..blocks.start + count].to_vec(), table, cached: 0 })
     }
 
+    /// Keeps slots of a sequence or of another hold from any other use, also when their owner has given them back.
+    pub(crate) fn hold_slots(&mut self, id: AttemptId, table: Vec<SlotRef>) {
+        for at in &table {
+            self.pool.share(*at);
+        }
+        let earlier = self.holds.insert(id, Claim { first: 0, table, windows: 0..0 });
+        assert!(earlier.is_none(), "{id} names one hold");
+    }
+
     /// The full blocks of a request's tokens.
     pub(crate) fn names_of(&self, assignment: &crate::message::Assignment) -> Vec<BlockHash> {
         let ticket = &assignment.ticket;

@@ -7,6 +7,7 @@
 //! The loader never calls whoever waits for a load. A call in which a load can end returns its [`Ended`], and the caller acts on that
 //! before anything else, so the order of outputs is that of the events.
 
+mod direct;
 mod ends;
 mod fetching;
 mod finish;
@@ -25,6 +26,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
 
+use self::direct::DirectReads;
 use self::ends::Outlook;
 pub(super) use self::finish::{Ended, EndedPiece, EndedSequence};
 use self::overlap::Overlap;
@@ -178,6 +180,10 @@ struct Load {
     latest: Time,
     /// Whether a step may still begin beside it.
     may_overlap: bool,
+    /// Reads that were given up may still write some of its slots ([`direct`]).
+    has_lost_slots: bool,
+    /// It follows a load of the same sequence that lost slots.
+    is_second: bool,
 }
 
 /// A node's loads, with what they need of the node for one call.
@@ -196,6 +202,7 @@ pub(super) struct Loads {
     ids: u64,
     /// Counts the reads that were started.
     reads: u64,
+    direct: DirectReads,
     /// What each attempt has loaded, until its first token.
     loaded: BTreeMap<AttemptId, Report>,
     /// Whether the engine can compute beside a load, and the step that does.
@@ -323,8 +330,7 @@ impl Loads {
 impl Loader<'_> {
     /// An id that no other node, and no earlier process, uses.
     pub(super) fn fresh_id(&mut self) -> AttemptId {
-        self.loads.ids += 1;
-        AttemptId { request: RequestId(self.cx.uplinks.instance() << 64 | u128::from(self.loads.ids)), attempt: FETCH }
+        next_id(&mut self.loads.ids, &self.cx)
     }
 
     /// What the load or the hold `id` does without.
@@ -356,6 +362,7 @@ impl Loader<'_> {
     /// Begins to fill the slots of `chain`, which the sequence or the hold `id` has. A load without a source ends at once.
     pub(super) fn begin(&mut self, id: AttemptId, purpose: Purpose, chain: Chain, sources: Sources) -> Option<Ended> {
         let have = purpose.first_block().max(chain.cached);
+        let first_heard = self.loads.loaded.get_mut(&id).and_then(|report| report.heard_before_restart.take());
         let mut load = Load {
             purpose,
             phase: Phase::Round,
@@ -366,10 +373,13 @@ impl Loader<'_> {
             unwritten: Vec::new(),
             hits: Hits::default(),
             began: self.cx.now,
-            heard: self.cx.now,
+            // Beginning anew must not make the sequence wait twice for silent storage.
+            heard: first_heard.unwrap_or(self.cx.now),
             until: self.cx.now,
             latest: self.cx.now,
             may_overlap: purpose == Purpose::Sequence,
+            has_lost_slots: false,
+            is_second: first_heard.is_some(),
         };
         let fetch_us = FETCH_US + 3 * self.recompute_us(&load, have..load.chain.names.len());
         load.until = self.cx.now.after(fetch_us);
@@ -416,7 +426,7 @@ impl Loader<'_> {
     fn next_round(&mut self, id: AttemptId) -> Option<Ended> {
         let load = &self.loads.loads[&id];
         let is_late = load.purpose.is_background() && self.cx.now >= load.until;
-        if load.phase == Phase::LastRound || load.sources.shorter_fetch.is_some() || is_late {
+        if load.phase == Phase::LastRound || load.sources.shorter_fetch.is_some() || load.has_lost_slots || is_late {
             return self.finish(id, Plan::default());
         }
         let mut plan = self.plan(load);
@@ -541,6 +551,11 @@ impl Loader<'_> {
         }
         self.next_round(id)
     }
+}
+
+fn next_id(ids: &mut u64, cx: &Context) -> AttemptId {
+    *ids += 1;
+    AttemptId { request: RequestId(cx.uplinks.instance() << 64 | u128::from(*ids)), attempt: FETCH }
 }
 
 impl Load {

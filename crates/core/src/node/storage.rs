@@ -124,7 +124,7 @@ impl Node {
     }
 
     pub(super) fn on_storage_done(&mut self, medium: Medium, done: Done) {
-        let read = matches!(done, Done::Read(..) | Done::Probed(..)).then(|| done.clone());
+        let read = matches!(done, Done::Read(..) | Done::ReadBatch(..) | Done::Probed(..)).then(|| done.clone());
         self.with_stores(|stores, cx| stores.on_done(cx, medium, done));
         if let Some(done) = read {
             self.with_loader(|loader| loader.on_read(done));

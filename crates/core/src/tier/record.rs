@@ -76,6 +76,13 @@ impl Format {
         *if self.is_packed { packed() } else { self.fingerprint.0 }.first_chunk().expect("a fingerprint has 32 bytes")
     }
 
+    /// The name of the directory of runs that have these records' pages by layer. Earlier releases take it for another model's.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn layered_directory(&self) -> [u8; 16] {
+        *blake3::derive_key("millrace layered runs 1", &self.directory()).first_chunk().expect("a key has 32 bytes")
+    }
+
     /// The model.
     #[must_use]
     pub const fn fingerprint(&self) -> &Fingerprint {
@@ -170,6 +177,23 @@ impl Format {
         }
     }
 
+    /// Writes what precedes a record's pages, given the checksum of each page that it has. The rest of `start` is zeroed.
+    #[doc(hidden)]
+    pub fn write_header(&self, key: &Key, start: &mut [u8], checksum_of: impl Fn(u16) -> Option<u64>) {
+        start.fill(0);
+        start[..HEADER_BYTES].copy_from_slice(&self.header(key));
+        for layer in 0..self.layers {
+            self.set_checksum(start, layer, checksum_of(layer).unwrap_or_else(|| absent_checksum(&key.name, layer)));
+        }
+    }
+
+    /// Whether a record that begins with these bytes says that it is of `key`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_header_of(&self, key: &Key, start: &[u8]) -> bool {
+        start.len() >= self.page(0).start && start[..HEADER_BYTES] == self.header(key)
+    }
+
     /// Whether these bytes are the intact record of `key`.
     #[must_use]
     pub fn verify(&self, key: &Key, record: &[u8]) -> bool {
@@ -187,8 +211,7 @@ impl Format {
             let page = &record[page];
             (cell_digest(&key.name, layer, page) == self.checksum(record, layer)).then(|| each(layer, page)).is_some()
         };
-        record.len() >= self.page(0).start
-            && record[..HEADER_BYTES] == self.header(key)
+        self.is_header_of(key, record)
             && record.len() == self.bytes_with(self.pages(&key.name, record).count() as u16)
             && (planted_tier(TierBug::RecordUnverified)
                 || self.pages(&key.name, record).filter(|(layer, _)| layers.contains(layer)).all(intact))
@@ -218,7 +241,12 @@ impl Format {
             &key.name.0,
             &key.parent.unwrap_or_default().0,
         ];
-        fields.concat().try_into().expect("the fields fill the header")
+        let mut header = [0; HEADER_BYTES];
+        let mut rest = &mut header[..];
+        for field in fields {
+            rest.split_off_mut(..field.len()).expect("the fields fill the header").copy_from_slice(field);
+        }
+        header
     }
 }
 

@@ -8,6 +8,7 @@ use core::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::shared::Group;
 use super::{Found, Key};
 use crate::ids::{AttemptId, BlockHash, Generation, Slot};
 
@@ -18,7 +19,9 @@ pub const TRAILER_BYTES_MAX: usize = trailer_bytes(BLOCKS_MAX);
 const MAGIC: [u8; 8] = *b"MILLRUN\x01";
 
 /// The length is odd, so that no run is as long as a single record.
-const fn trailer_bytes(blocks: usize) -> usize {
+#[doc(hidden)]
+#[must_use]
+pub const fn trailer_bytes(blocks: usize) -> usize {
     blocks * size_of::<BlockHash>() + 25
 }
 
@@ -206,6 +209,41 @@ impl RunRead {
     #[must_use]
     pub const fn new(key: Key, location: Location, gate: AttemptId, generation: Generation) -> Self {
         Self { key, location, window: false, gate, generation, block: 0, slice: Slice::WHOLE }
+    }
+}
+
+/// The same slice of consecutive records of one run, without windows. One job for each would cost the event loop more than the reads.
+#[doc(hidden)]
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct BatchRead {
+    pub first: RunRead,
+    /// The hash of each block.
+    pub hashes: Vec<BlockHash>,
+    /// On shared storage, the blocks' group.
+    pub group: Option<Group>,
+    /// The slot of each block, if the drive may write there. A read that began while the gate was open cannot be stopped, so these
+    /// slots have no other use until the job has ended. Without them, pages are copied through the gate from a buffer.
+    pub slots: Vec<Slot>,
+}
+
+impl BatchRead {
+    /// A batch of a disk that is read through a buffer.
+    #[must_use]
+    pub const fn new(first: RunRead, hashes: Vec<BlockHash>) -> Self {
+        Self { first, hashes, group: None, slots: Vec::new() }
+    }
+
+    /// The read of the batch's block `at`.
+    #[must_use]
+    pub fn read_at(&self, at: usize) -> RunRead {
+        let mut read = self.first;
+        if at > 0 {
+            read.key = Key::of(read.key.owner, &self.hashes, at);
+            read.location.index += at as u32;
+            read.block += at as u32;
+        }
+        read
     }
 }
 

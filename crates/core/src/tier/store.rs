@@ -6,6 +6,7 @@
 
 mod backlog;
 mod base;
+mod batches;
 mod disk;
 mod evictions;
 mod faults;
@@ -552,6 +553,9 @@ impl Store {
     pub fn done(&mut self, now: Time, done: Done) {
         if let (Done::Read(_, gate, ..), Some(upkeep)) = (&done, &mut self.upkeep) {
             upkeep.end_read(*gate);
+        }
+        if let Done::ReadBatch(batch, _) = &done {
+            self.end_batch(batch);
         }
         let base = &mut self.base;
         match (done, &mut self.kind) {

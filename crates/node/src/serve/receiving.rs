@@ -1,6 +1,7 @@
 //! The receiving side of hand-overs: the gates of all attempts that may be written to, and the tasks that copy arriving cells into their slots.
 
 use std::collections::HashMap;
+use std::io::{self, IoSliceMut};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,6 +14,8 @@ use millrace_core::tier::Key;
 use millrace_core::tier::record::Format;
 use millrace_core::transfer::gate::{Gate, Place, Standing};
 use millrace_core::transfer::{Cells, Span};
+use millrace_kernels::slab::CellMut;
+use millrace_storage::{FillPages, PageRow};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
@@ -121,6 +124,54 @@ impl StreamContext {
                 if *name == key.name { stated } else { cell_digest(name, layer, bytes) }
             });
         })
+    }
+
+    /// See [`millrace_storage::Pool::place_row`].
+    pub(super) fn place_row(&self, row: &PageRow<'_>, bytes: &[u8]) -> Vec<bool> {
+        let entry = self.gates.get(row.gate);
+        let mut intact = Vec::with_capacity(row.expected.len());
+        for ((block, &(hash, stated)), bytes) in
+            (row.first_block..).zip(row.expected).zip(bytes.chunks(self.pages.model.cell_bytes()))
+        {
+            let is_intact = cell_digest(&hash, row.page, bytes) == stated;
+            if let Some(entry) = entry.as_ref().filter(|_| is_intact) {
+                self.place(entry, (row.generation, row.page, block), stated, |page, name| {
+                    page.copy_from_slice(bytes);
+                    if *name == hash { stated } else { cell_digest(name, row.page, bytes) }
+                });
+            }
+            intact.push(is_intact);
+        }
+        intact
+    }
+
+    /// See [`millrace_storage::Pool::fill_row`]. The pages stay locked during the read, and the node keeps their slots for it.
+    pub(super) fn fill_row(&self, row: &PageRow<'_>, fill: FillPages<'_>) -> Option<io::Result<Vec<bool>>> {
+        let entry = self.gates.get(row.gate)?;
+        let mut pages = Vec::with_capacity(row.expected.len());
+        let open = entry.lock();
+        for (block, (hash, _)) in (row.first_block..).zip(row.expected) {
+            match open.gate.place(row.generation, row.page, block) {
+                Place::Write(slot, name) if name == *hash => pages.push(self.pages.model.write(slot.0 as usize, row.page.into())),
+                _ => return None,
+            }
+        }
+        drop(open);
+
+        match fill(&mut Vec::from_iter(pages.iter_mut().map(|page| IoSliceMut::new(page)))) {
+            Ok(true) => {}
+            Ok(false) => return None,
+            Err(error) => return Some(Err(error)),
+        }
+        let verify = |(page, (hash, stated)): (CellMut<'_>, &(BlockHash, u64))| cell_digest(hash, row.page, &page) == *stated;
+        let intact = Vec::from_iter(pages.into_iter().zip(row.expected).map(verify));
+
+        // A damaged page stays in its slot, but does not count. The gate of a load gets each page from one read only.
+        let mut open = entry.lock();
+        for ((block, (_, stated)), _) in (row.first_block..).zip(row.expected).zip(&intact).filter(|(_, is_intact)| **is_intact) {
+            open.gate.placed(row.page, block, *stated, *stated);
+        }
+        Some(Ok(intact))
     }
 
     /// Has `copy` fill a page, if the gate wants it. That returns the digest of what is there now. False if the gate is closed.

@@ -1,5 +1,6 @@
 //! Lists the files of records. A listing of a disk also removes what is left of damaged files.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -69,8 +70,15 @@ impl Directory {
     pub fn list(&self) -> io::Result<Listed> {
         let mut listed = Listed::default();
         let now = self.fs.now();
-        for kind in &self.formats.models {
-            let keys = self.keys(kind)?;
+        for kind in self.formats.models.iter().chain(&self.formats.layered) {
+            let mut keys = self.keys(kind)?;
+            if self.is_layered(kind) {
+                // A process that ends while it replaces a run leaves that in both orders.
+                let ordinary = BTreeSet::from_iter(listed.runs.iter().filter(|run| !run.names.is_empty()).map(|run| run.first.key));
+                for twin in keys.extract_if(.., |key| ordinary.contains(key)) {
+                    self.remove_file(kind, &twin)?;
+                }
+            }
             let parts = Vec::from_iter(keys.chunks(keys.len().div_ceil(LISTERS).max(FILES_PER_LISTER_MIN)));
             let results = Vec::from_iter(parts.iter().map(|_| Mutex::new(Ok(Listed::default()))));
             self.fs.run_parallel(parts.len(), &|part| *results[part].lock() = self.list_runs(kind, parts[part], now))?;
@@ -133,6 +141,9 @@ impl Directory {
     fn find_run(&self, path: &Path, kind: &Kind, key: &Key, now: SystemTime) -> io::Result<FoundRun> {
         let metadata = self.fs.metadata(path)?;
         let stamp_us = stamp_us(metadata.modified, now);
+        if self.is_layered(kind) {
+            return Ok(self.found_run(key, self.list_layered(kind, key)?, stamp_us));
+        }
         if kind.format.allows(metadata.bytes) {
             let single = RunContents { hashes: vec![key.name], record_bytes: metadata.bytes, is_cut: false };
             return Ok(self.found_run(key, single, stamp_us));

@@ -80,6 +80,7 @@ impl Directory {
             let result = self.shorten(&path, u64::from(location.index) * head.format.bytes() as u64);
             self.after_truncation(&path, result)?;
         }
+        self.truncate_layered(location)?;
         for kind in &self.formats.models {
             let path = self.file(kind, &location.run);
             let result = self.keep_records(&path, &kind.format, &location.run, location.index as usize);

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use millrace_core::ids::Slot;
 use millrace_core::tier::record::ALIGN;
 use millrace_core::tier::{Key, Medium};
 
 use super::{Directory, names};
 use crate::buffer::Buffer;
 use crate::formats::Kind;
-use crate::{Access, File, FileSystem};
+use crate::{Access, File, FileSystem, Pool};
 
 /// A file under a temporary name. It is deleted unless it is [renamed](Directory::commit).
 pub(crate) struct Temporary {
@@ -48,6 +49,25 @@ impl Appender {
         self.buffered += bytes;
     }
 
+    /// The place of the next so many bytes in `buffer`, which the caller fills at once. A buffer holds a record and a page more.
+    pub fn reserve<'a>(&mut self, buffer: &'a mut Buffer, bytes: usize) -> io::Result<&'a mut [u8]> {
+        if self.buffered + bytes > buffer.len() {
+            self.flush(buffer)?;
+        }
+        self.buffered += bytes;
+        Ok(&mut buffer[self.buffered - bytes..self.buffered])
+    }
+
+    /// See [`Pool::append_row`].
+    pub fn append_row(&mut self, pool: &dyn Pool, slots: &[Slot], page: u16, page_bytes: usize) -> Option<io::Result<()>> {
+        if self.buffered > 0 {
+            return None;
+        }
+        let result = pool.append_row(&*self.file, slots, page)?;
+        self.written += (slots.len() * page_bytes) as u64;
+        Some(result)
+    }
+
     /// Writes the buffer's whole pages. Less than a page stays.
     pub fn flush(&mut self, buffer: &mut Buffer) -> io::Result<()> {
         let whole = self.buffered / ALIGN * ALIGN;
@@ -74,7 +94,7 @@ impl Directory {
         self.close(appender, keep_us)
     }
 
-    /// Stores one sealed record as a file of its own.
+    /// Stores one sealed record, or a whole run, as a file of its own.
     pub fn write_record(&self, kind: &Kind, key: &Key, record: &Buffer, keep_us: u64) -> io::Result<()> {
         let mut appender = self.create("")?;
         appender.buffered = record.len();

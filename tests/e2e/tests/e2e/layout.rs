@@ -317,6 +317,7 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/storage/src/file_system.rs", "the same; the driver gets the time from its file system"),
     ("crates/storage/src/directory.rs", "the same"),
     ("crates/storage/src/directory/clock.rs", "the same"),
+    ("crates/storage/src/directory/layered.rs", "the same"),
     ("crates/storage/src/directory/legacy.rs", "the same"),
     ("crates/storage/src/directory/listing.rs", "the same"),
     ("crates/storage/src/report.rs", "the same"),

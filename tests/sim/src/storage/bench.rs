@@ -14,7 +14,7 @@ use millrace_core::tier::record::Format;
 use millrace_core::tier::run::{Location, RunPages, RunRead, RunWrite};
 use millrace_core::tier::shared::Group;
 use millrace_core::tier::{Done, Job, Key, Medium, Opened, Read};
-use millrace_storage::{Config, Driver, Order, Page, Pool, Record};
+use millrace_storage::{Config, Driver, Order, Page, PageRow, Pool, Record};
 
 use super::mount::{Machine, Mount, Trouble};
 use super::records::{ModelFormats, RecordFile, record_files};
@@ -257,6 +257,10 @@ impl Pool for Pages {
             assert!(bytes == page_bytes(slot, page), "I2: page {page} of {slot:?} is served with another's bytes");
             self.placed.borrow_mut().push(page);
         })
+    }
+
+    fn place_row(&self, _: &PageRow<'_>, _: &[u8]) -> Vec<bool> {
+        unreachable!("the bench does not store by layer")
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use millrace_core::message::FaultKind;
-use millrace_core::tier::run::RunWrite;
+use millrace_core::tier::run::{RunRead, RunWrite};
 use millrace_core::tier::{Deleted, Done, Job, Key, Medium, Read};
 use millrace_storage::Task;
 
@@ -32,12 +32,13 @@ pub(super) struct SweepWatch {
 impl Storage {
     pub(super) fn check_report(&mut self, host: Host, tier: &mut Tier, task: &Task, done: &Done) {
         match done {
-            Done::Read(key, _, _, Read::Lost(fault)) if fault.kind() == FaultKind::Missing => {
-                let Some(Job::ReadRun(read)) = task.read_job() else { panic!("only a disk's run is reported as missing") };
-                for (_, write) in tier.writes.range_mut(..task.serial()) {
-                    if write.run.key == read.location.run {
-                        write.missed.push(*key);
-                    }
+            Done::Read(_, _, _, read) if is_missing(read) => {
+                let Some(Job::ReadRun(asked)) = task.read_job() else { panic!("only a disk's run is reported as missing") };
+                note_miss(tier, task, asked);
+            }
+            Done::ReadBatch(batch, reads) => {
+                for at in (0..reads.len()).filter(|at| is_missing(&reads[*at])) {
+                    note_miss(tier, task, &batch.read_at(at));
                 }
             }
             Done::WrittenRun(_) | Done::WrittenShared(_) | Done::Full(..) => {
@@ -76,6 +77,12 @@ impl Storage {
         let is_broken = |kind: FaultKind| matches!(kind, FaultKind::Cut | FaultKind::Unreadable);
         let counts = &mut self.counts;
         match done {
+            Done::ReadBatch(batch, reads) => {
+                counts.direct_reads += u64::from(!batch.slots.is_empty());
+                for read in reads {
+                    self.count_report(medium, &Done::Read(batch.first.key, batch.first.gate, 0, read.clone()), trace);
+                }
+            }
             Done::Read(_, _, _, Read::Lost(fault)) => {
                 counts.damaged += u64::from(fault.kind() != FaultKind::Missing);
                 counts.broken_files += u64::from(is_broken(fault.kind()));
@@ -130,4 +137,16 @@ impl Storage {
 
 fn orphans(deleted: &Deleted) -> u64 {
     deleted.by_cause().into_iter().find(|(cause, _)| *cause == "orphan").map_or(0, |(_, records)| records)
+}
+
+fn is_missing(read: &Read) -> bool {
+    matches!(read, Read::Lost(fault) if fault.kind() == FaultKind::Missing)
+}
+
+fn note_miss(tier: &mut Tier, task: &Task, read: &RunRead) {
+    for (_, write) in tier.writes.range_mut(..task.serial()) {
+        if write.run.key == read.location.run {
+            write.missed.push(read.key);
+        }
+    }
 }

@@ -1,10 +1,11 @@
 //! A simulated node's KV memory and gates, as the storage driver sees them.
 
 use std::cell::RefCell;
+use std::io::{self, IoSliceMut};
 
 use millrace_core::ids::Slot;
 use millrace_core::tier::Job;
-use millrace_storage::{Page, Pool, Record};
+use millrace_storage::{FillPages, Page, PageRow, Pool, Record};
 
 use crate::memory::digest;
 use crate::node::{Cell, Node};
@@ -49,6 +50,10 @@ impl Pool for Snapshot {
     fn place(&self, _: &Record<'_>) -> bool {
         unreachable!("preparing a job reads no record")
     }
+
+    fn place_row(&self, _: &PageRow<'_>, _: &[u8]) -> Vec<bool> {
+        unreachable!("preparing a job reads no page")
+    }
 }
 
 /// The node as it is now.
@@ -79,6 +84,30 @@ impl Pool for NodePool<'_> {
         }
         self.0.borrow_mut().record_arrives(record.gate, record.generation, &cells);
         is_intact
+    }
+
+    fn place_row(&self, row: &PageRow<'_>, bytes: &[u8]) -> Vec<bool> {
+        let mut intact = Vec::new();
+        for ((block, (hash, stated)), page) in
+            (row.first_block..).zip(row.expected).zip(bytes.chunks(bytes.len() / row.expected.len()))
+        {
+            let words = Vec::from_iter(page.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+            let is_intact = digest(hash, row.page, &words) == *stated;
+            if is_intact {
+                let cell = Cell { layer: row.page, block, words, digest: *stated };
+                self.0.borrow_mut().record_arrives(row.gate, row.generation, &[cell]);
+            }
+            intact.push(is_intact);
+        }
+        intact
+    }
+
+    /// A step of the driver takes no time here. The node checks instead that the slots of such a read get no other use.
+    fn fill_row(&self, row: &PageRow<'_>, fill: FillPages<'_>) -> Option<io::Result<Vec<bool>>> {
+        let page_bytes = self.0.borrow().page_bytes;
+        let mut bytes = vec![0; row.expected.len() * page_bytes];
+        let is_filled = fill(&mut Vec::from_iter(bytes.chunks_mut(page_bytes).map(IoSliceMut::new)));
+        is_filled.map(|is_filled| is_filled.then(|| self.place_row(row, &bytes))).transpose()
     }
 }
 

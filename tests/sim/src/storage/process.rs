@@ -183,6 +183,7 @@ impl Storage {
         if mount.trouble() == Trouble::Dead {
             return trace;
         }
+        self.counts.abandoned_reads += std::mem::take(&mut access.node.direct_reads.abandoned);
         self.check_sweep(&mut tier.sweep, &running.task, &trace);
         while let Ok(done) = tier.reports.try_recv() {
             self.check_report(access.host, tier, &running.task, &done);

@@ -54,7 +54,8 @@ pub struct ModelFormats(Vec<([u8; 16], Format)>);
 impl ModelFormats {
     /// For a driver that is given this format.
     pub fn new(format: Format) -> Self {
-        Self([format, format.of_shared_runs()].map(|format| (format.directory(), format)).into())
+        let shared = format.of_shared_runs();
+        Self(vec![(format.directory(), format), (format.layered_directory(), format), (shared.directory(), shared)])
     }
 
     /// The format of a file's records, if they are the model's own.
@@ -86,8 +87,30 @@ impl RecordFile {
         if inode.is_unreadable {
             return Vec::new();
         }
-        inode.intact.get_or_insert_with(|| verify(&inode.bytes, format, &self.key)).clone()
+        let verify_all = || match self.model == format.layered_directory() {
+            true => verify(&by_record(&inode.bytes, format), format, &self.key),
+            false => verify(&inode.bytes, format, &self.key),
+        };
+        inode.intact.get_or_insert_with(verify_all).clone()
     }
+}
+
+/// A run that is stored by layer, as an ordinary one. Nothing is left of it without its trailer.
+fn by_record(bytes: &[u8], format: &Format) -> Vec<u8> {
+    let Some((hashes, each)) = trailer(bytes) else { return Vec::new() };
+    let (blocks, each) = (hashes.len(), each as usize);
+    let (header_bytes, page_bytes) = (format.page(0).start, format.page(0).len());
+    let pages = ((each - header_bytes) / page_bytes).min(format.layers().into());
+    let (all_pages, rests) = bytes.split_at(blocks * pages * page_bytes);
+
+    let mut ordinary = Vec::new();
+    for (index, rest) in rests.chunks(each - pages * page_bytes).take(blocks).enumerate() {
+        ordinary.extend(&rest[..header_bytes]);
+        ordinary.extend(all_pages.chunks(page_bytes).skip(index).step_by(blocks).flatten());
+        ordinary.extend(&rest[header_bytes..]);
+    }
+    ordinary.extend(&bytes[blocks * each..]);
+    ordinary
 }
 
 fn trailer(bytes: &[u8]) -> Option<(Vec<BlockHash>, u64)> {

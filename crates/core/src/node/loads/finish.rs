@@ -50,7 +50,8 @@ impl Loader<'_> {
         let load = &self.loads.loads[&id];
         let shortfalls = self.shortfalls(load, plan);
         let step_goes_on = self.overlap_holds(id, load.have) && shortfalls.iter().all(|(_, shortfall)| !shortfall.is_gap);
-        if self.loads.has_step_beside(id) && !step_goes_on && self.cx.geometry.windows.is_some() {
+        let gives_blocks_back = load.has_lost_slots || !step_goes_on && self.cx.geometry.windows.is_some();
+        if self.loads.has_step_beside(id) && gives_blocks_back {
             // The sequence will give back the blocks and the windows that the step writes.
             self.wait_for_step(id);
             return None;
@@ -69,7 +70,7 @@ impl Loader<'_> {
                 attempt: id,
                 blocks,
                 fetched_from: load.sources.fetched_from,
-                returned: self.reason_to_return(&load, &shortfalls),
+                returned: self.reason_to_return(&load, &shortfalls).filter(|_| !load.has_lost_slots),
                 after: self.report_load(id, &load, &shortfalls),
                 load,
             })),

@@ -200,7 +200,9 @@ impl Loader<'_> {
             outlook: shortfall.map_or(Outlook::Passing, |shortfall| self.outlook(&part, reached, shortfall.reason)),
             unwritten_at: part.fetching().filter(|fetching| fetching.is_unwritten).and_then(Fetching::link),
         };
+        let has_lost_slots = self.loads.direct.may_write_from(gate, reached);
         let load = self.loads.load(part.load);
+        load.has_lost_slots |= has_lost_slots;
         load.finished.push(finished);
         if part.path() == Path::Peer && reached > part.asked.start {
             load.sources.fetched_from = part.link();

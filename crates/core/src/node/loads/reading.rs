@@ -1,14 +1,15 @@
 //! A part that this node reads from its disk or from shared storage: the order of its reads, and why it falls short.
 
 use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
 use core::ops::Range;
 
 use super::parts::{Part, PartSource, PartState};
-use super::{Ended, Load, Loader, Loads, Purpose, SILENCE_US, Shortfall};
+use super::{Ended, Load, Loader, Loads, Purpose, SILENCE_US, Shortfall, next_id};
 use crate::batch::Chain;
 use crate::ids::AttemptId;
 use crate::message::{FaultKind, LoadEnd};
-use crate::tier::run::Slice;
+use crate::tier::run::{BatchRead, Slice};
 use crate::tier::{BlockRead, Done, Medium, Read};
 
 #[derive(Debug)]
@@ -81,9 +82,9 @@ impl Part {
         self.is_open() && self.reading(medium).is_some_and(|reading| reading.next < self.end)
     }
 
-    /// The part's next read, which counts as in flight from now on.
-    fn take_read<'a>(&mut self, gate: AttemptId, chain: &'a Chain) -> BlockRead<'a> {
-        let PartSource::Storage(reading) = &mut self.source else { unreachable!("only a part from storage wants a read") };
+    /// The read of the part's next block, and how many blocks from that one on need the same pages.
+    fn next_read<'a>(&self, gate: AttemptId, chain: &'a Chain, has_windows: bool) -> (BlockRead<'a>, usize) {
+        let PartSource::Storage(reading) = &self.source else { unreachable!("only a part from storage wants a read") };
         let read = BlockRead {
             owner: chain.owner,
             chain: &chain.names,
@@ -93,10 +94,18 @@ impl Part {
             needs_window: reading.next >= reading.window_from,
             slice: reading.slice,
         };
-        reading.next += 1;
-        reading.in_flight += 1;
+
+        let unread_end = reading.whole.range(reading.next..).next().map_or(self.end, |whole| self.end.min(*whole));
+        let end = if has_windows { unread_end.min(reading.window_from) } else { unread_end };
+        (read, end.saturating_sub(reading.next).max(1))
+    }
+
+    /// The part's next so many blocks are in flight from now on.
+    fn begin_reads(&mut self, blocks: usize) {
+        let PartSource::Storage(reading) = &mut self.source else { unreachable!("only a part from storage wants a read") };
+        reading.next += blocks;
+        reading.in_flight += blocks;
         reading.skip_to_unread(self.asked.start..self.end);
-        read
     }
 
     fn note_read(&mut self, block: usize, read: Read, layers: u16) {
@@ -121,7 +130,9 @@ impl Loader<'_> {
     ///
     /// They go in turns to the oldest load and to the one with the least left. So a short load passes long ones, and none starves.
     pub(in crate::node) fn read_more(&mut self) {
-        let Loads { parts, loads, reads, .. } = &mut *self.loads;
+        let Loads { parts, loads, reads, direct, ids, .. } = &mut *self.loads;
+        let config = *self.stores.config();
+        let now = self.cx.now;
         for store in self.stores.iter_mut() {
             let medium = store.medium();
             while store.may_read() {
@@ -132,8 +143,23 @@ impl Loader<'_> {
                     _ => loads[&part.load].began.0,
                 };
                 let Some((gate, part)) = unread.min_by_key(|(_, part)| order(part)) else { break };
-                let chain = &loads[&part.load].chain;
-                store.read(self.cx.now, part.take_read(*gate, chain));
+                let load = &loads[&part.load];
+                let (read, alike) = part.next_read(*gate, &load.chain, self.cx.geometry.windows.is_some());
+                let count = if config.reads_batches { store.batch_blocks(now, &read, alike) } else { 1 };
+
+                if count == 1 {
+                    store.read(now, read);
+                } else {
+                    let mut slots = Vec::new();
+                    if config.reads_into_slots && medium == Medium::Disk && direct.allow(self.cx.batch, load, count) {
+                        let blocks = read.block..read.block + count;
+                        slots.extend(load.chain.table[blocks.clone()].iter().map(|at| at.slot));
+                        let hold = next_id(ids, &self.cx);
+                        direct.begin(self.cx.batch, load, (*gate, hold), blocks);
+                    }
+                    store.read_batch(now, read, count, slots);
+                }
+                part.begin_reads(count);
                 *reads += 1;
             }
         }
@@ -148,9 +174,21 @@ impl Loader<'_> {
                 self.loads.part(gate).note_read(block as usize, read, self.cx.geometry.layout.layers);
                 self.on_progress(gate);
             }
+            Done::ReadBatch(batch, reads) => self.on_batch_read(&batch, reads),
             _ => {}
         }
         None
+    }
+
+    fn on_batch_read(&mut self, batch: &BatchRead, reads: Vec<Read>) {
+        if !batch.slots.is_empty() {
+            self.loads.direct.end(self.cx.batch, batch);
+        }
+        let Some(part) = self.loads.parts.get_mut(&batch.first.gate) else { return };
+        for (block, read) in (batch.first.block as usize..).zip(reads) {
+            part.note_read(block, read, self.cx.geometry.layout.layers);
+        }
+        self.on_progress(batch.first.gate);
     }
 
     /// Why a part from storage should be given up now, if it should.

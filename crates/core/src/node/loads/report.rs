@@ -7,7 +7,7 @@ use super::ends::TRIES_MAX;
 use super::plan::Plan;
 use super::{Load, Loader, Path, Purpose, Shortfall};
 use crate::batch::AfterLoad;
-use crate::ids::AttemptId;
+use crate::ids::{AttemptId, Time};
 use crate::message::{Hits, LoadEnd, LoadSource, ShortLoad};
 use crate::tier::{Medium, Store};
 
@@ -27,6 +27,8 @@ pub(in crate::node) struct Report {
     retries: u32,
     /// See [`Sources::holder_listed`](super::Sources::holder_listed).
     pub(super) holder_listed: Option<usize>,
+    /// When a source was last heard, if the last load has lost slots and the next has not begun.
+    pub(super) heard_before_restart: Option<Time>,
 }
 
 /// Blocks that a source did not deliver.
@@ -142,6 +144,10 @@ impl Loader<'_> {
         let report = self.loads.loaded.entry(id).or_default();
         report.hits.add(&load.hits);
         report.holder_listed = load.sources.holder_listed;
+        if load.has_lost_slots {
+            report.heard_before_restart = Some(load.heard);
+            return AfterLoad::Retry;
+        }
         if let Some(end) = load.sources.shorter_fetch {
             // The load had given up the windows before those that it asked for, so it begins anew.
             report.retries += 1;

@@ -19,6 +19,7 @@ use super::space::Space;
 use crate::identity::Owner;
 use crate::ids::{BlockHash, Time};
 use crate::message::{Evict, StorageFault, StoreLoad};
+use crate::tier::run::Slice;
 use crate::tier::{Job, Key, Limits, Medium, Quotas, Read, Retention, TierConfig};
 
 /// Files in one removal, so that a long deletion does not look like a stall.
@@ -36,6 +37,12 @@ const SHARED_LEASES_MAX: u64 = 1 << 17;
 const RATE_IDLE_US: u64 = 60_000_000;
 /// A rate that keeps the tier from being read is forgotten sooner, because only a read can correct it.
 const SLOW_RATE_IDLE_US: u64 = 15_000_000;
+/// A batch has what the tier reads in this time, up to this size.
+const BATCH_US: u64 = 10_000;
+const BATCH_BYTES_MAX: u64 = 32 << 20;
+/// The bounds of a batch while the rate is unknown.
+const FIRST_BATCH_BYTES: u64 = 1 << 20;
+const FIRST_BATCH_BLOCKS: u64 = 4;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum State {
@@ -207,19 +214,34 @@ impl Base {
         self.read_rate.add(0, self.jobs.reads.end(now));
     }
 
-    /// Counts a read that has ended. The caller counts what it has lost.
-    pub fn end_read(&mut self, now: Time, read: &Read) {
-        self.read_rate.add(self.sizes.rated_bytes(read), self.jobs.reads.end(now));
-        if read.is_intact() {
+    /// How many blocks' slices a batch should have. A job that is slow or long would look like silence, and hold up other loads.
+    pub fn batch_blocks(&self, now: Time, slice: Slice) -> usize {
+        let slice_bytes = (self.sizes.record_bytes / u64::from(slice.of)).max(1);
+        let blocks = match self.read_rate(now) {
+            0 => (FIRST_BATCH_BYTES / slice_bytes).min(FIRST_BATCH_BLOCKS),
+            bytes_per_s => (bytes_per_s / (1_000_000 / BATCH_US)).min(BATCH_BYTES_MAX) / slice_bytes,
+        };
+        blocks.max(1) as usize
+    }
+
+    /// Counts a job that has ended with these reads. The caller counts what they have lost.
+    pub fn end_read(&mut self, now: Time, reads: &[Read]) {
+        let rated_bytes = reads.iter().map(|read| self.sizes.rated_bytes(read)).sum();
+        self.read_rate.add(rated_bytes, self.jobs.reads.end(now));
+        for read in reads.iter().filter(|read| read.is_intact()) {
             self.jobs.reads.failures = 0;
             self.load.read_bytes += self.sizes.read_bytes(read);
         }
-        if let Read::Failed(error) = read {
+
+        for read in reads {
+            let Read::Failed(error) = read else { continue };
             self.load.errors += 1;
             self.jobs.reads.failures += 1;
             if self.jobs.reads.failures >= FAILURES_MAX {
                 self.fail(error.clone());
             }
+            // One error fails all blocks of a batch.
+            return;
         }
     }
 

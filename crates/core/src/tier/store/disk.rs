@@ -188,9 +188,16 @@ impl Disk {
                 base.removed(now, result);
             }
             Done::Read(key, gate, block, read) => {
-                base.end_read(now, &read);
+                base.end_read(now, core::slice::from_ref(&read));
                 let location = self.reads.remove(&(gate, block));
                 self.was_read(base, now, (key, location), read);
+            }
+            Done::ReadBatch(batch, reads) => {
+                base.end_read(now, &reads);
+                for (at, read) in reads.into_iter().enumerate().filter(|(_, read)| !read.is_intact()) {
+                    let asked = batch.read_at(at);
+                    self.was_read(base, now, (asked.key, Some(asked.location)), read);
+                }
             }
             Done::DriveLost(fault) => self.opening.on_drive_lost(base, now, fault),
             Done::DrivesChecked(has_returned) => self.opening.on_drives_checked(base, now, has_returned),

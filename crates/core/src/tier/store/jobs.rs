@@ -16,7 +16,7 @@ const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 const RUN_WRITES_MAX: usize = 16;
 /// Writes, touches and removals in flight. Further writes wait and further touches are dropped.
 const UPDATES_MAX: u32 = 4096;
-/// Reads in flight.
+/// Reads in flight. A batch counts twice, because a new load waits behind all of them.
 const READS_MAX: u32 = 32;
 
 /// The jobs of one direction that are in flight.
@@ -71,6 +71,8 @@ pub(super) struct Jobs {
     /// Writes, touches and removals.
     pub updates: Flow,
     pub reads: Flow,
+    /// The batches among the reads.
+    pub batches: u32,
     /// The removals among the updates.
     pub removals: u32,
     /// The writes among the updates, in order.
@@ -150,7 +152,7 @@ impl Jobs {
     }
 
     pub const fn may_read(&self) -> bool {
-        self.reads.jobs < READS_MAX
+        self.reads.jobs + self.batches < READS_MAX
     }
 
     /// Whether no update is in flight.

@@ -34,10 +34,15 @@ pub(super) fn read_job(base: &Base, read: BlockRead<'_>) -> Job {
     if !base.sizes.has_runs() {
         return read.plain_job();
     }
+    let (location, group) = locate(base, &read);
+    Job::ReadShared(Box::new(read.in_run(location, base.sizes.bare_bytes.is_some())), group)
+}
+
+/// Where a block would be in the run of its group.
+pub(super) fn locate(base: &Base, read: &BlockRead<'_>) -> (Location, Group) {
     let group = Group::of(read.owner, read.chain, read.block, base.sizes.run_blocks);
     let index = (read.block % base.sizes.run_blocks) as u32;
-    let location = Location { run: group.first, index, record_bytes: base.sizes.bare() };
-    Job::ReadShared(Box::new(read.in_run(location, base.sizes.bare_bytes.is_some())), group)
+    (Location { run: group.first, index, record_bytes: base.sizes.bare() }, group)
 }
 
 impl Shared {
@@ -125,7 +130,8 @@ impl Shared {
                 base.on_full(error, alloc::vec![last]);
             }
             Done::Removed(_, result) => base.removed(now, result),
-            Done::Read(_, _, _, read) => was_read(base, now, read),
+            Done::Read(_, _, _, read) => were_read(base, now, alloc::vec![read]),
+            Done::ReadBatch(_, reads) => were_read(base, now, reads),
             Done::Swept(result) => self.swept(base, result),
             _ => {}
         }
@@ -192,14 +198,16 @@ impl Shared {
     }
 }
 
-fn was_read(base: &mut Base, now: Time, read: Read) {
-    base.end_read(now, &read);
-    match read {
-        Read::Damaged | Read::WindowLost => base.load.damaged_blocks += 1,
-        Read::Lost(mut fault) => {
-            fault.blocks = 1;
-            base.note_file(now, *fault);
+fn were_read(base: &mut Base, now: Time, reads: Vec<Read>) {
+    base.end_read(now, &reads);
+    for read in reads {
+        match read {
+            Read::Damaged | Read::WindowLost => base.load.damaged_blocks += 1,
+            Read::Lost(mut fault) => {
+                fault.blocks = 1;
+                base.note_file(now, *fault);
+            }
+            _ => {}
         }
-        _ => {}
     }
 }

@@ -3,7 +3,8 @@
 //! KV reveals its prompt, so other users get no access. The group gets all, whatever the umask: nodes may run as different users.
 
 use std::fs::{self, DirBuilder, DirEntry, FileType, Permissions, TryLockError};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IoSliceMut, Write};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -137,6 +138,14 @@ impl File for SystemFile {
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         self.0.read_at(buffer, offset)
+    }
+
+    fn read_vectored_at(&self, buffers: &mut [IoSliceMut<'_>], offset: u64) -> io::Result<usize> {
+        Ok(nix::sys::uio::preadv(&self.0, buffers, offset.cast_signed())?)
+    }
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.0.as_fd())
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {

@@ -1,9 +1,10 @@
 //! Gives the storage driver the node's KV pages and gates, and holds its reads to `--kv-read-rate`.
 
+use std::io;
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::Slot;
-use millrace_storage::{Page, Pool, Record};
+use millrace_storage::{File, FillPages, Page, PageRow, Pool, Record};
 use parking_lot::Mutex;
 
 use crate::serve::receiving::StreamContext;
@@ -19,6 +20,12 @@ impl NodePool {
         let throttle = read_bytes_per_s.map(|bytes_per_s| Throttle { bytes_per_s, paid_until: Mutex::new(Instant::now()) });
         Self { context, throttle }
     }
+
+    fn pay_for(&self, read_bytes: usize) {
+        if let Some(throttle) = &self.throttle {
+            throttle.wait(read_bytes);
+        }
+    }
 }
 
 impl Pool for NodePool {
@@ -32,14 +39,27 @@ impl Pool for NodePool {
     }
 
     fn place(&self, record: &Record<'_>) -> bool {
-        if let Some(throttle) = &self.throttle {
-            throttle.wait(record.read_bytes);
-        }
+        self.pay_for(record.read_bytes);
         self.context.place_record(
             (record.gate, record.generation, record.block),
             (record.format, record.first_page),
             (&record.key, record.bytes, record.pages.clone()),
         )
+    }
+
+    fn place_row(&self, row: &PageRow<'_>, bytes: &[u8]) -> Vec<bool> {
+        self.pay_for(bytes.len());
+        self.context.place_row(row, bytes)
+    }
+
+    fn fill_row(&self, row: &PageRow<'_>, fill: FillPages<'_>) -> Option<io::Result<Vec<bool>>> {
+        let page_bytes = self.context.pages.model.cell_bytes();
+        self.context.fill_row(row, &|pages| fill(pages).inspect(|_| self.pay_for(row.expected.len() * page_bytes)))
+    }
+
+    fn append_row(&self, file: &dyn File, slots: &[Slot], page: u16) -> Option<io::Result<()>> {
+        let slots = slots.iter().map(|slot| slot.0 as usize);
+        Some(self.context.pages.model.write_unlocked(file.descriptor()?, slots, page.into()))
     }
 }
 

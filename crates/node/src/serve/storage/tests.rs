@@ -1,5 +1,7 @@
 //! A tier's driver on its threads, over a real file system. The fault simulator has the tests with crashes and failing drives.
 
+mod layered;
+
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -12,7 +14,7 @@ use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
 use millrace_core::message::{Evict, FaultKind};
 use millrace_core::tier::run::{Location, RunPages, RunRead, RunWrite};
 use millrace_core::tier::{Done, Key, Opened, Quotas, Read, Usage};
-use millrace_storage::{Page, Pool, Record};
+use millrace_storage::{Page, PageRow, Pool, Record};
 use parking_lot::Mutex;
 
 use super::*;
@@ -41,6 +43,10 @@ impl Pool for TestPool {
     fn place(&self, record: &Record<'_>) -> bool {
         record.format.verify_some(&record.key, record.bytes, record.pages.clone(), |page, _| self.placed.lock().push(page))
     }
+
+    fn place_row(&self, _: &PageRow<'_>, _: &[u8]) -> Vec<bool> {
+        unreachable!("these tiers do not store by layer")
+    }
 }
 
 struct Tier {
@@ -51,15 +57,19 @@ struct Tier {
 
 impl Tier {
     fn start(config: Config) -> Self {
+        let pool = Arc::new(TestPool::default());
+        Self::over(config, pool.clone(), pool)
+    }
+
+    fn over(config: Config, used: Arc<dyn Pool + Send + Sync>, pool: Arc<TestPool>) -> Self {
         let (sender, reports) = channel();
         let report = move |done| {
             if !matches!(done, Done::Progress) {
                 sender.send(done).unwrap();
             }
         };
-        let pool = Arc::new(TestPool::default());
         let driver = Driver::new(config, Arc::new(SystemFiles), Box::new(report));
-        Self { threads: Some(Threads::start(driver, pool.clone()).unwrap()), reports, pool }
+        Self { threads: Some(Threads::start(driver, used).unwrap()), reports, pool }
     }
 
     fn opened(config: Config) -> Self {

@@ -1,6 +1,7 @@
 // Preloaded into a node: its KV files are written at TEST_WRITE_BYTES_PER_S, if that is set. And every read of the file that the
 // path TEST_UNREADABLE is a hard link to fails with EIO, as a bad sector does. A file that replaces that one is readable.
 // While the path TEST_HELD is a hard link to a file, a read of the byte TEST_HELD_FROM_END before that file's end waits.
+// With TEST_HELD_IN_POOL, only a read that goes straight into the pool does.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -8,6 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
 static void delay(int fd, size_t count) {
@@ -55,6 +57,23 @@ ssize_t read(int fd, void *bytes, size_t count) {
 
 ssize_t pread64(int fd, void *bytes, size_t count, off64_t offset) {
     if (is_unreadable(fd)) return errno = EIO, -1;
-    while (is_held(fd, count, offset)) usleep(1000);
+    while (!getenv("TEST_HELD_IN_POOL") && is_held(fd, count, offset)) usleep(1000);
     return ((ssize_t(*)(int, void *, size_t, off64_t))dlsym(RTLD_NEXT, "pread64"))(fd, bytes, count, offset);
+}
+
+static size_t total(const struct iovec *vectors, int count) {
+    size_t bytes = 0;
+    for (int i = 0; i < count; i++) bytes += vectors[i].iov_len;
+    return bytes;
+}
+
+ssize_t writev(int fd, const struct iovec *vectors, int count) {
+    delay(fd, total(vectors, count));
+    return ((ssize_t(*)(int, const struct iovec *, int))dlsym(RTLD_NEXT, "writev"))(fd, vectors, count);
+}
+
+ssize_t preadv(int fd, const struct iovec *vectors, int count, off_t offset) {
+    if (is_unreadable(fd)) return errno = EIO, -1;
+    while (is_held(fd, total(vectors, count), offset)) usleep(1000);
+    return ((ssize_t(*)(int, const struct iovec *, int, off_t))dlsym(RTLD_NEXT, "preadv"))(fd, vectors, count, offset);
 }

@@ -71,9 +71,15 @@ pub(super) fn second_run(chain: impl IntoIterator<Item = PathBuf>) -> Run {
             runs.push((path, bytes));
         }
     }
-    let (_, first) = runs.iter().find(|(_, bytes)| bytes[PARENT] == [0; 16]).unwrap();
-    let (file, second) = runs.iter().find(|(_, bytes)| bytes[PARENT] == last_hash(first)).unwrap();
+    let (_, first) = runs.iter().find(|(_, bytes)| parent(bytes) == [0; 16]).unwrap();
+    let (file, second) = runs.iter().find(|(_, bytes)| parent(bytes) == last_hash(first)).unwrap();
     Run { file: file.clone(), last_block: format!("{:032x}", u128::from_be_bytes(last_hash(second))) }
+}
+
+/// The parent in a run's first header, which follows the pages if the run is stored by layer.
+fn parent(run: &[u8]) -> &[u8] {
+    let header = run.windows(8).position(|magic| magic == b"MILLRKV\0").unwrap();
+    &run[header..][PARENT]
 }
 
 /// The last hash in a run's trailer, which 25 bytes follow.
@@ -178,6 +184,34 @@ async fn the_real_engine_computes_a_gap_and_keeps_its_tokens() {
         for model in ["tiny-gemma3", "tiny-qwen3-5"] {
             assert!(computed_after_a_gap(model, nodes).await >= RUN_TOKENS, "{model}");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_into_the_pool_that_hangs_overwrites_no_other_prompt() {
+    const TOKENS: usize = 2048;
+    let mut rig = Rig::new(Setup { model: "tiny-llama-mqa", dtype: "f32", route: "auto", block_size: "64" }).await;
+    rig.env.push(("LD_PRELOAD", build_shim("bad_disk", &rig.path("")).display().to_string()));
+    let held = [("TEST_HELD", "held"), ("TEST_HELD_FROM_END", "800000"), ("TEST_HELD_IN_POOL", "1")];
+    rig.env.extend(held.map(|(name, value)| (name, value.into())));
+    rig.add(HOLDER, "--checksum-engine 200 --kv-blocks 300 --kv-write-delay 30 --kv-disk store").await;
+    let stored = history(0, TOKENS);
+    rig.ask(&stored).await;
+    rig.restart(HOLDER).await;
+    let run = files(&rig.path("store")).into_iter().max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+    fs::hard_link(run, rig.path("held")).unwrap();
+
+    // The node gives the read up, and other prompts pass through every slot that is free.
+    assert!(cached(&rig.ask(&stored).await) < TOKENS as u64);
+    let others = Vec::from_iter((1..=10).map(|number| history(number, TOKENS)));
+    for tokens in &others {
+        rig.ask(tokens).await;
+    }
+
+    // The rig compares each answer with the first one.
+    fs::remove_file(rig.path("held")).unwrap();
+    for tokens in others.iter().rev().chain([&stored]) {
+        rig.ask(tokens).await;
     }
 }
 

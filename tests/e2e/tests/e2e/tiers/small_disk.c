@@ -8,6 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/statvfs.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
 static __thread long used;
@@ -27,14 +28,24 @@ static char *tier_of(int fd, char path[4096]) {
     return end ? end + 3 : NULL;
 }
 
-ssize_t write(int fd, const void *bytes, size_t count) {
+static int is_full(int fd, size_t count) {
     char path[4096], *end = count >= 4096 ? tier_of(fd, path) : NULL;
-    if (end) {
-        *end = 0;
-        do used = 0; while (ftw(path, add, 8) != 0 && access(path, F_OK) == 0);
-        if (used + (long)count > atol(getenv("TEST_BYTES"))) return errno = atoi(getenv("TEST_ERRNO")), -1;
-    }
+    if (!end) return 0;
+    *end = 0;
+    do used = 0; while (ftw(path, add, 8) != 0 && access(path, F_OK) == 0);
+    return used + (long)count > atol(getenv("TEST_BYTES"));
+}
+
+ssize_t write(int fd, const void *bytes, size_t count) {
+    if (is_full(fd, count)) return errno = atoi(getenv("TEST_ERRNO")), -1;
     return ((ssize_t(*)(int, const void *, size_t))dlsym(RTLD_NEXT, "write"))(fd, bytes, count);
+}
+
+ssize_t writev(int fd, const struct iovec *vectors, int count) {
+    size_t bytes = 0;
+    for (int i = 0; i < count; i++) bytes += vectors[i].iov_len;
+    if (is_full(fd, bytes)) return errno = atoi(getenv("TEST_ERRNO")), -1;
+    return ((ssize_t(*)(int, const struct iovec *, int))dlsym(RTLD_NEXT, "writev"))(fd, vectors, count);
 }
 
 int flock(int fd, int operation) {
