@@ -128,7 +128,7 @@ impl LanePort {
         self.port.quic.close(DONE, b"the endpoint closes");
     }
 
-    /// Loopback connections keep the packet size that they start with.
+    /// Loopback loses no fragments, so its packets need not shrink.
     fn sizer(&self, peer: SocketAddr, rtt: Duration) -> Option<Arc<Mutex<Sizer>>> {
         (!is_near(peer)).then(|| self.port.sizers.open(peer, rtt))
     }

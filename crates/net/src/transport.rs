@@ -127,12 +127,13 @@ pub(crate) fn transport(config: &EndpointConfig, traffic: Traffic, near: bool) -
         transport.initial_mtu(first).min_mtu(first);
     }
     let mut discovery = quinn::MtuDiscoveryConfig::default();
-    discovery.upper_bound(if traffic == Traffic::Kv && !near { packet_max(config.datagram_max) } else { config.datagram_max });
+    let largest = if traffic == Traffic::Kv { packet_max(config.datagram_max) } else { config.datagram_max };
+    discovery.upper_bound(largest);
     if traffic == Traffic::Kv {
         transport.congestion_controller_factory(Arc::new(crate::congestion::Factory));
         discovery.interval(KV_SEARCH_INTERVAL).black_hole_cooldown(KV_BLACK_HOLE_COOLDOWN);
     }
-    let known = near && first == config.datagram_max;
+    let known = near && first == largest;
     transport.mtu_discovery_config((!known).then_some(discovery));
     transport
 }

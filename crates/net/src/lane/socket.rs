@@ -75,8 +75,9 @@ struct Shape {
 impl Shape {
     /// `None` if packets such as this one are sent whole.
     fn of(packet: &[u8], destination: SocketAddr, limit: Limit) -> Option<Self> {
-        // Loopback connections start with the largest whole packets, and keep them.
-        let wanted = if is_near(destination) { Invitation::Short } else { Invitation::Long };
+        // Loopback connections start with the largest whole packets, and only larger ones need fragments.
+        let is_whole = is_near(destination) && packet.len() <= DATAGRAM_MAX.into();
+        let wanted = if is_whole { Invitation::Short } else { Invitation::Long };
         let datagram_bytes = limit.datagram_bytes(Invitation::of(packet)?.min(wanted), packet.len())?;
         let send_datagrams = (SUPER_PACKET_MAX / datagram_bytes).min(GSO_SEGMENTS_MAX);
         Some(Self { destination, datagram_bytes, send_packets: send_datagrams / fragment::count(packet.len(), datagram_bytes) })

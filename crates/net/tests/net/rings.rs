@@ -55,7 +55,7 @@ fn cells_of(bytes: &Bytes) -> Vec<Bytes> {
     bytes.chunks(CELL_BYTES).map(|cell| bytes.slice_ref(cell)).collect()
 }
 
-/// Sends streams of so many cells, checks every byte, and gives the share of the bytes that QUIC has carried.
+/// Sends streams of so many cells, checks every byte, and gives the share of the bytes that QUIC has carried, MTU probes included.
 async fn transfer(from: &Link, to: &Link, streams: usize, cells: usize) -> f64 {
     let sent = pattern(streams * cells);
     let lane = from.wait_for_lane().await.unwrap();
@@ -146,7 +146,7 @@ async fn an_announcement_that_makes_no_sense_ends_only_its_stream() {
         let refused = CellsReader::accept(acceptor.accept_cells().await.unwrap(), CELL_BYTES).await;
         assert!(matches!(refused, Err(CellsError::Count { .. } | CellsError::Frame(_))));
     }
-    assert!(transfer(dialer, acceptor, 1, STREAM_CELLS).await < 0.05);
+    assert!(transfer(dialer, acceptor, 10, STREAM_CELLS).await < 0.05);
 }
 
 #[tokio::test]
