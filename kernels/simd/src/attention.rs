@@ -3,11 +3,12 @@
 //! Online softmax (Milakov, Gimelshein 2018) over spans of a few tiles of 16 tokens, block by block, the way of FlashAttention (Dao et
 //! al. 2022): each byte of K and V is read from memory once for all query heads that share it (`row`). What stands in cells is widened to
 //! f32, or taken in pairs where the processor has products of such (`numbers`). A row is computed by itself and in a fixed order, so its bits
-//! do not depend on what else is in the batch. A long context is cut into parts of a fixed length, whoever computes them, and the
+//! do not depend on what else is in the batch. A long context is cut into parts at fixed positions, whoever computes them, and the
 //! parts are merged in order. Rows that share a part read it once, and keep their bits (`cascade`).
 
 mod cascade;
 mod numbers;
+mod registers;
 mod row;
 
 use std::cell::RefCell;
@@ -16,15 +17,20 @@ use std::ops::Range;
 pub use self::cascade::{RowSums, SharedPart, shared_part};
 use self::numbers::{Pairs, Round};
 use self::row::Row;
+use crate::buffer::Line;
 #[allow(deprecated)]
 pub use crate::compat::merge_parts;
 use crate::element::Element;
 use crate::isa::Isa;
-use crate::lanes::{Kernel, Simd, run};
+use crate::lanes::{Kernel, LANES, Simd, run};
 use crate::slab::{CellRef, Place};
 
-/// Tokens of one part of a context: short enough that two threads share a short one, long enough that merging costs little.
+/// Tokens of the first parts of a context: short enough that two threads share a short one.
 pub const PART_TOKENS: usize = 64;
+/// Later parts grow, because each costs its sums and their merge. Each doubling of a context adds at least so many for the threads.
+const PARTS_PER_DOUBLING: usize = 16;
+/// The longest part, in such first parts.
+const PART_GROWTH_MAX: usize = 8;
 
 /// The shape of a model's decode attention. A cell is `[2 (K, V), kv_heads, block_tokens]` of vectors of `head_dim` numbers, or
 /// `[kv_heads, block_tokens]` of them with a latent.
@@ -72,6 +78,15 @@ impl DecodeShape {
     #[must_use]
     pub const fn part_blocks(&self) -> usize {
         PART_TOKENS.div_ceil(self.block_tokens)
+    }
+
+    /// The blocks of the part that has this block. They depend on nothing else, so a token's bits do not depend on its batch.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn part_of(&self, block: usize) -> Range<usize> {
+        let growth = 1 << (block / self.part_blocks() / PARTS_PER_DOUBLING).clamp(1, PART_GROWTH_MAX).ilog2();
+        let blocks = growth * self.part_blocks();
+        block / blocks * blocks..(block / blocks + 1) * blocks
     }
 
     /// Bytes of one cell.
@@ -229,22 +244,33 @@ pub fn paged_part(isa: Isa, shape: &DecodeShape, part: &RowPart<'_>, sums: &mut 
 pub fn paged_part_of_heads(isa: Isa, heads: Heads<'_>, part: &RowPart<'_>, sums: &mut [f32]) -> Result<(), AttentionError> {
     let (Heads { shape, range, .. }, query) = (heads, part.query);
     check(shape, range, part, sums)?;
-    match shape.element {
-        Element::F32 => run(isa, Row::<f32>::new(heads, part, query, sums)),
-        Element::Bf16 if isa.has_bf16() && Pairs::fit(shape) => ROUNDED.with_borrow_mut(|rounded| {
+    if shape.element == Element::Bf16 && isa.has_bf16() && Pairs::fit(shape) {
+        ROUNDED.with_borrow_mut(|rounded| {
             rounded.resize(query.len() / 2, 0);
             run(isa, Round { query, rounded });
             run(isa, Row::<Pairs>::new(heads, part, rounded, sums));
-        }),
-        Element::Bf16 => run(isa, Row::<u16>::new(heads, part, query, sums)),
-        Element::Int8 => run(isa, Row::<u8>::new(heads, part, query, sums)),
+        });
+        return Ok(());
     }
+
+    ALIGNED.with_borrow_mut(|lines| {
+        lines.resize(query.len().div_ceil(LANES), Line([0; LANES]));
+        let aligned = &mut bytemuck::cast_slice_mut(lines)[..query.len()];
+        aligned.copy_from_slice(query);
+        match shape.element {
+            Element::F32 => run(isa, Row::<f32>::new(heads, part, aligned, sums)),
+            Element::Bf16 => run(isa, Row::<u16>::new(heads, part, aligned, sums)),
+            Element::Int8 => run(isa, Row::<u8>::new(heads, part, aligned, sums)),
+        }
+    });
     Ok(())
 }
 
 thread_local! {
     /// A query in pairs of bfloat16.
     static ROUNDED: RefCell<Vec<u32>> = const { RefCell::new(Vec::new()) };
+    /// A query whose registers do not cross cache lines. Each is loaded once for every few keys.
+    static ALIGNED: RefCell<Vec<Line>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The attention of one token from the parts of its context, one after the other. `out`: `[heads, value_dim]`. `sinks`, `[heads]`, are

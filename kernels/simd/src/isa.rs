@@ -38,6 +38,15 @@ impl Isa {
         self >= Self::Avx512Dot
     }
 
+    /// Whether its integer kernels sum four products of bytes in 32 bits. The others first add two in 16 bits, which saturate.
+    pub(crate) fn has_byte_dots(self) -> bool {
+        match self {
+            Self::Avx2 => false,
+            Self::Avx512 => Feature::Avx512Vnni.is_usable(),
+            Self::Portable | Self::Avx2Dot | Self::Avx512Dot | Self::Amx => true,
+        }
+    }
+
     /// Every set this machine can run, weakest first.
     #[must_use]
     pub fn available() -> Vec<Self> {

@@ -34,11 +34,13 @@ pub(crate) struct Forms {
     pub(crate) int16: bool,
     /// 8-bit whole numbers with a scale for each block.
     pub(crate) bytes: bool,
+    /// That scale also bounds the sum of each two neighbours, so that their products with weights of 8 bits fit 16 bits.
+    pub(crate) paired: bool,
 }
 
 impl Forms {
     /// bfloat16 alone.
-    pub(crate) const HALVES: Self = Self { plain: false, halves: true, int16: false, bytes: false };
+    pub(crate) const HALVES: Self = Self { plain: false, halves: true, int16: false, bytes: false, paired: false };
 }
 
 /// A norm that is applied on the way: RMS norm, or LayerNorm where it has a bias.
@@ -255,7 +257,7 @@ impl Kernel for Prepare<'_> {
         }
         for (block, at) in blocks.iter().zip(own_bytes) {
             // SAFETY: as above.
-            quantise(s, block, &mut unsafe { place.bytes.part(at..at + 1) }[0]);
+            quantise(s, block, forms.paired, &mut unsafe { place.bytes.part(at..at + 1) }[0]);
         }
     }
 }
@@ -291,13 +293,22 @@ fn inverse_rms<S: Simd>(s: S, x: &[f32], eps: f64) -> f32 {
 /// 32 numbers as bytes `q` of -127..=127 with `x = d q`. A block with a number that is not finite has a
 /// `d` that is none either, so it is not lost.
 #[inline(always)]
-fn quantise<S: Simd>(s: S, block: &[[f32; LANES]; 2], out: &mut ByteBlock) {
+fn quantise<S: Simd>(s: S, block: &[[f32; LANES]; 2], paired: bool, out: &mut ByteBlock) {
     /// A block without a number so large is taken for zeroes: 127 divided by its largest may be infinite.
     const SMALLEST: f32 = 127.0 * f32::MIN_POSITIVE;
     let x = [s.load(&block[0]), s.load(&block[1])];
     let zero = s.splat(0.0);
     let sizes = [s.max(x[0], s.sub(zero, x[0])), s.max(x[1], s.sub(zero, x[1]))];
-    let largest = s.largest(s.max(sizes[0], sizes[1]));
+    let mut sizes = s.max(sizes[0], sizes[1]);
+    if paired {
+        // A sum of at most 127 is at most 128 once both numbers are rounded.
+        let mut sums = [0.0; LANES];
+        for (sum, [first, second]) in sums.iter_mut().zip(block.as_flattened().as_chunks().0) {
+            *sum = (first + second).abs();
+        }
+        sizes = s.max(s.load(&sums), sizes);
+    }
+    let largest = s.largest(sizes);
     let inverse = if largest >= SMALLEST { 127.0 / largest } else { 0.0 };
     let (inverse, round) = (s.splat(inverse), s.splat(ROUND));
     let shifted = [s.fma(x[0], inverse, round), s.fma(x[1], inverse, round)];

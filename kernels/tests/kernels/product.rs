@@ -196,10 +196,15 @@ fn instruction_sets_agree_to_the_rounding_of_their_sums() {
             for isa in Isa::available() {
                 let alike = |other: &Isa| !rounds || other.has_bf16() == isa.has_bf16();
                 let weakest = Isa::available().into_iter().find(alike).unwrap();
+                // Without VNNI, the activations of Q8_0 have the scales that they have with AVX2.
+                let is_paired = format == Format::Q8_0 && precision == BYTES && matches!(isa, Isa::Avx2 | Isa::Avx512);
+                let like_avx2 = is_paired.then(|| case.run(Isa::Avx2, precision, 1));
                 let other = case.run(weakest, precision, 1);
                 for (i, (a, b)) in case.run(isa, precision, 1).iter().zip(&other).enumerate() {
                     let size = case.want[i].1 as f32 + 1e-3;
-                    assert!((a - b).abs() <= 2e-6 * size, "{format:?} {isa:?} {precision:?} [{i}]: {a} {b}");
+                    let is_near = |b: f32| (a - b).abs() <= 2e-6 * size;
+                    let agrees = is_near(*b) || like_avx2.as_ref().is_some_and(|avx2| is_near(avx2[i]));
+                    assert!(agrees, "{format:?} {isa:?} {precision:?} [{i}]: {a} {b}");
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! Attention of a step over paged KV: stores the new keys and values, then attends row by row.
 //!
-//! A row of one token runs the paged kernel on the cells in place, its context cut into parts that threads share; a part that
+//! A row of a few tokens runs the paged kernel on the cells in place, its context cut into parts that threads share; a part that
 //! several tokens see is read once (`cascade`). A longer row goes through our own
 //! kernel for chunks where there are vectors for it and the activations are bfloat16. Elsewhere it gathers keys and
 //! values of a KV head into one tensor and calls LibTorch's scaled dot product attention, heads shared by our threads: LibTorch's own spin long
@@ -24,6 +24,8 @@ use crate::{Compute, Dtype, ModelError, tensors};
 
 /// Tokens of a step whose keys and values one thread stores alone.
 const STORED_ALONE_MAX: usize = 16;
+/// A row of up to so many tokens goes through the paged kernel. The chunk kernel copies the context, and computes 32 tokens for any fewer.
+const SINGLES_MAX: usize = 8;
 /// Tokens whose parts one thread merges alone.
 const MERGED_ALONE_MAX: usize = 8;
 /// How many numbers there may be of parts at a time, beside those of one token: a long chunk that goes token by token has gigabytes of them.
@@ -174,7 +176,8 @@ impl<'a> Batch<'a> {
         let mut batch =
             Self { rows, singles: Vec::new(), parts: Vec::new(), turns: Vec::new(), written: Vec::new(), tokens: 0, window };
         for row in step {
-            let (first, single) = (batch.tokens, row.tokens.len() == 1 || attention.batch_invariant || row.is_bidirectional());
+            let (first, single) =
+                (batch.tokens, row.tokens.len() <= SINGLES_MAX || attention.batch_invariant || row.is_bidirectional());
             let block = attention.form.shape.block_tokens;
             let from = attention.model.context(row.start as usize, window).start / block * block;
             let past_first_chunk = attention.model.chunked && window.is_some_and(|window| row.end() as usize > window);
@@ -212,7 +215,7 @@ impl<'a> Batch<'a> {
 
     fn part(&self, index: usize, Form { shape, block_pages, .. }: &Form) -> Part<'a> {
         let (single, first) = (self.single_of(index), self.parts[index].1);
-        let cells = first..single.context.end.div_ceil(shape.block_tokens).min(first + shape.part_blocks());
+        let cells = first..single.context.end.div_ceil(shape.block_tokens).min(shape.part_of(first).end);
         let of_part = |position: usize| position.saturating_sub(first * shape.block_tokens).min(cells.len() * shape.block_tokens);
         let context = of_part(single.context.start)..of_part(single.context.end);
         let slots = &single.row.table[first / block_pages..cells.end.div_ceil(*block_pages)];
@@ -225,10 +228,12 @@ impl<'a> Batch<'a> {
         if row.is_bidirectional() {
             context.end = row.end() as usize;
         }
-        let (single, blocks) = (self.singles.len(), attention.form.shape.part_blocks());
-        let first = context.start / (blocks * attention.form.shape.block_tokens) * blocks;
-        self.parts
-            .extend((first..context.end.div_ceil(attention.form.shape.block_tokens)).step_by(blocks).map(|block| (single, block)));
+        let (single, shape) = (self.singles.len(), &attention.form.shape);
+        let mut block = shape.part_of(context.start / shape.block_tokens).start;
+        while block * shape.block_tokens < context.end {
+            self.parts.push((single, block));
+            block = shape.part_of(block).end;
+        }
         let leader = self.singles.last().filter(|before| before.row.attempt == row.attempt).map_or(single, |before| before.leader);
         self.singles.push(Single { row, token: self.tokens + index, context, parts: begin..self.parts.len(), leader });
     }
@@ -405,7 +410,8 @@ impl Attention {
         let Part { cells, context, .. } = batch.part(index, form);
         let cells: Vec<_> = cells.map(|cell| step.cell(batch.single_of(index).row, cell, form)).collect();
         let pages = next.map(|next| batch.part(next, form).cells.map(move |cell| step.page(batch.single_of(next).row, cell)));
-        let ahead: Vec<_> = pages.into_iter().flatten().map(|(slot, page)| slab.place(slot, page)).collect();
+        let ahead: Vec<_> =
+            pages.into_iter().flatten().take(form.shape.part_blocks()).map(|(slot, page)| slab.place(slot, page)).collect();
         let heads = Heads::new(&form.shape, form.range, self.model.softcap.map(|cap| cap as f32));
         shared_part(Isa::best(), heads, &SharedPart::new(&cells, context, &ahead), rows)
     }

@@ -13,8 +13,9 @@ use std::ops::Range;
 
 use self::pack::{Pack, Packed, Packs};
 use super::numbers::Pairs;
-use super::row::{Ahead, LINE_BYTES, NO_SCORES, SPAN_TILES, scaled, softmax_step};
-use super::{AttentionError, DecodeShape, Heads, RowPart, check, paged_part_of_heads};
+use super::registers::vectors_at_once;
+use super::row::{Ahead, LINE_BYTES, NO_SCORES, SPAN_TILES, scaled, softmax_step, stretch};
+use super::{AttentionError, DecodeShape, Heads, PART_TOKENS, RowPart, check, paged_part_of_heads};
 use crate::buffer::Line;
 use crate::element::Element;
 use crate::isa::Isa;
@@ -87,20 +88,29 @@ thread_local! {
 
 fn attend<T: Packs>(isa: Isa, heads: Heads<'_>, part: &SharedPart<'_>, rows: &mut [RowSums<'_>]) {
     let shape = heads.shape;
-    let blocks = (rows.len() * shape.heads).div_ceil(4) * (part.context.len() / SPAN);
-    let ahead = &mut Prefetch::new(heads, part.ahead, blocks * (SPAN_TILES + shape.value_dim() / T::ELEMENTS));
+    let whole = part.for_row(&[]);
+    let mut places = [Place::of(part.cells); PART_TOKENS];
+    let mut start = part.context.start;
     PACKED.with_borrow_mut(|packed| {
-        for kv_head in 0..shape.kv_heads {
-            for from in part.context.clone().step_by(SPAN) {
-                run(isa, Pack::<T> { heads, part, rows, kv_head, from, packed, numbers: PhantomData });
-                let is_first = from == part.context.start;
-                run(isa, Span::<T::Product> { heads, packed, kv_head, is_first, rows, ahead, numbers: PhantomData });
+        while start < part.context.end {
+            let (end, next) = stretch(shape, &whole, start, &mut places);
+            let spans = (end - start).div_ceil(SPAN);
+            let blocks = (rows.len() * shape.heads).div_ceil(4) * spans;
+            let ahead = &mut Prefetch::new(heads, next, blocks * (SPAN_TILES + shape.value_dim() / T::ELEMENTS));
+            for kv_head in 0..shape.kv_heads {
+                for from in (start..end).step_by(SPAN) {
+                    let has_queries = from > start;
+                    run(isa, Pack::<T> { heads, part, rows, kv_head, from, has_queries, packed, numbers: PhantomData });
+                    let is_first = from == part.context.start;
+                    run(isa, Span::<T::Product> { heads, packed, kv_head, is_first, rows, ahead, numbers: PhantomData });
+                }
             }
+            start += spans * SPAN;
         }
     });
 }
 
-/// Prefetches the next part evenly over the time of this one.
+/// Prefetches the next stretch evenly over the time of this one.
 struct Prefetch<'a> {
     pieces: Ahead<'a>,
     /// The next line of the current piece, and how many are left of that.
@@ -210,22 +220,59 @@ impl<T: Packs> Span<'_, '_, '_, T> {
                 s.store(weights[g][tile], &mut stored[g][tile]);
             }
         }
-        for (column, values) in self.packed.values.iter().enumerate() {
+        let mut column = 0;
+        while column < self.packed.values.len() {
+            column += if const { vectors_at_once::<S>(G) == 4 } && self.packed.values.len() - column >= 4 {
+                self.weigh_columns::<S, G, 4>(s, queries, (&stored, shrink), column)
+            } else {
+                self.weigh_columns::<S, G, 1>(s, queries, (&stored, shrink), column)
+            };
+        }
+    }
+
+    /// For `N` registers of the sums, from `first` on. Returns `N`.
+    #[inline(always)]
+    fn weigh_columns<S: Simd, const G: usize, const N: usize>(
+        &mut self,
+        s: S,
+        queries: [Query; G],
+        (weights, shrink): (&[[[f32; LANES]; SPAN_TILES]; G], &[f32; LANES]),
+        first: usize,
+    ) -> usize {
+        let values: &[[Line; SPAN]; N] = self.packed.values[first..].first_chunk().expect("a value has so many numbers");
+        let value_dim = self.heads.shape.value_dim();
+        for _ in 0..N {
             self.ahead.advance();
-            let mut sums = [s.splat(0.0); G];
-            for g in 0..G {
-                sums[g] = s.mul(self.sums_so_far(s, queries[g], column), s.splat(shrink[g]));
-            }
-            for token in 0..SPAN {
-                let value = load(s, &values[token]);
-                for g in 0..G {
-                    sums[g] = s.fma(s.splat(stored[g].as_flattened()[token]), value, sums[g]);
-                }
-            }
-            for g in 0..G {
-                s.store(sums[g], self.sums(queries[g], column));
+        }
+
+        let mut sums = [[s.splat(0.0); N]; G];
+        for g in 0..G {
+            let before = &self.rows[queries[g].row].1[queries[g].head * value_dim + first * LANES..];
+            let before: &[[f32; LANES]; N] = before.as_chunks().0.first_chunk().expect("a head has so many numbers");
+            for n in 0..N {
+                sums[g][n] = s.mul(if self.is_first { s.splat(0.0) } else { s.load(&before[n]) }, s.splat(shrink[g]));
             }
         }
+        for token in 0..SPAN {
+            let mut value = [s.splat(0.0); N];
+            for n in 0..N {
+                value[n] = load(s, &values[n][token]);
+            }
+            for g in 0..G {
+                let weight = s.splat(weights[g].as_flattened()[token]);
+                for n in 0..N {
+                    sums[g][n] = s.fma(weight, value[n], sums[g][n]);
+                }
+            }
+        }
+        for g in 0..G {
+            let out = &mut self.rows[queries[g].row].1[queries[g].head * value_dim + first * LANES..];
+            let out: &mut [[f32; LANES]; N] = out.as_chunks_mut().0.first_chunk_mut().expect("a head has so many numbers");
+            for n in 0..N {
+                s.store(sums[g][n], &mut out[n]);
+            }
+        }
+        N
     }
 
     /// As `Numbers::weigh` of [`Pairs`].

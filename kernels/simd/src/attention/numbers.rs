@@ -3,6 +3,7 @@
 use bytemuck::Pod;
 
 use super::DecodeShape;
+use super::registers::{USUAL_DIM, Values, dots, has_usual_loops, of_head, vectors_at_once};
 use super::row::{LINE_BYTES, SPAN_TILES, Tile};
 use crate::element::{Element, GROUP as INT8_GROUP, int8_scale};
 use crate::lanes::{Kernel, LANES, Simd, exp, exp2_rough};
@@ -47,16 +48,23 @@ pub(super) trait Widened: Pod {
     fn len(dim: usize) -> usize {
         dim
     }
+    /// The bytes of a cell that one register's numbers take.
+    const REGISTER_BYTES: usize = LANES * size_of::<Self>();
+    /// The numbers `stored`, which are those from `LANES * c` on of a vector, in registers.
+    fn register<S: Simd>(s: S, stored: &[Self; LANES], vector: &[Self], dim: usize, c: usize) -> S::V;
     /// Numbers `LANES * c` and on of a vector, in registers.
-    fn lanes<S: Simd>(s: S, vector: &[Self], dim: usize, c: usize) -> S::V;
+    #[inline(always)]
+    fn lanes<S: Simd>(s: S, vector: &[Self], dim: usize, c: usize) -> S::V {
+        Self::register(s, &vector.as_chunks().0[c], vector, dim, c)
+    }
     /// Number `at` of a vector.
     fn widen(vector: &[Self], dim: usize, at: usize) -> f32;
 }
 
 impl Widened for f32 {
     #[inline(always)]
-    fn lanes<S: Simd>(s: S, vector: &[Self], _dim: usize, c: usize) -> S::V {
-        s.load(&vector.as_chunks().0[c])
+    fn register<S: Simd>(s: S, stored: &[Self; LANES], _vector: &[Self], _dim: usize, _c: usize) -> S::V {
+        s.load(stored)
     }
 
     #[inline(always)]
@@ -68,8 +76,8 @@ impl Widened for f32 {
 /// The bits of a bfloat16.
 impl Widened for u16 {
     #[inline(always)]
-    fn lanes<S: Simd>(s: S, vector: &[Self], _dim: usize, c: usize) -> S::V {
-        s.load_bf16(&vector.as_chunks().0[c])
+    fn register<S: Simd>(s: S, stored: &[Self; LANES], _vector: &[Self], _dim: usize, _c: usize) -> S::V {
+        s.load_bf16(stored)
     }
 
     #[inline(always)]
@@ -80,14 +88,16 @@ impl Widened for u16 {
 
 /// Signed bytes, then their scales.
 impl Widened for u8 {
+    const REGISTER_BYTES: usize = LANES + 1;
+
     #[inline(always)]
     fn len(dim: usize) -> usize {
         Element::Int8.vector_bytes(dim)
     }
 
     #[inline(always)]
-    fn lanes<S: Simd>(s: S, vector: &[Self], dim: usize, c: usize) -> S::V {
-        s.mul(s.load_bytes(&vector.as_chunks().0[c]), s.splat(int8_scale(vector, dim, c * LANES / INT8_GROUP)))
+    fn register<S: Simd>(s: S, stored: &[Self; LANES], vector: &[Self], dim: usize, c: usize) -> S::V {
+        s.mul(s.load_bytes(stored), s.splat(int8_scale(vector, dim, c * LANES / INT8_GROUP)))
     }
 
     #[inline(always)]
@@ -110,34 +120,13 @@ impl<T: Widened> Numbers for T {
 
     #[inline(always)]
     fn scores<S: Simd, const G: usize>(s: S, dim: usize, query: &[f32], keys: &[T], ahead: Place) -> [S::V; G] {
-        let size = <T as Widened>::len(dim);
-        let mut queries: [&[[f32; LANES]]; G] = [&[]; G];
-        for g in 0..G {
-            queries[g] = &query[g * dim..].as_chunks().0[..dim / LANES];
-        }
-        let (mut sums, mut folded) = ([[s.splat(0.0); LANES / 2]; G], [[s.splat(0.0); 2]; G]);
-        for (half, keys) in keys.chunks(LANES / 2 * size).enumerate().take(2) {
-            // Token by token: the sums of several for all heads are more than AVX2 has registers.
-            for (token, key) in keys.chunks_exact(size).enumerate().take(LANES / 2) {
-                let (mut own, mut ahead) = ([s.splat(0.0); G], ahead.behind((half * LANES / 2 + token) * size_of_val(key)));
-                #[allow(clippy::needless_range_loop, reason = "it counts in several slices")]
-                for c in 0..dim / LANES {
-                    if begins_line::<T>(c) {
-                        ahead = ahead.prefetch().behind(LINE_BYTES);
-                    }
-                    let key = T::lanes(s, key, dim, c);
-                    for g in 0..G {
-                        own[g] = s.fma(s.load(&queries[g][c]), key, own[g]);
-                    }
-                }
-                for g in 0..G {
-                    sums[g][token] = own[g];
-                }
-            }
-            for g in 0..G {
-                folded[g][half] = s.fold(sums[g]);
-            }
-        }
+        let folded = match const { vectors_at_once::<S>(G) } {
+            4 if const { has_usual_loops::<S>(G) } && dim == USUAL_DIM => dots::<T, S, G, 4>(s, USUAL_DIM, query, keys, ahead),
+            2 if const { has_usual_loops::<S>(G) } && dim == USUAL_DIM => dots::<T, S, G, 2>(s, USUAL_DIM, query, keys, ahead),
+            4 => dots::<T, S, G, 4>(s, dim, query, keys, ahead),
+            2 => dots::<T, S, G, 2>(s, dim, query, keys, ahead),
+            _ => dots::<T, S, G, 1>(s, dim, query, keys, ahead),
+        };
         let mut scores = [s.splat(0.0); G];
         for g in 0..G {
             scores[g] = s.join(folded[g][0], folded[g][1]);
@@ -164,36 +153,17 @@ impl<T: Widened> Numbers for T {
         out: &mut [f32],
     ) {
         let (dim, value_dim, size) = (shape.head_dim, shape.value_dim(), <T as Widened>::len(shape.head_dim));
-        let vector = shape.vector_bytes();
         let mut stored = [[[0.0; LANES]; SPAN_TILES]; G];
         for g in 0..G {
             for at in 0..SPAN_TILES {
                 s.store(weights[g][at], &mut stored[g][at]);
             }
         }
-        #[allow(clippy::needless_range_loop, reason = "it counts in several slices")]
-        for c in 0..value_dim / LANES {
-            let begins = begins_line::<T>(c);
-            let mut sums = [s.splat(0.0); G];
-            for g in 0..G {
-                sums[g] = s.mul(s.load(of_head(out, g, value_dim, c)), s.splat(shrink[g]));
-            }
-            for at in 0..tiles.len() {
-                let mut ahead = ahead[at].behind(c * LANES * size_of::<T>());
-                for (token, value) in tiles[at][1].chunks_exact(size).enumerate().take(LANES) {
-                    if begins {
-                        ahead = ahead.prefetch().behind(vector);
-                    }
-                    let value = T::lanes(s, value, dim, c);
-                    for g in 0..G {
-                        sums[g] = s.fma(s.splat(stored[g][at][token]), value, sums[g]);
-                    }
-                }
-            }
-            for g in 0..G {
-                s.store(sums[g], of_head(out, g, value_dim, c));
-            }
+        let values = Values { weights: &stored, shrink, tiles, ahead };
+        if const { has_usual_loops::<S>(G) } && (dim, value_dim) == (USUAL_DIM, USUAL_DIM) {
+            return values.add_all(s, (USUAL_DIM, USUAL_DIM), out);
         }
+        values.add_all(s, (dim, value_dim), out);
         for g in 0..G {
             for c in value_dim - value_dim % LANES..value_dim {
                 let mut sum = out[g * value_dim + c] * shrink[g];
@@ -212,18 +182,6 @@ impl<T: Widened> Numbers for T {
 fn eight<N>(vectors: &[N], size: usize) -> [&[N]; LANES / 2] {
     let last = vectors.len() / size - 1;
     std::array::from_fn(|token| &vectors[token.min(last) * size..][..size])
-}
-
-/// Whether register `c` of a vector is the first of so many bytes as memory gives at a time.
-#[inline(always)]
-fn begins_line<T>(c: usize) -> bool {
-    c.is_multiple_of(LINE_BYTES / (LANES * size_of::<T>()))
-}
-
-/// Numbers `LANES * c` and on of a head's sums.
-#[inline(always)]
-fn of_head(out: &mut [f32], head: usize, value_dim: usize, c: usize) -> &mut [f32; LANES] {
-    out[head * value_dim + c * LANES..].first_chunk_mut().expect("a head has so many numbers")
 }
 
 /// What the elements of a head beyond whole registers add to the scores.

@@ -1,12 +1,14 @@
-//! One row of decode attention: KV heads, spans of the context, query heads, in this order.
+//! One row of decode attention: stretches of the context, KV heads, spans, query heads, in this order.
 
 use super::numbers::Numbers;
-use super::{DecodeShape, HeadRange, Heads, RowPart};
+use super::{DecodeShape, HeadRange, Heads, PART_TOKENS, RowPart};
 use crate::lanes::{Kernel, LANES, Simd, exp, sigmoid};
 use crate::slab::Place;
 
 /// Query heads computed together, so that their sums stay in registers.
 const GROUP: usize = 4;
+/// The same where there are registers for it. Widening a key then costs each head half as much.
+const WIDE_GROUP: usize = 8;
 /// Bytes that memory gives at a time.
 pub(super) const LINE_BYTES: usize = 64;
 /// Tiles between two steps of the softmax: enough that their exponentials do not wait for one another.
@@ -39,21 +41,49 @@ impl<T: Numbers> Kernel for Row<'_, T> {
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
         let Row { heads: Heads { shape, range, softcap }, part, query, out, running } = self;
-        let RowPart { context, ahead, .. } = part;
-        let (group, tokens) = (shape.heads / shape.kv_heads, context.len());
+        let group = shape.heads / shape.kv_heads;
         out.fill(0.0);
         running.fill(NO_SCORES);
-        let mut ahead = Ahead::new(ahead, (shape, range), 2 * shape.kv_heads * tokens.div_ceil(LANES));
-        let heads = query.chunks_exact(group * T::query_len(shape.head_dim)).zip(running.chunks_exact_mut(group));
-        for (kv_head, ((query, running), out)) in heads.zip(out.chunks_exact_mut(group * shape.value_dim())).enumerate() {
-            let mut from = context.start;
-            while from < context.end {
-                let span = span((shape, range), part, kv_head, from);
-                group_span::<T, S>(s, (shape, softcap), query, span.tiles(), &mut ahead, running, out);
-                from = span.end;
+
+        let mut places = [Place::of(query); PART_TOKENS];
+        let mut start = part.context.start;
+        while start < part.context.end {
+            let (end, next) = stretch(shape, part, start, &mut places);
+            let mut ahead = Ahead::new(next, (shape, range), 2 * shape.kv_heads * (end - start).div_ceil(LANES));
+            let queries = query.chunks_exact(group * T::query_len(shape.head_dim));
+            let sums = running.chunks_exact_mut(group).zip(out.chunks_exact_mut(group * shape.value_dim()));
+            let mut from = start;
+            for (kv_head, (query, (running, out))) in queries.zip(sums).enumerate() {
+                from = start;
+                while from < end {
+                    let span = span((shape, range), part, kv_head, from);
+                    group_span::<T, S>(s, (shape, softcap), query, span.tiles(), &mut ahead, running, out);
+                    from = span.end;
+                }
             }
+            start = from;
         }
     }
+}
+
+/// The end of the stretch of a part that begins with token `start`, and the cells of the next stretch. A long part is read in such
+/// stretches, each for all KV heads, so that what is prefetched stays in the second-level cache.
+#[inline(always)]
+pub(super) fn stretch<'a>(
+    shape: &DecodeShape,
+    part: &'a RowPart<'_>,
+    start: usize,
+    places: &'a mut [Place; PART_TOKENS],
+) -> (usize, &'a [Place]) {
+    let next = start / shape.block_tokens + shape.part_blocks();
+    let cells = next..part.context.end.div_ceil(shape.block_tokens).min(next + shape.part_blocks());
+    if cells.is_empty() {
+        return (part.context.end, &part.ahead[..part.ahead.len().min(shape.part_blocks())]);
+    }
+    for (place, cell) in places.iter_mut().zip(&part.cells[cells.clone()]) {
+        *place = Place::of(cell);
+    }
+    (next * shape.block_tokens, &places[..cells.len()])
 }
 
 /// What is attended next, prefetched while this is: one line with each that is read. Many at a time would wait for one another, and the
@@ -162,9 +192,14 @@ fn group_span<T: Numbers, S: Simd>(
     out: &mut [f32],
 ) {
     let (query_len, value_dim) = (T::query_len(shape.head_dim), shape.value_dim());
-    let parts = query.chunks(GROUP * query_len).zip(running.chunks_mut(GROUP)).zip(out.chunks_mut(GROUP * value_dim));
+    let is_wide = const { !T::PAIRED && S::ROWS >= WIDE_GROUP } && running.len().is_multiple_of(WIDE_GROUP);
+    let heads = if is_wide { WIDE_GROUP } else { GROUP };
+    let parts = query.chunks(heads * query_len).zip(running.chunks_mut(heads)).zip(out.chunks_mut(heads * value_dim));
     for ((query, running), out) in parts {
         match running.len() {
+            WIDE_GROUP if const { !T::PAIRED && S::ROWS >= WIDE_GROUP } => {
+                step::<T, S, WIDE_GROUP>(s, (shape, softcap), query, tiles, ahead, running, out);
+            }
             1 => step::<T, S, 1>(s, (shape, softcap), query, tiles, ahead, running, out),
             2 => step::<T, S, 2>(s, (shape, softcap), query, tiles, ahead, running, out),
             3 => step::<T, S, 3>(s, (shape, softcap), query, tiles, ahead, running, out),

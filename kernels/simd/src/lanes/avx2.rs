@@ -138,7 +138,6 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
     const BYTE_ROWS: usize = 2;
     const BYTE_ROWS_ALONE: usize = 4;
     const EXPANDED_ROWS_MIN: usize = 12;
-    const CENTERS_Q8: bool = !DOT;
 
     avx2! {
         add(a: Self::V, b: Self::V) -> Self::V = _mm256_add_ps(a, b);
@@ -336,7 +335,7 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
         }
     }
 
-    /// The weight's sign moves to the activation, so that two products are 2 * 128 * 127 at most, which 16 bits hold.
+    /// Two neighbouring products are 255 * 128 at most, which 16 bits hold.
     #[inline(always)]
     fn dot_q8(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
         if DOT {
@@ -344,9 +343,8 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
         }
         // SAFETY: `self` proves AVX2.
         unsafe {
-            let signed = both!(w => _mm256_xor_si256(w, _mm256_set1_epi8(-128)));
             let x = _mm256_set1_epi32(x as i32);
-            let halves = both!(signed => _mm256_maddubs_epi16(_mm256_abs_epi8(signed), _mm256_sign_epi8(x, signed)));
+            let halves = both!(w => _mm256_maddubs_epi16(w, x));
             both!(sum, halves => add_halves(sum, halves))
         }
     }

@@ -43,8 +43,8 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
     type I = __m512i;
     const ROWS: usize = 8;
     const BYTE_ROWS: usize = 4;
+    const EXPANDED_ROWS_MIN: usize = if VNNI { 32 } else { 12 };
     const PAIRS: bool = DOT;
-    const CENTERS_Q8: bool = !VNNI;
 
     avx512! {
         splat(x: f32) -> __m512 = _mm512_set1_ps(x);
@@ -233,18 +233,14 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
         }
     }
 
-    /// As in `Avx2`. A masked subtraction moves the sign, because AVX-512 has no `vpsignb`.
+    /// As in `Avx2`.
     #[inline(always)]
     fn dot_q8(self, sum: __m512i, w: __m512i, x: u32) -> __m512i {
         if VNNI {
             return self.dot_bytes(sum, w, x);
         }
         // SAFETY: `self` proves AVX-512.
-        unsafe {
-            let (signed, x) = (_mm512_xor_si512(w, _mm512_set1_epi8(-128)), self.splat_word(x));
-            let x = _mm512_mask_sub_epi8(x, _mm512_movepi8_mask(signed), _mm512_setzero_si512(), x);
-            add_int16(sum, _mm512_maddubs_epi16(_mm512_abs_epi8(signed), x), _mm512_set1_epi16(1))
-        }
+        unsafe { add_bytes(sum, w, self.splat_word(x), _mm512_set1_epi16(1)) }
     }
 
     #[inline(always)]
@@ -415,6 +411,28 @@ multiply_add! {
     vpdpwssd("avx512f,avx512vnni") = "vpdpwssd {sum}, {w}, {x}";
     add_int16("avx512f,avx512bw", _product) = "vpmaddwd {product}, {w}, {x}", "vpaddd {sum}, {sum}, {product}";
     add_nibbles("avx512f,avx512bw", _product) = "vpmaddubsw {product}, {w}, {x}", "vpaddw {sum}, {sum}, {product}";
+}
+
+/// `sum + w . x` for bytes whose pairs of products fit 16 bits. Assembly for the same reason.
+#[inline]
+#[target_feature(enable = "avx512f,avx512bw")]
+fn add_bytes(mut sum: __m512i, w: __m512i, x: __m512i, ones: __m512i) -> __m512i {
+    let _product: __m512i;
+    // SAFETY: instructions between registers, of features that this function has.
+    unsafe {
+        std::arch::asm!(
+            "vpmaddubsw {product}, {w}, {x}",
+            "vpmaddwd {product}, {product}, {ones}",
+            "vpaddd {sum}, {sum}, {product}",
+            sum = inout(zmm_reg) sum,
+            w = in(zmm_reg) w,
+            x = in(zmm_reg) x,
+            ones = in(zmm_reg) ones,
+            product = out(zmm_reg) _product,
+            options(nomem, nostack, preserves_flags),
+        );
+    }
+    sum
 }
 
 /// Aligned as a vector is.

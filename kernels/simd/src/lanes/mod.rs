@@ -44,8 +44,6 @@ pub(crate) trait Simd: Copy {
     const EXPANDED_ROWS_MIN: usize = 32;
     /// Whether one instruction multiplies and sums pairs of bfloat16.
     const PAIRS: bool = false;
-    /// Whether [`Self::dot_q8`] subtracts 128 from the weights itself.
-    const CENTERS_Q8: bool = false;
     /// The same float in each lane.
     fn splat(self, x: f32) -> Self::V;
     /// Floats from memory.
@@ -146,7 +144,7 @@ pub(crate) trait Simd: Copy {
     fn byte<const J: i32>(self, x: Self::I) -> Self::V;
     /// `sum + w . x` in each lane: four unsigned bytes of `w` with the four signed bytes of `x`. Exact.
     fn dot_bytes(self, sum: Self::I, w: Self::I, x: u32) -> Self::I;
-    /// As [`Self::dot_bytes`], or with [`Self::CENTERS_Q8`] of `w - 128`. No byte of `x` is -128.
+    /// As [`Self::dot_bytes`]. Unless [`Isa::has_byte_dots`], the first two bytes of `x` add up to at most 128 either way, and so do the last.
     #[inline(always)]
     fn dot_q8(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
         self.dot_bytes(sum, w, x)

@@ -138,10 +138,11 @@ fn pairs_come_back_in_order<S: Simd>(s: S) {
 /// The largest sums, where 16-bit halves come closest to overflowing.
 fn dot_products_of_extreme_bytes_are_exact<S: Simd>(s: S) {
     let word = |byte: i32| u32::from_le_bytes([byte as u8; 4]);
-    for x in [-127, 127] {
+    for x in [-127_i32, 127] {
         for w in [0, 1, 127, 128, 255] {
-            let got = s.largest(s.floats(s.dot_q8(s.splat_word(5), s.splat_word(word(w)), word(x))));
-            assert_eq!(got, (5 + 4 * x * (w - if S::CENTERS_Q8 { 128 } else { 0 })) as f32);
+            let paired = u32::from_le_bytes([x, x.signum(), x.signum(), x].map(|byte| byte as u8));
+            let got = s.largest(s.floats(s.dot_q8(s.splat_word(5), s.splat_word(word(w)), paired)));
+            assert_eq!(got, (5 + 256 * x.signum() * w) as f32);
         }
         let got = s.largest(s.floats(s.dot_q6(s.splat_word(5), [s.splat_word(word(63)); 2], [word(x); 2])));
         assert_eq!(got, (5 + 8 * x * 63) as f32);

@@ -62,6 +62,8 @@ pub(super) struct Pack<'a, 'rows, T> {
     pub(super) kv_head: usize,
     /// The span's first token.
     pub(super) from: usize,
+    /// Whether `packed` has this KV head's queries already.
+    pub(super) has_queries: bool,
     pub(super) packed: &'a mut Packed,
     pub(super) numbers: PhantomData<T>,
 }
@@ -71,7 +73,7 @@ impl<T: Packs> Kernel for Pack<'_, '_, T> {
 
     #[inline(always)]
     fn run<S: Simd>(mut self, s: S) {
-        if self.from == self.part.context.start {
+        if !self.has_queries {
             self.queries(s);
         }
         let (Heads { shape, range, .. }, part) = (self.heads, self.part.for_row(&[]));
