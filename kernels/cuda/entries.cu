@@ -54,6 +54,8 @@ extern "C" __global__ void sparse_finish(Tokens tokens, Finish how, Vectors from
             if (at >= how.norm_dim) return read(at);
             return (read(at) - mean) * inverse * (how.weight ? how.weight[at] : 1.0f) + (how.bias ? how.bias[at] : 0.0f);
         };
+        // In place, a lane overwrites what other lanes have read for the norm.
+        __syncwarp();
         for (u32 at = lane; at < dim; at += 32) {
             if (at < how.first || at >= how.first + 2 * how.half) write(at, normed(at));
         }

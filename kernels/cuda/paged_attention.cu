@@ -9,7 +9,7 @@
 // nothing of one another until the end, and there is nothing to wait for in the loop.
 //
 // With a latent (MLA), a value is the start of its key, so one load serves both. The macro ATTEND names the kernel, and GROUP_MAX
-// bounds the heads whose queries and sums fit registers.
+// bounds the heads whose queries and sums fit registers. Without ATTEND, `latent_attention.cu` computes the parts.
 
 constexpr int THREADS = 128;
 // Query heads that share a KV head, and how many of them a block takes.
@@ -32,6 +32,7 @@ constexpr float NOTHING = -1e30f;
 // Numbers that a part leaves for each head: the weighted sum of values, the largest score, the sum of weights.
 constexpr int LEFT = VALUE_DIM + 2;
 
+#ifdef ATTEND
 // A team's keys or values of AHEAD tokens; nothing where a token or a vector is not there.
 struct Ahead {
     CachedVector vector[AHEAD][EACH];
@@ -171,6 +172,7 @@ extern "C" __global__ void __launch_bounds__(THREADS) ATTEND(const ELEMENT *quer
         }
     }
 }
+#endif
 
 // `out`: [tokens][HEADS][VALUE_DIM]. The grid is (HEADS, tokens); `parts_max` was gridDim.y of `attend`.
 // `sinks`, [HEADS] or null: a score without a value that joins each head's softmax.

@@ -58,12 +58,17 @@ __device__ u64 block_max(u64 x) {
     return x;
 }
 
+// Each thread's candidates for top-k. A thread that has more reads all its tokens again in every round.
+constexpr u32 CANDIDATES_MAX = 4;
+__shared__ u32 candidate_tokens[CANDIDATES_MAX][SAMPLE_THREADS];
+
 struct Row {
     const float *logits;
     u32 vocab;
     float largest, inverse_temperature;
-    // The largest key among this thread's tokens, which are every SAMPLE_THREADS-th. It lets most threads skip most passes of top-k.
+    // The largest key among this thread's tokens, which are every SAMPLE_THREADS-th. It lets most threads skip most rounds of top-k.
     u64 own_key;
+    u32 candidates;
 
     __device__ float weight(float logit, float above) const {
         return logit <= above ? 0.0f : expf((logit - largest) * inverse_temperature);
@@ -98,31 +103,54 @@ struct Row {
         }
     }
 
-    // The count, or the weight, of the tokens whose keys are at least `least`.
+    __device__ void keep_likeliest() {
+        candidates = own_key != 0;
+        candidate_tokens[0][threadIdx.x] = token_of(own_key);
+    }
+
+    __device__ void keep_from(u64 least) {
+        candidates = 0;
+        if (own_key < least) return;
+#pragma unroll 4
+        for (u32 token = threadIdx.x; token < vocab; token += SAMPLE_THREADS) {
+            if (key_of(logits[token], token) < least) continue;
+            if (candidates < CANDIDATES_MAX) candidate_tokens[candidates][threadIdx.x] = token;
+            candidates++;
+        }
+    }
+
+    template <class Visit> __device__ void each_candidate(Visit visit) const {
+        if (candidates <= CANDIDATES_MAX) {
+            for (u32 i = 0; i < candidates; i++) visit(candidate_tokens[i][threadIdx.x]);
+            return;
+        }
+#pragma unroll 4
+        for (u32 token = threadIdx.x; token < vocab; token += SAMPLE_THREADS) visit(token);
+    }
+
+    // The count, or the weight, of the candidates whose keys are at least `least`.
     template <bool COUNT> __device__ double sum_from(u64 least) const {
         float sum = 0.0f;
         if (own_key >= least) {
-#pragma unroll 4
-            for (u32 token = threadIdx.x; token < vocab; token += SAMPLE_THREADS) {
+            each_candidate([&](u32 token) {
                 float logit = logits[token];
                 if (key_of(logit, token) >= least) sum += COUNT ? 1.0f : weight(logit, minus_infinity());
-            }
+            });
         }
         return block_sum(sum);
     }
 
-    // The key of a pseudo-random token strictly between two keys; 0 if there is none.
+    // The key of a pseudo-random candidate strictly between two keys; 0 if there is none.
     __device__ u64 pivot(u64 low, u64 high) const {
         auto lot = [](u32 token) { return (u64)(token * 0x9e3779b9u) << 32 | ~token; };
         u64 best = 0;
         if (own_key > low && own_key < high) {
             best = lot(token_of(own_key));
         } else if (own_key > low) {
-#pragma unroll 4
-            for (u32 token = threadIdx.x; token < vocab; token += SAMPLE_THREADS) {
+            each_candidate([&](u32 token) {
                 u64 key = key_of(logits[token], token);
                 if (key > low && key < high) best = max(best, lot(token));
-            }
+            });
         }
         best = block_max(best);
         return best == 0 ? 0 : key_of(logits[token_of(best)], token_of(best));
@@ -140,8 +168,14 @@ struct Row {
 };
 
 // Top-k, then top-p, then a walk from the likeliest token down.
-__device__ u32 sample_top_k(const Row &row, const SampleRow &how) {
-    u64 last = row.select(0, [&](u64 key) { return row.sum_from<true>(key) >= how.top_k; });
+__device__ u32 sample_top_k(Row &row, const SampleRow &how) {
+    // The k-th of the threads' likeliest tokens bounds the top k from below, and few other tokens pass it.
+    auto has_k = [&](u64 key) { return row.sum_from<true>(key) >= how.top_k; };
+    row.keep_likeliest();
+    u64 bound = row.select(0, has_k);
+    row.keep_from(bound);
+
+    u64 last = row.select(bound, has_k);
     if (how.top_p < 1.0f) {
         double enough = how.top_p * row.sum_from<false>(last);
         last = row.select(last, [&](u64 key) { return row.sum_from<false>(key) >= enough; });
@@ -165,9 +199,9 @@ __device__ u32 sample_all(const Row &row, const SampleRow &how) {
 
 // `logits`: [any number of rows][vocab]. `out`: [gridDim.x][2], the token and the bits of its log probability before temperature. The
 // token is NO_TOKEN where a logit is NaN or the largest is not finite.
-extern "C" __global__ void __launch_bounds__(SAMPLE_THREADS) sample(const float *logits, u32 vocab, const SampleRow *rows, u32 *out) {
+extern "C" __global__ void __launch_bounds__(SAMPLE_THREADS, 1) sample(const float *logits, u32 vocab, const SampleRow *rows, u32 *out) {
     SampleRow how = rows[blockIdx.x];
-    Row row = {logits + (u64)how.row * vocab, vocab, 0.0f, 1.0f, 0};
+    Row row = {logits + (u64)how.row * vocab, vocab, 0.0f, 1.0f, 0, 0};
     u64 best = 0;
 #pragma unroll 4
     for (u32 token = threadIdx.x; token < vocab; token += SAMPLE_THREADS) {

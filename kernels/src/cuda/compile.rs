@@ -138,7 +138,7 @@ mod tests {
 
         use super::super::*;
         use crate::cuda::sparse::Module;
-        use crate::cuda::{DeltaShape, open_library, ops_text, text};
+        use crate::cuda::{CellShape, DeltaShape, open_library, ops_text, text};
         use crate::{DecodeShape, Element};
 
         /// Four registers, which stay in the L1 cache.
@@ -172,9 +172,12 @@ mod tests {
                 Module::Attention { key_dim: 576, value_dim: 512, is_aligned: true },
             ];
             let sparse = sparse.into_iter().flat_map(|module| [false, true].map(|is_fp8| module.text(element, is_fp8).unwrap()));
-            for text in [attention, ops_text(element).unwrap(), delta].into_iter().chain(sparse) {
-                for architecture in [c"--gpu-architecture=sm_80", c"--gpu-architecture=sm_90", c"--gpu-architecture=sm_120"] {
-                    found.extend(spills(&text, architecture, &[]).iter().map(|line| format!("{architecture:?}: {line}")));
+            let latent = DecodeShape { heads: 16, kv_heads: 1, head_dim: 576, latent: Some(512), ..shape };
+            let latent = [false, true].map(|is_fp8| CellShape::new(latent, is_fp8).text().unwrap());
+            for text in [attention, ops_text(element).unwrap(), delta].into_iter().chain(sparse).chain(latent) {
+                for number in [80, 90, 100, 120] {
+                    let architecture = CString::new(format!("--gpu-architecture=sm_{number}")).unwrap();
+                    found.extend(spills(&text, &architecture, &[]).iter().map(|line| format!("{architecture:?}: {line}")));
                 }
             }
             assert!(found.is_empty(), "{found:#?}");

@@ -16,6 +16,8 @@ const GROUP_MAX: usize = 8;
 /// The same for a latent or a head of more than [`NARROW_DIM_MAX`] elements.
 const WIDE_GROUP_MAX: usize = 4;
 const NARROW_DIM_MAX: usize = 256;
+/// The same on tensor cores: the rows of their matmul.
+const TILE_HEADS: usize = 16;
 /// Positions of a part, while a context has few.
 const PART_TOKENS: usize = 128;
 /// Parts of a context; longer ones have longer parts.
@@ -52,9 +54,18 @@ pub fn text(shape: &DecodeShape) -> Option<String> {
     text += include_str!("../../cuda/gather.cu");
     text += include_str!("../../cuda/spill.cu");
     text += include_str!("../../cuda/shard.cu");
-    if let Some(name) = attention_kernel(shape) {
-        text += &format!("#define ATTEND {name}\n");
-        text += include_str!("../../cuda/paged_attention.cu");
+    match attention_kernel(shape) {
+        Some(_) if uses_tensor_cores(shape) => {
+            text += &format!("#define WARPS {}\n#define ELEMENT_BYTES 2\n#define ALIGNED 1\n", THREADS / 32);
+            text += include_str!("../../cuda/paged_attention.cu");
+            text += include_str!("../../cuda/tiles.cuh");
+            text += include_str!("../../cuda/latent_attention.cu");
+        }
+        Some(name) => {
+            text += &format!("#define ATTEND {name}\n");
+            text += include_str!("../../cuda/paged_attention.cu");
+        }
+        None => {}
     }
     Some(text)
 }
@@ -124,7 +135,15 @@ pub fn attend_grid(shape: &DecodeShape, parts: usize, singles: usize) -> [usize;
     [shape.kv_heads * sharing.div_ceil(sharing.min(group_max(shape))), parts, singles]
 }
 
+/// All heads share a latent, so its attention has too much arithmetic for the ordinary cores. Tensor cores would round f32.
+const fn uses_tensor_cores(shape: &DecodeShape) -> bool {
+    shape.latent.is_some() && matches!(shape.element, Element::Bf16)
+}
+
 const fn group_max(shape: &DecodeShape) -> usize {
+    if uses_tensor_cores(shape) {
+        return TILE_HEADS;
+    }
     if shape.latent.is_some() || shape.head_dim > NARROW_DIM_MAX { WIDE_GROUP_MAX } else { GROUP_MAX }
 }
 

@@ -47,10 +47,10 @@ extern "C" bool run(const char *name, Launch how, void **args) {
     KERNEL(gather_rows)
 #elif defined(INDEX_DIM)
     KERNEL(index_scores)
-#elif defined(ALIGNED)
+#elif defined(ALIGNED) && !defined(GROUP_MAX)
     KERNEL(sparse_attend)
     KERNEL(sparse_merge)
-#elif defined(ELEMENT_BYTES)
+#elif defined(ELEMENT_BYTES) && !defined(GROUP_MAX)
     KERNEL(sparse_finish)
     KERNEL(sparse_pool)
     KERNEL(sparse_pages)
@@ -74,6 +74,9 @@ extern "C" bool run(const char *name, Launch how, void **args) {
 #endif
 #ifdef ATTEND
     if (strncmp(name, "attend", 6) == 0) return launch(how, ATTEND, args);
+    KERNEL(merge)
+#elif defined(GROUP_MAX) && defined(WARPS)
+    KERNEL(attend_latent)
     KERNEL(merge)
 #endif
     return false;

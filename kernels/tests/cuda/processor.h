@@ -23,7 +23,7 @@ static const auto plain_longjmp = (void (*)(jmp_buf, int))dlsym(dlopen("libc.so.
 #define __device__
 #define __global__
 #define __forceinline__ inline
-#define __launch_bounds__(threads)
+#define __launch_bounds__(...)
 #define __align__(bytes) alignas(bytes)
 #define __shared__ static
 

@@ -14,7 +14,8 @@ use std::path::PathBuf;
 use half::bf16;
 use libloading::Library;
 use millrace_kernels::cuda::{
-    DeltaShape, THREADS, attend_grid, attention_kernel, can_attend, machine_code, open_library, ops_text, part_tokens, parts, text,
+    CellShape, DeltaShape, THREADS, attend_grid, attention_kernel, can_attend, machine_code, open_library, ops_text, part_tokens,
+    parts, text,
 };
 use millrace_kernels::{DecodeShape, Element};
 
@@ -52,18 +53,23 @@ fn launch(grid: [usize; 3], backwards: bool) -> Launch {
 struct Kernels {
     compiled: Library,
     shape: DecodeShape,
+    is_fp8: bool,
     _folder: tempfile::TempDir,
 }
 
 impl Kernels {
     fn new(shape: DecodeShape) -> Self {
+        Self::with_cells(shape, false)
+    }
+
+    fn with_cells(shape: DecodeShape, is_fp8: bool) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let (source, library) = (folder.path().join("kernels.cpp"), folder.path().join("kernels.so"));
         let include = |file: &str| format!("#include \"{}\"\n", compile::beside().join(file).display());
-        let whole = [include("processor.h"), text(&shape).unwrap(), include("launches.h")].concat();
+        let whole = [include("processor.h"), CellShape::new(shape, is_fp8).text().unwrap(), include("launches.h")].concat();
         std::fs::write(&source, whole).unwrap();
         compile::compile(&source, &library, &[]);
-        Self { compiled: unsafe { Library::new(&library) }.unwrap(), shape, _folder: folder }
+        Self { compiled: unsafe { Library::new(&library) }.unwrap(), shape, is_fp8, _folder: folder }
     }
 
     /// Runs a kernel. The types of the arguments must be its own.
@@ -109,6 +115,20 @@ impl Cells {
     fn new(shape: DecodeShape, layers: usize, slots: usize, noise: &mut Noise) -> Self {
         let numbers = layers * slots * shape.cell_bytes() / shape.element.vector_bytes(1);
         Self { shape, layers, slots, bytes: random(shape.element, numbers, noise) }
+    }
+
+    /// Replaces bf16 numbers with random FP8 numbers below 1, subnormal ones included, and returns their codes.
+    fn fill_with_fp8(&mut self, noise: &mut Noise) -> Vec<u8> {
+        let mut codes = Vec::new();
+        for place in self.bytes.chunks_mut(2) {
+            let random = noise.next();
+            let code = (random.abs() * 55.0) as u8;
+            let (exponent, fraction) = (i32::from(code >> 3), code & 7);
+            let size = f32::from(if exponent == 0 { fraction } else { 8 + fraction }) * 2f32.powi(exponent.max(1) - 10);
+            place.copy_from_slice(&bf16::from_f32(size.copysign(random)).to_le_bytes());
+            codes.push(code | u8::from(random < 0.0) << 7);
+        }
+        codes
     }
 
     fn slot_bytes(&self) -> u64 {
@@ -200,7 +220,12 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
     let shape = kernels.shape;
     let longest = contexts.iter().map(|context| context.end).max().unwrap();
     let blocks = longest.div_ceil(shape.block_tokens);
-    let cells = Cells::new(shape, 2, blocks * 2 + 5, noise);
+    let mut cells = Cells::new(shape, 2, blocks * 2 + 5, noise);
+    let codes = kernels.is_fp8.then(|| cells.fill_with_fp8(noise));
+    let (layer, slot_bytes) = match &codes {
+        Some(codes) => (codes[shape.cell_bytes() / 2..].as_ptr(), cells.slot_bytes() / 2),
+        None => (cells.layer(1), cells.slot_bytes()),
+    };
     let tables: Vec<u32> = (0..contexts.len()).flat_map(|i| table(blocks, cells.slots, i)).collect();
     let width = shape.heads * shape.head_dim;
     let queries = random(shape.element, contexts.len() * width, noise);
@@ -213,7 +238,7 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
         let mut left = vec![f32::NAN; contexts.len() * parts_max * shape.part_numbers()];
         let mut out = vec![0u8; contexts.len() * shape.element.vector_bytes(shape.heads * shape.value_dim())];
         let how = launch(attend_grid(&shape, parts_max, contexts.len()), backwards);
-        let (layer, slot_bytes, table_len) = (cells.layer(1), cells.slot_bytes(), blocks as u32);
+        let table_len = blocks as u32;
         let (from, seen, parts, to) = (queries.as_ptr(), numbers.as_ptr(), left.as_mut_ptr(), out.as_mut_ptr());
         let table = tables.as_ptr();
         kernels.run(
@@ -386,9 +411,10 @@ mod slow {
     #[test]
     fn latent_attention_agrees_with_the_naive_one() {
         let mut noise = Noise(5);
-        // DeepSeek's latent with a last group of one head, and a latent that leaves lanes idle.
-        for (heads, dim, rank, element) in [(5, 576, 512, Element::Bf16), (4, 576, 512, Element::F32), (3, 40, 16, Element::Bf16)] {
-            let kernels = Kernels::new(DecodeShape { latent: Some(rank), ..shape(heads, 1, dim, 16, element) });
+        // DeepSeek's latent, and one that leaves lanes idle, with a last group of one head.
+        let in_bf16 = [false, true].map(|is_fp8| [(9, 576, 512, Element::Bf16, is_fp8), (17, 40, 16, Element::Bf16, is_fp8)]);
+        for (heads, dim, rank, element, is_fp8) in in_bf16.into_iter().flatten().chain([(5, 576, 512, Element::F32, false)]) {
+            let kernels = Kernels::with_cells(DecodeShape { latent: Some(rank), ..shape(heads, 1, dim, 16, element) }, is_fp8);
             check_attention(&kernels, &[0..1, 0..17, 0..150], None, &mut noise);
             check_attention(&kernels, &[0..61, 0..30], Some(30), &mut noise);
         }
