@@ -13,6 +13,8 @@ mod histories;
 pub mod rig;
 #[path = "tiers/runs.rs"]
 mod runs;
+#[path = "tiers/same_bits.rs"]
+mod same_bits;
 #[path = "tiers/stops.rs"]
 mod stops;
 #[path = "tiers/trouble.rs"]
