@@ -20,8 +20,8 @@ prefill:
   extraArgs: [--step-tokens=8192, --max-num-seqs=1024]
   gpuMemoryUtilization: 0.9
   kvHostSize: 249000MiB  # the chart derives the memory limit from it
-  dataConnections: 5
-  resources: {requests: {cpu: 13}}
+  dataConnections: 10
+  resources: {requests: {cpu: 18}}
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
   rollingUpdate: {maxSurge: 0, maxUnavailable: 1}  # no spare GPUs, so an upgrade runs one node short
 decode:
@@ -34,7 +34,7 @@ decode:
   extraArgs: [--step-tokens=8192, --max-num-seqs=1024]
   gpuMemoryUtilization: 0.9
   kvHostSize: 249000MiB  # the chart derives the memory limit from it
-  dataConnections: 5
-  resources: {requests: {cpu: 13}}
+  dataConnections: 10
+  resources: {requests: {cpu: 18}}
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
   rollingUpdate: {maxSurge: 0, maxUnavailable: 1}  # no spare GPUs, so an upgrade runs one node short

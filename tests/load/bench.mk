@@ -12,7 +12,7 @@ model_path = $$(if test -e '$(1)'; then echo '$(1)'; else "$(bin)/millctl" model
 peers = --model "$$model" --cache '$(cache)/peers'
 install_peers = model="$(call model_path,$(1))" && python3 -B tests/load/peers/install.py $(peers)
 # Other systems, for `make bench PEERS=1`; made last, so that it is there only when they are.
-peers_python := $(cache)/peers/bin/python-with-peers
+peers_python := $(cache)/peers/bin/python-with-transfer-engines
 
 about.cache-curve = the predictions and the advice of `cache report`, beside runs that follow them (TRACES=folder)
 run.cache-curve = $(call script,cache_curve,--traces $(traces))
@@ -28,7 +28,7 @@ about.cuda-counts = launches and copies in a decode step on the null device (ARG
 run.cuda-counts = cargo build --release --workspace --example steps && MILLRACE_BIN="$(release)" python3 -B tests/cuda/counts.py $(ARGS)
 about.day = failed requests, lost history, doctor's findings and memory, while an operator does every routine job (TRACES=folder)
 run.day = $(call script,day/main,--traces $(traces) --out "$(target_dir)/day")
-about.disk = a node with up to 30 million blocks on its disk, and its disk rates beside fio's (needs fio; writes 7 GB)
+about.disk = a node with up to 30 million blocks on its disk, and its disk rates beside fio's (needs fio; writes 11 GB)
 run.disk = cargo build --release --example fill_disk && \
 	$(call script,disk,--fill "$(release)/examples/fill_disk" --model '$(demo_model)')
 about.dozen = the history that twelve long agent sessions compute again, on real processes with full pools and storage
@@ -127,5 +127,6 @@ bench-cluster: $(if $(PEERS),$(peers_python))
 
 $(peers_python):
 	python3 -m venv '$(cache)/peers'
-	'$(cache)/peers/bin/pip' install --quiet mooncake-transfer-engine-non-cuda==0.3.13.post1
+	'$(cache)/peers/bin/pip' install --quiet mooncake-transfer-engine-non-cuda==0.3.13.post1 numpy
+	'$(cache)/peers/bin/pip' install --quiet --no-deps nixl-cu12==1.5.1
 	ln -s python3 '$@'

@@ -17,7 +17,7 @@ use crate::storage::RecordBytes;
 
 /// See [`Setup::nominal_layout`]. A span then has 32 MiB, which take 2.7 ms at 100 Gb/s.
 const COARSENESS: u16 = 16;
-/// What one data connection carries (`make bench ARGS="--only veth"`).
+/// The link that is assumed for each default data connection. A slower core needs more connections to fill it (docs/tuning.md).
 const CONNECTION_BYTES_PER_S: f64 = 1.25e9;
 
 /// A cluster that cannot be simulated. The text names the cause.

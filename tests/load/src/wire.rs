@@ -2,7 +2,7 @@
 //! round after round, so that what else the machine does meets all of them. Ratios are taken within a round.
 //!
 //! Each end is a process of its own ([`end`]); this one starts them, says when, and reads from `/proc` what they cost. Mooncake's transfer
-//! engine takes part when its Python package is there.
+//! engine and NIXL take part when their Python packages are there.
 
 pub mod end;
 mod ours;
@@ -22,10 +22,11 @@ use crate::machine::cpu_s_of;
 use crate::report::{Row, median};
 use end::{Kind, Setup};
 
-/// Names the Python interpreter that has Mooncake's package (`make bench PEERS=1`).
+/// Names the Python interpreter that has the packages of Mooncake and NIXL (`make bench PEERS=1`).
 pub const PEERS_PYTHON: &str = "MILLRACE_PEERS_PYTHON";
 /// Mooncake's two ends.
 const MOONCAKE: &str = include_str!("wire/mooncake.py");
+const NIXL: &str = include_str!("wire/nixl.py");
 /// UDP payload of the largest datagram: a 9,000-byte Ethernet frame, a 1,500-byte one, and all that loopback carries.
 const JUMBO: u16 = 8952;
 const ETHERNET: u16 = 1452;
@@ -108,7 +109,7 @@ impl Pair {
         self.sender.say("go")?;
         let numbers = |words: Vec<String>| words.iter().map(|word| Ok(word.parse::<f64>()?)).collect::<Result<Vec<f64>>>();
         let sent = numbers(self.sender.hear("done").with_context(|| self.name.clone())?)?;
-        self.receiver.say("done?")?; // only Mooncake's end must be asked
+        self.receiver.say("done?")?; // only the peers' ends must be asked
         let received = numbers(self.receiver.hear("done").with_context(|| self.name.clone())?)?;
         let ([bytes, elapsed_s, sender_digest_s], [receiver_digest_s]) = (sent.as_slice(), received.as_slice()) else {
             bail!("{}: other figures than expected", self.name);
@@ -165,8 +166,8 @@ pub fn measure(runs: usize, mib: usize, out: &dyn Fn(Row)) -> Result<()> {
         })?,
     ];
     match std::env::var_os(PEERS_PYTHON) {
-        Some(python) => pairs.push(mooncake(Path::new(&python), bytes)?),
-        None => eprintln!("Mooncake is left out: `make bench PEERS=1` installs it"),
+        Some(python) => pairs.extend(peers(Path::new(&python), bytes)?),
+        None => eprintln!("Mooncake and NIXL are left out: `make bench PEERS=1` installs them"),
     }
     for _ in 0..runs {
         pairs.iter_mut().try_for_each(Pair::round)?;
@@ -212,12 +213,22 @@ fn end_command(dir: &Path, setup: Setup, role: Role, address: &str) -> Result<Co
     Ok(command)
 }
 
-fn mooncake(python: &Path, bytes: usize) -> Result<Pair> {
-    Pair::start("Mooncake over TCP", |role, address| {
-        let mut command = Command::new(python);
-        let cells = end::MEMORY_BYTES / CELL_BYTES;
-        command.args(["-c", MOONCAKE, role.as_str(), &CELL_BYTES.to_string(), &cells.to_string(), &bytes.to_string(), address]);
-        command.stderr(Stdio::null());
-        Ok(command)
-    })
+fn peers(python: &Path, bytes: usize) -> Result<[Pair; 3]> {
+    let start = |name: &str, script: &str, ucx_transports: &str| {
+        Pair::start(name, |role, address| {
+            let mut command = Command::new(python);
+            let cells = end::MEMORY_BYTES / CELL_BYTES;
+            command.args(["-c", script, role.as_str(), &CELL_BYTES.to_string(), &cells.to_string(), &bytes.to_string(), address]);
+            // NIXL and UCX log to standard output, which carries the results.
+            command.envs([("NIXL_LOG_LEVEL", "ERROR"), ("UCX_LOG_FILE", "stderr")]);
+            command.envs([("UCX_TLS", ucx_transports), ("UCX_NET_DEVICES", "lo")]);
+            command.stderr(Stdio::null());
+            Ok(command)
+        })
+    };
+    Ok([
+        start("Mooncake over TCP", MOONCAKE, "")?,
+        start("NIXL over TCP", NIXL, "tcp")?,
+        start("NIXL, shared memory", NIXL, "sm,tcp")?,
+    ])
 }

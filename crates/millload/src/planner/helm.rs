@@ -14,8 +14,10 @@ use super::flags::NodeArgs;
 use super::layouts::{Family, Mode};
 
 /// What one data connection carries with one core at either end, and how many a node may have (docs/tuning.md).
-const CONNECTION_BYTES_PER_S: f64 = 1e9;
+const CONNECTION_BYTES_PER_S: f64 = 0.5e9;
 const CONNECTIONS_MAX: u32 = 32;
+/// What one core loads from a storage tier with small pages (docs/tuning.md).
+const STORAGE_BYTES_PER_CORE_S: f64 = 2e9;
 /// As in the chart's default for a GPU pool.
 const CPUS_PER_GPU: usize = 2;
 const GPUS_PER_HOST: usize = 8;
@@ -125,9 +127,18 @@ impl<'a> Values<'a> {
             true => writeln!(out, "  extraArgs: [--step-tokens={tokens}, --max-num-seqs={sequences}]")?,
         }
         self.memory(out, pool)?;
-        let connections = self.data_connections();
-        writeln!(out, "  dataConnections: {connections}")?;
-        writeln!(out, "  resources: {{requests: {{cpu: {}}}}}", pod_nodes * (CPUS_PER_GPU * tensor + connections as usize))?;
+        let wanted = self.data_connections();
+        let connections = wanted.min(CONNECTIONS_MAX);
+        write!(out, "  dataConnections: {connections}")?;
+        if wanted > connections {
+            write!(
+                out,
+                "  # the limit; each must carry {:.1} times the measured rate",
+                f64::from(wanted) / f64::from(connections)
+            )?;
+        }
+        let node_cpus = CPUS_PER_GPU * tensor + connections as usize + self.storage_cpus();
+        writeln!(out, "\n  resources: {{requests: {{cpu: {}}}}}", pod_nodes * node_cpus)?;
         if !self.setup.other_devices.is_empty() {
             let product = json!(gpu_product(&self.setup.device_of(pool).name));
             writeln!(out, "  nodeSelector: {{{PRODUCT_LABEL}: {product}}}  # compare with: kubectl get nodes -L {PRODUCT_LABEL}")?;
@@ -160,7 +171,13 @@ impl<'a> Values<'a> {
         let step_bytes = self.setup.history_bytes(pool.step_tokens.into()) as f64;
         let bytes_per_s =
             (step_bytes * 1e6 * pool.parallel.pipeline as f64 / shape.step_us(device, &work)).min(self.setup.link_rate(&pool));
-        ((bytes_per_s / CONNECTION_BYTES_PER_S).ceil() as u32).clamp(1, CONNECTIONS_MAX)
+        ((bytes_per_s / CONNECTION_BYTES_PER_S).ceil() as u32).max(1)
+    }
+
+    /// Enough to load KV at the rate that was simulated.
+    fn storage_cpus(&self) -> usize {
+        let has_storage = self.setup.disk_bytes > 0 || self.setup.shared_bytes > 0;
+        if has_storage { (self.setup.storage_bytes_per_s / STORAGE_BYTES_PER_CORE_S).ceil() as usize } else { 0 }
     }
 
     /// The KV pool on the GPUs of one node.

@@ -23,8 +23,8 @@ fn the_values_have_all_that_was_simulated() {
         ("\nsettings:\n  slo.tpot_ms: \"900\"\n  slo.ttft_ms: \"60000\"\ncoordinator:\n  replicas: 5\n", 1),
         ("extraArgs: [--route=split]", 1),
         ("\nproxy:\n  replicas: 2\n  resources: {requests: {cpu: 1, memory: 1Gi}, limits: {memory: 1Gi}}\n", 1),
-        // 20 Gb/s are 2.5 GB/s.
-        ("dataConnections: 3\n  resources: {requests: {cpu: 7}}", 2),
+        // Two GPUs take 4 cores, a link of 2.5 GB/s takes 5, and storage of 5 GB/s takes 3.
+        ("dataConnections: 5\n  resources: {requests: {cpu: 12}}", 2),
         ("kvShared:\n  size: 1024MiB\n  volume: ", 1),
     ] {
         assert_eq!(values.matches(text).count(), count, "{text}: {values}");
