@@ -189,7 +189,7 @@ async fn the_real_engine_computes_a_gap_and_keeps_its_tokens() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_into_the_pool_that_hangs_overwrites_no_other_prompt() {
-    const TOKENS: usize = 2048;
+    const TOKENS: usize = 4096;
     let mut rig = Rig::new(Setup { model: "tiny-llama-mqa", dtype: "f32", route: "auto", block_size: "64" }).await;
     rig.env.push(("LD_PRELOAD", build_shim("bad_disk", &rig.path("")).display().to_string()));
     let held = [("TEST_HELD", "held"), ("TEST_HELD_FROM_END", "800000"), ("TEST_HELD_IN_POOL", "1")];
@@ -203,7 +203,7 @@ async fn a_read_into_the_pool_that_hangs_overwrites_no_other_prompt() {
 
     // The node gives the read up, and other prompts pass through every slot that is free.
     assert!(cached(&rig.ask(&stored).await) < TOKENS as u64);
-    let others = Vec::from_iter((1..=10).map(|number| history(number, TOKENS)));
+    let others = Vec::from_iter((1..=6).map(|number| history(number, TOKENS)));
     for tokens in &others {
         rig.ask(tokens).await;
     }
