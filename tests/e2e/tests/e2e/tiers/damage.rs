@@ -191,18 +191,26 @@ async fn the_real_engine_computes_a_gap_and_keeps_its_tokens() {
 async fn a_read_into_the_pool_that_hangs_overwrites_no_other_prompt() {
     const TOKENS: usize = 4096;
     let mut rig = Rig::new(Setup { model: "tiny-llama-mqa", dtype: "f32", route: "auto", block_size: "64" }).await;
-    rig.env.push(("LD_PRELOAD", build_shim("bad_disk", &rig.path("")).display().to_string()));
-    let held = [("TEST_HELD", "held"), ("TEST_HELD_FROM_END", "800000"), ("TEST_HELD_IN_POOL", "1")];
-    rig.env.extend(held.map(|(name, value)| (name, value.into())));
     rig.add(HOLDER, "--checksum-engine 200 --kv-blocks 300 --kv-write-delay 30 --kv-disk store").await;
     let stored = history(0, TOKENS);
     rig.ask(&stored).await;
-    rig.restart(HOLDER).await;
+    rig.stop(HOLDER).await;
+
+    // The first read hangs. Later ones follow the measured rate, and on a slow disk they take one block through a buffer.
     let run = files(&rig.path("store")).into_iter().max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+    let run_bytes = run.metadata().unwrap().len();
     fs::hard_link(run, rig.path("held")).unwrap();
+    rig.env.push(("LD_PRELOAD", build_shim("bad_disk", &rig.path("")).display().to_string()));
+    rig.env.extend([
+        ("TEST_HELD", "held".into()),
+        ("TEST_HELD_FROM_END", run_bytes.to_string()),
+        ("TEST_HELD_IN_POOL", "1".into()),
+    ]);
+    rig.start(HOLDER).await;
 
     // The node gives the read up, and other prompts pass through every slot that is free.
-    assert!(cached(&rig.ask(&stored).await) < TOKENS as u64);
+    let computed = rig.ask(&stored).await;
+    assert!(cached(&computed) < TOKENS as u64, "a run of {run_bytes} bytes: {}", computed.timings);
     let others = Vec::from_iter((1..=6).map(|number| history(number, TOKENS)));
     for tokens in &others {
         rig.ask(tokens).await;
