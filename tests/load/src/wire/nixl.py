@@ -30,7 +30,8 @@ class End:
     def descriptors(self, base: int) -> Any:
         """Even slots and then odd ones, so that NIXL cannot merge the pages, as with a real block table."""
         slots = [*range(0, self.pages, 2), *range(1, self.pages, 2)]
-        return self.agent.get_xfer_descs([(base + slot * self.page_bytes, self.page_bytes, 0) for slot in slots], "DRAM")
+        pages = [(base + slot * self.page_bytes, self.page_bytes, 0) for slot in slots]
+        return self.agent.get_xfer_descs(pages, "DRAM")
 
 
 def receive(end: End) -> None:
