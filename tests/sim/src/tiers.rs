@@ -33,7 +33,8 @@ use crate::random::Random;
 use crate::storage::{Access, Storage, Task};
 
 /// From this seed on, nodes read in batches, and most store their runs by layer. Lower seeds have the drivers of earlier releases.
-pub const BATCHED_SEEDS: u64 = 1_001;
+/// It is above every seed in `planted.txt`, so that those keep their worlds.
+pub const BATCHED_SEEDS: u64 = 1_017;
 const HOSTS: [(&str, Role); 3] = [("prefill", Role::Prefill), ("decode-1", Role::Decode), ("decode-2", Role::Decode)];
 /// Time for the world to come to rest: more than a request's budget, a hang and the longest wait to reopen a tier.
 const REST_US: u64 = 400_000_000;
