@@ -1,7 +1,7 @@
 // Preloaded into a node: its KV files are written at TEST_WRITE_BYTES_PER_S, if that is set. And every read of the file that the
 // path TEST_UNREADABLE is a hard link to fails with EIO, as a bad sector does. A file that replaces that one is readable.
 // While the path TEST_HELD is a hard link to a file, a read of the byte TEST_HELD_FROM_END before that file's end waits.
-// With TEST_HELD_IN_POOL, only a read that goes straight into the pool does.
+// With TEST_HELD_IN_POOL, only a read that goes straight into the pool does, and it creates the directory of that name.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -74,6 +74,9 @@ ssize_t writev(int fd, const struct iovec *vectors, int count) {
 
 ssize_t preadv(int fd, const struct iovec *vectors, int count, off_t offset) {
     if (is_unreadable(fd)) return errno = EIO, -1;
-    while (is_held(fd, total(vectors, count), offset)) usleep(1000);
+    while (is_held(fd, total(vectors, count), offset)) {
+        if (getenv("TEST_HELD_IN_POOL")) mkdir(getenv("TEST_HELD_IN_POOL"), 0700);
+        usleep(1000);
+    }
     return ((ssize_t(*)(int, const struct iovec *, int, off_t))dlsym(RTLD_NEXT, "preadv"))(fd, vectors, count, offset);
 }

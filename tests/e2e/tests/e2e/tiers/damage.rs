@@ -204,13 +204,13 @@ async fn a_read_into_the_pool_that_hangs_overwrites_no_other_prompt() {
     rig.env.extend([
         ("TEST_HELD", "held".into()),
         ("TEST_HELD_FROM_END", run_bytes.to_string()),
-        ("TEST_HELD_IN_POOL", "1".into()),
+        ("TEST_HELD_IN_POOL", "waits".into()),
     ]);
     rig.start(HOLDER).await;
 
     // The node gives the read up, and other prompts pass through every slot that is free.
-    let computed = rig.ask(&stored).await;
-    assert!(cached(&computed) < TOKENS as u64, "a run of {run_bytes} bytes: {}", computed.timings);
+    rig.ask(&stored).await;
+    assert!(rig.path("waits").exists(), "no read into the pool hangs");
     let others = Vec::from_iter((1..=6).map(|number| history(number, TOKENS)));
     for tokens in &others {
         rig.ask(tokens).await;
