@@ -18,7 +18,10 @@ pub trait Pool {
     /// Verifies a record with [`Format::verify_some`], and copies each verified page through the gate. Returns whether it is intact.
     fn place(&self, record: &Record<'_>) -> bool;
     /// Verifies the pages of a row, which follow one another in `bytes`, and copies the intact ones through the gate. Says which those are.
-    fn place_row(&self, row: &PageRow<'_>, bytes: &[u8]) -> Vec<bool>;
+    /// Only a driver with `stores_by_layer` calls it. By default no page is placed, so the blocks are computed.
+    fn place_row(&self, row: &PageRow<'_>, _bytes: &[u8]) -> Vec<bool> {
+        vec![false; row.expected.len()]
+    }
     /// As [`Self::place_row`], but has `fill` write the pages into their slots, and verifies them there. `None` if the gate does not want
     /// all of them, or if `fill` returns false.
     fn fill_row(&self, _row: &PageRow<'_>, _fill: FillPages<'_>) -> Option<io::Result<Vec<bool>>> {
