@@ -116,8 +116,9 @@ extern "C" __global__ void __launch_bounds__(DELTA_THREADS)
                 key_squares += key[i] * key[i];
             }
             float key_scale = rsqrtf(key_squares + L2_EPS), written = beta * (value - decay * key_scale * recalled) * key_scale;
-            // Without a memory barrier the compiler keeps the key in registers too, and spills the state.
-            asm volatile("" ::: "memory");
+            // Without a barrier the compiler keeps the key in registers too, and spills the state. For Blackwell the assembler does
+            // the same, so an empty `asm` is not enough.
+            __syncwarp();
 #pragma unroll
             for (int i = 0; i < KEY_DIM; i++) {
                 state[i] = decay * state[i] + key[i] * written;

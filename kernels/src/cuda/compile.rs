@@ -164,7 +164,9 @@ mod tests {
             let shape = DecodeShape { heads: 32, kv_heads: 8, head_dim: 128, latent: None, block_tokens: 16, element, scale: 0.1 };
             let attention = text(&shape).unwrap();
             assert!(!spills(&attention, c"--gpu-architecture=sm_90", &[c"--maxrregcount=24"]).is_empty(), "the log names spills");
-            let delta = DeltaShape::new([16, 32], [128, 128], 4, element).text().unwrap();
+            let delta = DeltaShape::new([16, 32], [128, 128], 4, element);
+            let kimi = DeltaShape { heads: [32, 32], kimi: true, sigmoid_gate: true, ..delta };
+            let [delta, kimi] = [delta, kimi].map(|shape| shape.text().unwrap());
             let mut found = Vec::new();
             let sparse = [
                 Module::Entries,
@@ -174,7 +176,7 @@ mod tests {
             let sparse = sparse.into_iter().flat_map(|module| [false, true].map(|is_fp8| module.text(element, is_fp8).unwrap()));
             let latent = DecodeShape { heads: 16, kv_heads: 1, head_dim: 576, latent: Some(512), ..shape };
             let latent = [false, true].map(|is_fp8| CellShape::new(latent, is_fp8).text().unwrap());
-            for text in [attention, ops_text(element).unwrap(), delta].into_iter().chain(sparse).chain(latent) {
+            for text in [attention, ops_text(element).unwrap(), delta, kimi].into_iter().chain(sparse).chain(latent) {
                 for number in [80, 90, 100, 120] {
                     let architecture = CString::new(format!("--gpu-architecture=sm_{number}")).unwrap();
                     found.extend(spills(&text, &architecture, &[]).iter().map(|line| format!("{architecture:?}: {line}")));
