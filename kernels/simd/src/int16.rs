@@ -8,7 +8,7 @@
 #![allow(clippy::needless_range_loop, reason = "iterators over rows and panels become calls, and check each number's place")]
 
 use crate::buffer::Line;
-use crate::lanes::{LANES, ROUND, Simd, prefetch_line};
+use crate::lanes::{LANES, ROUND, Simd, prefetch_line, prefetch_line_l1};
 use crate::matrix::BLOCK;
 use crate::multiply::{load, store};
 
@@ -148,6 +148,10 @@ fn add_pairs<S: Simd, const R: usize, const P: usize, const FROM: usize>(
         for p in 0..P {
             if let Some(Stride { start, bytes }) = ahead[p] {
                 prefetch_line(start.wrapping_add(i.wrapping_mul(bytes)));
+            }
+            // A whole tile reads panels that the tile before it left in the second-level cache.
+            if const { S::INT16_PREFETCH_LINES > 0 && R == S::ROWS } {
+                prefetch_line_l1(panels[p].as_ptr().wrapping_add(i + S::INT16_PREFETCH_LINES).cast());
             }
             let columns = s.words(&panels[p][i].0);
             for r in 0..R {

@@ -44,6 +44,7 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
     const ROWS: usize = 8;
     const BYTE_ROWS: usize = 4;
     const EXPANDED_ROWS_MIN: usize = if VNNI { 32 } else { 12 };
+    const INT16_PREFETCH_LINES: usize = if VNNI { 0 } else { 8 };
     const PAIRS: bool = DOT;
 
     avx512! {

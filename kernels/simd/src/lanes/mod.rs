@@ -42,6 +42,8 @@ pub(crate) trait Simd: Copy {
     const BYTE_ROWS_ALONE: usize = Self::BYTE_ROWS;
     /// From this many rows on, it pays to expand a panel of packed codes to bytes once.
     const EXPANDED_ROWS_MIN: usize = 32;
+    /// How many lines ahead a matmul of many rows prefetches int16 weights into the first-level cache. With 0 it does not.
+    const INT16_PREFETCH_LINES: usize = 0;
     /// Whether one instruction multiplies and sums pairs of bfloat16.
     const PAIRS: bool = false;
     /// The same float in each lane.
@@ -382,14 +384,22 @@ pub(crate) fn prefetch_l2<T>(what: &[T]) {
 /// Prefetches `what` into the first-level cache, where the processor can be asked. Changes nothing else.
 #[inline(always)]
 pub(crate) fn prefetch_l1<T>(what: &[T]) {
-    #[cfg(target_arch = "x86_64")]
     for at in (0..size_of_val(what)).step_by(64) {
+        prefetch_line_l1(what.as_ptr().cast::<u8>().wrapping_add(at));
+    }
+}
+
+/// [`prefetch_line`], into the first-level cache.
+#[inline(always)]
+pub(crate) fn prefetch_line_l1(address: *const u8) {
+    #[cfg(target_arch = "x86_64")]
+    {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: SSE is in every x86-64; a prefetch reads nothing, and the address is inside of `what`.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(what.as_ptr().cast::<i8>().add(at)) };
+        // SAFETY: as in `prefetch_line`.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
     }
     #[cfg(not(target_arch = "x86_64"))]
-    let _ = what;
+    let _ = address;
 }
 
 /// Prefetches `what` for writing, where the processor can be asked: lines that another has read or written last are taken from it. Changes nothing else.
