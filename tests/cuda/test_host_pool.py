@@ -80,6 +80,19 @@ class MockDriver(unittest.TestCase):
             self.assertEqual(running.processes["decode-1"].exit_code(), 1)
             self.assertIn("even in pieces of 2 MiB; lower --kv-host-size", running.log("decode"))
 
+    def test_a_default_pool_shrinks_to_what_the_driver_page_locks(self) -> None:
+        with cluster(MODEL) as running:
+            words = [*running.common, "--threads=1", f"--kv-cache-size={POOL_BYTES // 2}", "--skip-fast-path-check"]
+            limit = {"REGISTERED_BYTES_MAX": str(POOL_BYTES * 3 // 4)}
+            running.start_node("decode-1", words, environment() | limit)
+            running.wait_until_ready()
+            running.check(goldens(MODEL))
+
+            curve = running.query("cache report")["models"][0]["curve"]
+            [pool_bytes] = [point["bytes"] for point in curve if point["factor"] == 1]
+            self.assertAlmostEqual(pool_bytes / POOL_BYTES, 0.9 * 3 / 4, delta=0.02)
+            self.assertIn("limit of page-locked memory has cut the host KV pool", str(running.query("doctor")))
+
 
 class NullDevice(unittest.TestCase):
     def test_the_limit_counts_each_rank_and_each_node_of_the_machine(self) -> None:

@@ -330,9 +330,10 @@ impl Request<'_> {
         let may_retry = gathered.is_none() && head.is_some() && self.has_automatic_head();
         let start = |gathered, head: Option<&Chosen>| {
             let pools = size(head).map_err(|error| advice::with_flags(error, self, checkpoint, plan))?;
-            self.start(checkpoint, gathered, (device, pools, paths), head).map(|engine| (engine, pools))
+            let (engine, locked) = self.start_within_lock_limit(checkpoint, gathered, (device, pools, paths), head)?;
+            Ok::<_, PoolError>((engine, locked, locked != pools))
         };
-        let (mut engine, pools) = match start(gathered, head.as_ref()) {
+        let (mut engine, pools, is_shrunk) = match start(gathered, head.as_ref()) {
             Err(error) if may_retry && !is_lost(device, paths) => {
                 tracing::warn!(%error, "the model did not start with its MTP head; trying without it");
                 head = None;
@@ -348,13 +349,41 @@ impl Request<'_> {
         engine.memory_limits.image_pixels_max = image_pixels.unwrap_or(0);
         engine.memory_limits.context_flags = advice::context_flags(self, checkpoint, plan, (pools, head.as_ref()))?;
         engine.warnings.extend(plan.and_then(advice::lowered_limits));
-        engine.warnings.extend(advice::small_host_pool(self, checkpoint, pools, head.as_ref()));
+        if is_shrunk {
+            engine.warnings.push(advice::lock_limit(self, checkpoint, pools));
+        } else {
+            engine.warnings.extend(advice::small_host_pool(self, checkpoint, pools, head.as_ref()));
+        }
         engine.warnings.extend(Probed::warning(&probed));
         engine.warnings.extend(Probed::unequal_paths(&probed, self.parallel().tensor));
         engine.warnings.extend(crate::cuda::missing_kernels(self.placement.paths, device, checkpoint.spec().is_sparse()));
         engine.warnings.iter().for_each(|(what, cure)| tracing::warn!("{what}; {cure}"));
         engine.await_group().map_err(|error| PoolError::Ranks(error.0))?;
         Ok((engine, draft_model))
+    }
+
+    /// As [`Self::start`], with smaller pools for as long as the driver refuses to page-lock them. Only a single rank tries again,
+    /// because a failure ends all ranks.
+    fn start_within_lock_limit(
+        &self,
+        checkpoint: &Checkpoint,
+        mut gathered: Option<Gathered<'_>>,
+        (device, mut pools, paths): (Device, Pools, FastPaths),
+        head: Option<&Chosen>,
+    ) -> Result<(ModelEngine, Pools), PoolError> {
+        let has_ranks = gathered.is_some();
+        loop {
+            let error = match self.start(checkpoint, gathered.take(), (device, pools, paths), head) {
+                Ok(engine) => return Ok((engine, pools)),
+                Err(error) => error,
+            };
+            match sizing::within_lock_limit(self, checkpoint, pools, &error) {
+                Some(smaller) if !has_ranks => pools = smaller,
+                _ => return Err(error),
+            }
+            tracing::info!(host_blocks = pools.host, "the driver refused to page-lock the host KV pool; trying a smaller one");
+            release_cached(device).map_err(ModelError::from)?;
+        }
     }
 
     /// Loads the weights on all ranks, and warms a device up.

@@ -100,6 +100,17 @@ pub(super) fn small_host_pool(
     Some((what, cure))
 }
 
+/// For pools that have shrunk to what the driver page-locks.
+pub(super) fn lock_limit(request: &Request<'_>, checkpoint: &Checkpoint, pools: Pools) -> Warning {
+    let bytes = bytesize::ByteSize((pools.host * request.layout(checkpoint).block_bytes()) as u64);
+    let what = format!(
+        "the driver's limit of page-locked memory has cut the host KV pool to {bytes}, and the GPU's has {} of {} blocks",
+        pools.device, pools.device_max
+    );
+    let cure = "set --kv-host-size (kvHostSize in the Helm chart) to that size, so that the node starts at its first try";
+    (what, cure.to_owned())
+}
+
 /// The size of a host pool of so many blocks, rounded up.
 fn host_gib(request: &Request<'_>, checkpoint: &Checkpoint, head: Option<&Chosen>, blocks: usize) -> u64 {
     let layout = Beside::of(0, head).host_layout(request.layout(checkpoint));

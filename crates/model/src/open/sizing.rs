@@ -11,7 +11,7 @@ use crate::fast_paths::FastPaths;
 use crate::memory::page_lock;
 use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, PoolError, PoolSize, Pools, RUNTIME_BYTES, weight_bytes};
 use crate::ranks::Topology;
-use crate::{DeviceChoice, cpu};
+use crate::{DeviceChoice, ModelError, cpu};
 
 /// What the first ranks have beside their part of the model.
 #[derive(Clone, Copy, Default)]
@@ -71,6 +71,14 @@ pub(super) fn pools(
         return device_size.one_pool(&host, size, flag_blocks as u64).map(paged);
     }
     device_size.pools(&host, devices, size, flag_blocks as u64).map(paged)
+}
+
+/// The pools to try next, if `error` is the driver's limit of page-locked memory and the flags allow smaller ones.
+pub(super) fn within_lock_limit(request: &Request<'_>, checkpoint: &Checkpoint, pools: Pools, error: &PoolError) -> Option<Pools> {
+    let PoolError::Model(ModelError::Gpu(error)) = error else { return None };
+    let (size, device_size, _) = request.placement.sizing?;
+    let refused_blocks = error.unlocked_bytes()?.div_ceil(request.layout(checkpoint).block_bytes());
+    device_size.shrunk(pools, size, refused_blocks)
 }
 
 /// Refuses `--kv-offload` where it cannot work.

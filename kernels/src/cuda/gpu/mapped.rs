@@ -17,6 +17,20 @@ use crate::piece::Piece;
 const REGISTERED_BYTES_MAX: usize = 64 << 30;
 /// A refusal of a piece of this size, a huge page, is final.
 const REGISTERED_BYTES_MIN: usize = 2 << 20;
+const PAGE_LOCK_LIMIT: &str =
+    "the driver page-locks no more host memory, even in pieces of 2 MiB; lower --kv-host-size. Page-locked bytes";
+
+impl GpuError {
+    /// The bytes that were left over, if this error is the driver's limit of page-locked memory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unlocked_bytes(&self) -> Option<usize> {
+        match self {
+            Self::Shape { what: PAGE_LOCK_LIMIT, got, expected } => Some(expected - got),
+            _ => None,
+        }
+    }
+}
 
 /// The memory stays page-locked as long as this lives.
 pub(super) struct Mapped {
@@ -43,8 +57,7 @@ impl Mapped {
                     continue;
                 }
                 Err(error) if is_about_size(error) => {
-                    let doing = "the driver page-locks no more host memory, even in pieces of 2 MiB; lower --kv-host-size";
-                    return Err(GpuError::Driver { doing, error });
+                    return Err(GpuError::Shape { what: PAGE_LOCK_LIMIT, got: start, expected: piece.bytes() });
                 }
                 registered => doing("page-locking the KV memory", registered)?,
             }

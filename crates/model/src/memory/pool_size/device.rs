@@ -19,6 +19,8 @@ use crate::fast_paths::{FastPath, FastPaths};
 pub(crate) const CUDA_BYTES: u64 = GpuNeeds::CUDA_BYTES;
 /// The share of a machine's memory that its nodes may take. The system cannot reclaim page-locked memory, and needs some itself.
 const MACHINE_PERCENT_MAX: u64 = 95;
+/// The share of the driver's page-locking limit that a default host pool takes. Staging buffers are page-locked later.
+const LOCK_LIMIT_PERCENT: usize = 90;
 
 /// Sizes a GPU node's pools by its flags.
 #[derive(Clone, Copy, Debug, Default)]
@@ -153,6 +155,17 @@ impl DeviceSize {
         let pools = Pools { host: host_blocks as usize, device: wanted.min(host_blocks) as usize, extra_pages: None, device_max };
         tracing::info!(device_blocks = pools.device, host_blocks, block_bytes = layout.block_bytes(), "KV pools sized");
         Ok(pools)
+    }
+
+    /// Smaller pools, after the driver has refused to page-lock so many blocks of the host's. `None` if a stated size forbids them.
+    pub(crate) fn shrunk(&self, pools: Pools, size: PoolSize, refused_blocks: usize) -> Option<Pools> {
+        let is_device_stated = matches!(size, PoolSize::Blocks | PoolSize::Bytes(_) | PoolSize::RankBytes(_));
+        let least = if is_device_stated { pools.device } else { BLOCKS_MIN as usize };
+        let host = pools.host.saturating_sub(refused_blocks) * LOCK_LIMIT_PERCENT / 100;
+        if self.kv_host_size.is_some() || host < least {
+            return None;
+        }
+        Some(Pools { host, device: pools.device.min(host), ..pools })
     }
 
     /// The same pools for a model with sliding windows, which can use what a stated size leaves of a block.
@@ -324,6 +337,20 @@ mod tests {
         assert_eq!([sized(host(102, true), 8), sized(host(52, true), 8)], [(54, 80), (40, 40)]);
         assert_eq!([sized(host(1024, false), 1), sized(host(1024, false), 8)], [(54, 108), (54, 57)]);
         assert_eq!(pools(flags(None, Some(10)), gpu(80), PoolSize::Unstated), Ok((5120, 5120)));
+    }
+
+    #[test]
+    fn only_default_sizes_shrink_to_what_the_driver_page_locks() {
+        let shrunk = |host_gib, size, refused_blocks| {
+            let pools = Pools { host: 2000, device: 1000, extra_pages: None, device_max: 1000 };
+            flags(None, host_gib).shrunk(pools, size, refused_blocks).map(|pools| (pools.device, pools.host))
+        };
+        assert_eq!(shrunk(None, PoolSize::Unstated, 500), Some((1000, 1350)));
+        assert_eq!(shrunk(None, PoolSize::Unstated, 1500), Some((450, 450)));
+        assert_eq!(shrunk(None, PoolSize::Unstated, 2000), None);
+        assert_eq!(shrunk(None, PoolSize::Blocks, 500), Some((1000, 1350)));
+        assert_eq!(shrunk(None, PoolSize::Blocks, 1500), None);
+        assert_eq!(shrunk(Some(4), PoolSize::Unstated, 500), None);
     }
 
     #[test]
