@@ -1,8 +1,11 @@
-"""`--logprobs-mode processed_logprobs` on the mock driver."""
+"""Log probabilities: `--logprobs-mode` on the mock driver, and what scoring a prompt costs on the null device."""
 
 import math
+import tempfile
 import unittest
+from pathlib import Path
 
+import null_device
 from mock_driver import DATA, MockCluster, client
 
 
@@ -22,3 +25,21 @@ class Processed(unittest.TestCase):
         self.assertEqual([len(scores) for scores in scored["logprobs"]["top_logprobs"]], [3] * 12)
         for scores in scored["logprobs"]["top_logprobs"]:
             self.assertAlmostEqual(sum(map(math.exp, scores.values())), 1, places=4)
+
+
+class Prompts(unittest.TestCase):
+    def test_a_prompt_is_scored_in_one_pass_and_its_logits_stay_on_the_device(self):
+        layers, tokens, vocabulary = 2, 1000, 4096
+        model = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        small = {"num_hidden_layers": layers, "vocab_size": vocabulary, "eos_token_id": 1}
+        null_device.sparse_llama(model, null_device.LLAMA_8B | small)
+        with null_device.cluster("L4", model, "--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=256") as running:
+            before = len(running.calls()[0])
+            running.complete([7] * tokens, 1, prompt_logprobs=1)
+            calls = running.calls()[0][before:]
+
+        # The last token samples, and is a row of the step's main pass, which may be a graph.
+        self.assertIn(calls.count(["launch", "split"]), [layers, 2 * layers])
+        self.assertEqual(calls.count(["launch", "top_logprobs"]), math.ceil((tokens - 1) / 64))
+        downloaded = sum(int(call[1]) for call in calls if call[0] == "download")
+        self.assertLess(downloaded, tokens * (4 * null_device.LLAMA_8B["hidden_size"] + 100))

@@ -6,6 +6,7 @@ mod head;
 mod launch;
 mod passes;
 mod pooling;
+mod scoring;
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -39,7 +40,7 @@ use crate::ranks::Leader;
 use crate::sampler::Output;
 use crate::sampling::draft::DraftModel;
 use crate::sampling::grammar;
-use crate::sampling::options::{Sampler, StepEdits, score_prompt, with_options};
+use crate::sampling::options::{Sampler, StepEdits, with_options};
 use crate::sampling::processors::{Processors, Vocabulary};
 use crate::vision::VisionEncoder;
 use crate::{Compute, Dtype, ModelError};
@@ -291,7 +292,7 @@ impl ModelEngine {
         self.decoder.forward(rows, state, on_layer)
     }
 
-    /// A pass before a step's main one. Gives its logits, or its pooled states.
+    /// A pass before a step's main one. Gives its pooled states.
     fn side_pass(&mut self, rows: &[Row], state: &mut StepState) -> Result<Vec<f32>, EngineError> {
         let output = self.forward(rows, state, &mut |_| ControlFlow::Continue(()))?;
         self.extend_head(rows);
@@ -306,18 +307,6 @@ impl ModelEngine {
         step.prefetches.extend_from_slice(&self.prefetches);
         let state = StepState { prefetches: step.prefetches, backup: step.repeatable.then(StateBackup::default) };
         OpenStep { rows: step.rows, output, state, edits: StepEdits::default() }
-    }
-
-    /// Checks a step and scores its prompts. They come before its main pass, so that the layers which that reports hold for them too.
-    fn score(&mut self, OpenStep { rows, output, state, .. }: &mut OpenStep) -> Result<(), EngineError> {
-        check::step(&rows.iter().map(|row| Row::new(row, true)).collect::<Vec<_>>(), &self.layout, self.limits)?;
-        for (row, output) in rows.iter_mut().zip(&mut output.rows) {
-            match score_prompt(row, |rows| self.side_pass(rows, state))? {
-                Some(scores) => output.prompt_logprobs = scores,
-                None => output.error = Some(millrace_types::engine::LOGITS_NOT_FINITE.into()),
-            }
-        }
-        Ok(())
     }
 
     /// Comes before a step's main pass.

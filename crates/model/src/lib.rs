@@ -37,6 +37,9 @@ mod sparse;
 #[doc(hidden)]
 pub mod startup;
 mod tensors;
+#[cfg(test)]
+#[path = "../../../tests/data/tiny.rs"]
+mod tiny;
 mod vision;
 mod warm_up;
 

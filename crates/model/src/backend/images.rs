@@ -29,7 +29,7 @@ impl<'a> Row<'a> {
         let mut last = self;
         let cut = |position: u32| {
             let (tokens, rest) = last.tokens.split_at((position - last.start) as usize);
-            let piece = Row { tokens, sample: None, ..last.clone() };
+            let piece = Row { tokens, sample: last.sample.filter(|_| last.keeps_each_token()), ..last.clone() };
             (last.tokens, last.start) = (rest, position);
             piece
         };

@@ -40,6 +40,8 @@ pub(crate) enum Sample<'a> {
     Logits,
     /// Only a token and its scores are needed, so a device may sample it.
     Token { sampling: &'a Sampling, position: u32, edits: Option<&'a Edits> },
+    /// A [pooled](Row::pooled) pass gives the hidden state of each of its tokens, and not only of the last.
+    EachToken,
 }
 
 impl<'a> Row<'a> {
@@ -79,6 +81,16 @@ impl<'a> Row<'a> {
     /// The position after its last token.
     pub(crate) fn end(&self) -> u32 {
         self.start + self.tokens.len() as u32
+    }
+
+    /// Whether a pass gives the hidden state of each of its tokens.
+    pub(crate) fn keeps_each_token(&self) -> bool {
+        matches!(self.sample, Some(Sample::EachToken))
+    }
+
+    /// How many of its last tokens a pass gives logits or hidden states for.
+    pub(crate) fn output_tokens(&self) -> usize {
+        if self.keeps_each_token() { self.tokens.len() } else { usize::from(self.sample.is_some()) }
     }
 
     /// Whether it continues the sequence of another row.

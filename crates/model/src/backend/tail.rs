@@ -5,7 +5,7 @@ use super::Row;
 
 /// The end of a step.
 pub(crate) struct Tail<'a> {
-    /// The last token of each row that samples, each a row of its own, in order.
+    /// The last token of each row that samples, each a row of its own, in order. A row that keeps each token stays whole.
     pub(crate) rows: Vec<Row<'a>>,
     /// Which tokens of the whole step these are.
     pub(crate) tokens: Vec<usize>,
@@ -14,16 +14,21 @@ pub(crate) struct Tail<'a> {
 impl<'a> Tail<'a> {
     /// `None` where it is the whole step, as it is of one that only decodes.
     pub(crate) fn of(rows: &'a [Row]) -> Option<Self> {
-        if rows.iter().all(|row| row.tokens.len() == 1 && row.sample.is_some()) {
+        if rows.iter().all(|row| row.output_tokens() == row.tokens.len()) {
             return None;
         }
-        let ends = rows.iter().scan(0, |end, row| {
-            *end += row.tokens.len();
-            Some(*end)
-        });
-        let sampled = rows.iter().zip(ends).filter(|(row, _)| row.sample.is_some());
-        let (rows, tokens) = sampled.map(|(row, end)| (row.token(row.tokens.len() - 1), end - 1)).unzip();
-        Some(Self { rows, tokens })
+        let mut tail = Self { rows: Vec::new(), tokens: Vec::new() };
+        let mut end = 0;
+        for row in rows {
+            end += row.tokens.len();
+            tail.tokens.extend(end - row.output_tokens()..end);
+            if row.keeps_each_token() {
+                tail.rows.push(row.clone());
+            } else if row.sample.is_some() {
+                tail.rows.push(row.token(row.tokens.len() - 1));
+            }
+        }
+        Some(tail)
     }
 
     /// The rows that the LM head sees of a step.

@@ -513,7 +513,11 @@ impl Backend for Cuda {
         let (_no_grad, _stream) = (tch::no_grad_guard(), self.stream.enter()?);
         self.lora.begin(&Tail::sampled(rows), &[])?;
         let sampling = self.plan_head(rows)?;
-        let normed = Residual::new(hidden.f_contiguous()?).normed(&ends.norm, self.attention.kind, self.ops.as_ref())?;
+        let normed = Residual::new(hidden.f_to_device(self.device)?.f_contiguous()?).normed(
+            &ends.norm,
+            self.attention.kind,
+            self.ops.as_ref(),
+        )?;
         let launched = self.launch_sampler(&sampling, ends.logits(&normed, &self.lora)?, None)?;
         sampling.finish(&launched, self.ops.as_ref())
     }

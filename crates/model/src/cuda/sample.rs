@@ -211,7 +211,7 @@ impl<'a> SamplePlan<'a> {
 }
 
 fn on_host(row: &Sample) -> bool {
-    matches!(row, Sample::Logits)
+    !matches!(row, Sample::Token { .. })
 }
 
 /// What the kernel gives for a row.

@@ -48,6 +48,13 @@ impl Passes {
         }
     }
 
+    pub(super) fn own_mut(&mut self) -> &mut dyn Forward {
+        match self {
+            Self::Alone(decoder) => decoder.as_mut(),
+            Self::Ranks(leader) => leader.own_mut(),
+        }
+    }
+
     pub(super) fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {
         match self {
             Self::Alone(decoder) => decoder.device_report(prefetches),

@@ -23,18 +23,28 @@ impl LongRope {
 
     /// The short version of each row, as far as there is one, and the long one. Only one of them samples.
     pub(super) fn versions<'a>(self, rows: &[Row<'a>]) -> Vec<Row<'a>> {
-        let versions = |row: &Row<'a>| {
+        let versions = |row: Row<'a>| {
             let version = |long_rope: bool, tokens: usize| Row {
                 tokens: &row.tokens[..tokens.min(row.tokens.len())],
                 // Entries past the row's end are not checked, and never read.
                 table: row.table.iter().map(|slot| Slot(slot.0.wrapping_mul(2) + u32::from(long_rope))).collect(),
                 sample: row.sample.filter(|_| long_rope == (row.end() > self.short_tokens)),
                 long_rope,
-                ..*row
+                ..row
             };
             let left = self.short_tokens.saturating_sub(row.start) as usize;
             (left > 0).then(|| version(false, left)).into_iter().chain([version(true, row.tokens.len())])
         };
-        rows.iter().flat_map(versions).collect()
+        rows.iter().flat_map(|row| self.split(row)).flat_map(versions).collect()
+    }
+
+    /// Cuts a row that keeps each token where its tokens begin to take the long version.
+    fn split<'a>(self, row: &Row<'a>) -> Vec<Row<'a>> {
+        let has_both = row.start < self.short_tokens && self.short_tokens < row.end();
+        if !(has_both && row.keeps_each_token()) {
+            return vec![row.clone()];
+        }
+        let (short, long) = row.tokens.split_at((self.short_tokens - row.start) as usize);
+        vec![Row { tokens: short, ..row.clone() }, Row { tokens: long, start: self.short_tokens, ..row.clone() }]
     }
 }

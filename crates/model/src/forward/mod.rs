@@ -48,6 +48,9 @@ pub(crate) trait Forward: Send {
     /// Computes checked rows, at least one. `None` if `on_layer` cancelled the step.
     fn forward(&mut self, rows: &[Row], step: &mut StepState, on_layer: &mut OnLayer) -> Result<Option<Output>, ModelError>;
 
+    /// On the leader: applies the LM head to hidden states that a [pooled](Row::pooled) pass gave, one for each of `rows`.
+    fn lm_head(&mut self, rows: &[Row], hidden: &[f32]) -> Result<Output, ModelError>;
+
     /// See [`Backend::confirm_drafts`].
     fn confirm_drafts(&mut self, rows: &[Row]) -> Result<(), ModelError>;
 
@@ -100,7 +103,7 @@ pub(crate) trait Forward: Send {
     fn is_lost(&self) -> bool;
 }
 
-/// What the passes of one step share. A step that scores a prompt has several.
+/// What the passes of one step share. A step that scores a prompt has two.
 pub(crate) struct StepState {
     pub(crate) prefetches: Vec<Prefetch>,
     /// `Some` if the step may be computed again.
@@ -310,6 +313,12 @@ impl<B: TensorOps> Forward for Decoder<B> {
         let output = self.backend.finish(run.pass, run.report)?;
         let output = hidden.as_ref().map_or(Ok(output), hidden_states)?;
         Ok((!cancelled.get()).then_some(output))
+    }
+
+    fn lm_head(&mut self, rows: &[Row], hidden: &[f32]) -> Result<Output, ModelError> {
+        let shape = [rows.len() as i64, self.hidden_size as i64];
+        let hidden = crate::tensors::from_f32(hidden, &shape, tch::Kind::Float, Device::Cpu)?;
+        self.backend.head(rows, &hidden, self.model.leader_ends())
     }
 
     fn confirm_drafts(&mut self, rows: &[Row]) -> Result<(), ModelError> {

@@ -163,7 +163,7 @@ impl<B: TensorOps> Stage for Decoder<B> {
         }
         let shape = self.hidden_shapes(rows)[1];
         assert_eq!(hidden.as_ref().map(Tensor::size), (shape[0] > 0).then(|| shape.to_vec()));
-        let (sampled, is_sent) = (rows.iter().filter(|row| row.sample.is_some()).count() as i64, self.sent_taps().is_some());
+        let (sampled, is_sent) = (rows.iter().map(Row::output_tokens).sum::<usize>() as i64, self.sent_taps().is_some());
         let hidden = match (hidden, self.taps.as_mut().filter(|_| is_sent)) {
             (Some(both), Some(taps)) => taps.split_last(&both, sampled)?,
             (hidden, _) => hidden,
@@ -199,7 +199,7 @@ impl<B: TensorOps> Stage for Decoder<B> {
     fn hidden_shapes(&self, rows: &[Row]) -> [[i64; 2]; 2] {
         let versions = self.long_rope.map(|rope| rope.versions(rows));
         let tokens: usize = versions.as_deref().unwrap_or(rows).iter().map(|row| row.tokens.len()).sum();
-        let sampled = rows.iter().filter(|row| row.sample.is_some()).count();
+        let sampled: usize = rows.iter().map(Row::output_tokens).sum();
         let tapped = self.sent_taps().map_or(0, |taps| taps.token_width() as usize);
         [[tokens, self.stage_width + tapped], [sampled + tokens * tapped / self.hidden_size, self.hidden_size]]
             .map(|shape| shape.map(|side| side as i64))

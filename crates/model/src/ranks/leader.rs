@@ -210,6 +210,10 @@ impl Leader {
         &*self.worker.stage
     }
 
+    pub(crate) fn own_mut(&mut self) -> &mut dyn Forward {
+        &mut *self.worker.stage
+    }
+
     pub(crate) fn device_report(&mut self, prefetches: &[Prefetch]) -> Option<DeviceReport> {
         let mut report = self.worker.stage.device_report(prefetches)?;
         report.memories.clone_from(&self.memories);

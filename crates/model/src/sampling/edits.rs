@@ -110,7 +110,7 @@ fn change(logits: &mut [f32], token: TokenId, new: impl Fn(f32) -> f32) {
 }
 
 /// The log probability and rank of `token`, and the `top` likeliest tokens. `None` if the logits are not numbers.
-pub(super) fn logprobs(logits: &[f32], token: TokenId, top: u8) -> Option<Logprobs> {
+pub(crate) fn logprobs(logits: &[f32], token: TokenId, top: u8) -> Option<Logprobs> {
     let summary = logits::summary(Isa::best(), logits)?;
     let logprob = |logit: f32| (f64::from(logit - summary.largest) - summary.total.ln()) as f32;
     let own = *logits.get(token as usize)?;

@@ -1,17 +1,12 @@
 //! Samples a step's rows: runs logits processors before the sampler, and reports log probabilities.
 
 use millrace_kernels::Team;
-use millrace_types::engine::{EngineError, RowOptions, RowOutput, SampledToken, StepRow};
+use millrace_types::engine::{RowOptions, RowOutput, SampledToken, StepRow};
 use millrace_types::ids::{AttemptId, TokenId};
-use millrace_types::message::Logprobs;
 
-use crate::backend::Row;
 use crate::sampler::{self, Draw, Output, RowSample};
-use crate::sampling::edits::{Edited, Edits, logprobs};
+use crate::sampling::edits::{Edited, Edits};
 use crate::sampling::processors::{Position, Processor, Processors, Vocabulary};
-
-/// Prompt positions whose logits are held at a time.
-const SCORED_TOKENS_MAX: usize = 64;
 
 /// Each row with the options of its sequence, which are on the sequence's first row.
 pub(crate) fn with_options(rows: &[StepRow]) -> impl Iterator<Item = (&StepRow, Option<&RowOptions>)> {
@@ -21,36 +16,6 @@ pub(crate) fn with_options(rows: &[StepRow]) -> impl Iterator<Item = (&StepRow, 
 /// Whether a sequence has logits processors or asks for log probabilities.
 fn has_edits(options: &RowOptions) -> bool {
     !options.options.logits.is_plain()
-}
-
-/// Computes the prompt positions that `row` is to score and takes them off the row, which may leave it without tokens. `forward` gives
-/// the logits of rows. If some are not finite, the result is `None` and the row is emptied.
-///
-/// Each position becomes a one-token row, so the decoder needs no mode for it.
-pub(crate) fn score_prompt(
-    row: &mut StepRow,
-    mut forward: impl FnMut(&[Row]) -> Result<Vec<f32>, EngineError>,
-) -> Result<Option<Vec<Logprobs>>, EngineError> {
-    let Some(options) = &row.options else { return Ok(Some(Vec::new())) };
-    let (top, whole) = (options.options.logits.prompt_logprobs.unwrap_or(0), Row::new(row, true));
-    let targets = &options.targets[..options.targets.len().min(row.tokens.len())];
-    let mut scores = Vec::with_capacity(targets.len());
-    for targets in targets.chunks(SCORED_TOKENS_MAX) {
-        let rows: Vec<Row> = (scores.len()..scores.len() + targets.len()).map(|at| whole.token(at)).collect();
-        let logits = forward(&rows)?;
-        for (logits, &target) in logits.chunks(logits.len() / targets.len()).zip(targets) {
-            let Some(score) = logprobs(logits, target, top) else {
-                (row.start, row.sample) = (row.end(), None);
-                row.tokens.clear();
-                return Ok(None);
-            };
-            scores.push(score);
-        }
-    }
-    row.tokens.drain(..scores.len());
-    row.start += scores.len() as u32;
-    row.sample.take_if(|_| row.tokens.is_empty());
-    Ok(Some(scores))
 }
 
 /// The logits processors of an engine.

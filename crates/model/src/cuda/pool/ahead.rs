@@ -58,7 +58,7 @@ impl Pool {
         let Some(Prepared::Tables(tables)) = &self.prepared else { return Vec::new() };
         let later = |sample| match sample {
             Sample::Token { sampling, position, edits } => Sample::Token { sampling, position: position + 1, edits },
-            Sample::Logits => Sample::Logits,
+            Sample::Logits | Sample::EachToken => sample,
         };
         let next = |(row, [_, table]): (&Row<'a>, &'a Tables)| Row {
             start: row.end(),

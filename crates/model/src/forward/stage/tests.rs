@@ -4,8 +4,6 @@
 
 mod adapters;
 mod split_pages;
-#[path = "../../../../../tests/data/tiny.rs"]
-mod tiny;
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -280,7 +278,7 @@ fn check_folder(folder: &str, count_min: usize, backend: BackendChoice) {
 }
 
 fn check_families(backend: BackendChoice) {
-    for checkpoint in tiny::sample().iter().map(|path| Checkpoint::open(path).unwrap()) {
+    for checkpoint in crate::tiny::sample().iter().map(|path| Checkpoint::open(path).unwrap()) {
         Case::f32(&checkpoint, backend).check(&layouts(&checkpoint), 1e-4);
     }
 }
