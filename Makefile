@@ -263,6 +263,10 @@ test-cuda: setup-cuda tested-programs #- run the CUDA engine on a mock driver an
 	cargo build --profile $(PROFILE) --workspace --example steps
 	MILLRACE_BIN="$(tested)" MILLRACE_STEPS="$(built)/examples/steps" LARGE=$(LARGE) $(unittest) discover -v -s tests/cuda $(selected)
 
+test-interpreter: setup-cuda tested-programs #- run the CUDA kernels' machine code, and whole GPU nodes, in an interpreter (TESTS=, LARGE=1)
+	python3 deploy/fetch.py --models --nvrtc
+	MILLRACE_BIN="$(tested)" LARGE=$(LARGE) tests/cuda/interpreter/run $(selected)
+
 test-clients: setup tested-programs #- run real API clients and schemathesis against a cluster (installs 2.1 GB once; PYTEST_ARGS=)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
 	"$(tested)/millctl" model pull '$(hub_granite-4.0-350m)' --dir '$(cache)/models/granite-4.0-350m'

@@ -61,6 +61,7 @@ HEAVY = {
     "planted-bugs": ["make sim MUTANTS=1"],
     "matrix": ["make matrix"],
     "cuda": ["make test-cuda LARGE=1"],
+    "interpreter": ["make test-interpreter"],
     "clients": ["make test-clients"],
     "agents": [f"{INSTALL_IP} && make test-agents"],
     "observability": ["make test-observability"],

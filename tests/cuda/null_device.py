@@ -21,6 +21,7 @@ import client
 from cluster import Cluster
 
 CUDA = Path(os.environ.get("MILLRACE_LIBTORCH_CUDA") or Path.home() / ".cache/millrace/libtorch-2.11.0-cuda/torch/lib")
+SOURCE = Path(__file__).with_suffix(".cpp")
 MEMORY_BYTES = {"H100": 81_090 << 20, "L4": 22_563 << 20}
 LLAMA_8B = {
     "model_type": "llama",
@@ -38,20 +39,18 @@ LLAMA_8B = {
 }
 
 
+def compile_to(library: Path) -> None:
+    flags = ["-std=c++17", "-O1", "-shared", "-fPIC", f"-Wl,-soname,{library.name}"]
+    flags.append(f"-isystem{CUDA / '../../nvidia/cu13/include'}")
+    subprocess.run([*shlex.split(os.environ.get("CXX") or "c++"), *flags, SOURCE, "-o", library], check=True)
+
+
 @functools.cache
 def driver() -> tempfile.TemporaryDirectory[str]:
     """A folder with the null device under the names of NVIDIA's driver."""
     folder = tempfile.TemporaryDirectory()
-    library, source = Path(folder.name, "libcuda.so.1"), Path(__file__).with_suffix(".cpp")
-    flags = [
-        "-std=c++17",
-        "-O1",
-        "-shared",
-        "-fPIC",
-        "-Wl,-soname,libcuda.so.1",
-        f"-isystem{CUDA / '../../nvidia/cu13/include'}",
-    ]
-    subprocess.run([*shlex.split(os.environ.get("CXX") or "c++"), *flags, source, "-o", library], check=True)
+    library = Path(folder.name, "libcuda.so.1")
+    compile_to(library)
     library.with_name("libcuda.so").symlink_to(library.name)
     return folder
 
