@@ -10,6 +10,8 @@ from .writer import UNUSED, Lift, Value, Words, Writer, is_constant, is_predicat
 
 # These order or time other instructions, which all end at once here.
 WITHOUT_EFFECT = ["NOP", "YIELD", "MEMBAR", "ERRBAR", "CCTL", "DEPBAR", "LDGDEPBAR", "NANOSLEEP", "LEPC"]
+# A register that keeps the result of a barrier's vote until B2R reads it.
+BARRIER_RESULT = "%barrier_result"
 
 
 def guard_with(out: Writer, predicate: Value) -> str:
@@ -69,8 +71,25 @@ def leave_lanes(out: Writer, words: Words) -> None:
 
 
 def barrier(out: Writer, words: Words) -> None:
+    if out.mode("RED"):
+        vote_at_barrier(out, words)
+        return
     require(out.mode("SYNC") and len(words) == 1)
     out.emit("bar.sync", 0)
+
+
+def vote_at_barrier(out: Writer, words: Words) -> None:
+    """`__syncthreads_or` asks whether any thread has its predicate, and `__syncthreads_and` whether none lacks it."""
+    require(out.mode("OR", "AND") and len(words) == 2)
+    predicate = out.value(words[1])
+    out.emit("cast_vote", UNUSED, predicate if out.mode("OR") else out.new("not.pred", predicate))
+    out.emit("bar.sync", 0)
+    out.emit("setp.ne.u32" if out.mode("OR") else "setp.eq.u32", BARRIER_RESULT, out.new("count_votes"), 0)
+
+
+def barrier_result(out: Writer, words: Words) -> None:
+    require(out.mode("RESULT") and len(words) == 2 and is_constant(words[0]))
+    out.set(words[1], "mov.b32", BARRIER_RESULT)
 
 
 def branch(out: Writer, words: Words) -> None:
@@ -125,6 +144,7 @@ LIFTS: dict[str, Lift] = {
     "BSSY": note_lanes,
     "BREAK": leave_lanes,
     "BAR": barrier,
+    "B2R": barrier_result,
     "BRA": branch,
     "CALL": call,
     "EXIT": end,

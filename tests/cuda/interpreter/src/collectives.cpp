@@ -61,6 +61,17 @@ void leave(Warp &warp, const Instruction &in, u32 lanes) {
     for (Group &other : warp.groups) other.waits = false;
 }
 
+// Only lifted machine code has these two, before and after a barrier at which the block votes.
+void cast_vote(Warp &warp, const Instruction &in, u32 lanes) {
+    warp.block->votes += __builtin_popcount(warp.true_lanes(in.from[0]) & lanes);
+}
+
+void count_votes(Warp &warp, const Instruction &in, u32 lanes) {
+    u64 values[32];
+    std::fill_n(values, 32, warp.block->last_votes);
+    warp.put(in.to[0], values, lanes, ALL);
+}
+
 // Lanes 8 i to 8 i + 7 name the rows of matrix i. A lane gets two neighbours of row `lane / 4`, or with a mode of that column.
 void load_matrices(Warp &warp, const Instruction &in, u32 lanes) {
     if (lanes != ALL) fault(warp, in, 0, "a partial warp");
@@ -143,6 +154,8 @@ void offer_collectives(Opcode &opcode) {
     }
     if (opcode.parts.size() == 2) opcode.offer("match", match);
     opcode.offer("leave", leave);
+    opcode.offer("cast_vote", cast_vote);
+    opcode.offer("count_votes", count_votes);
 
     if (name == "ldmatrix" && opcode.has("m8n8")) {
         in.mode = opcode.has("trans");

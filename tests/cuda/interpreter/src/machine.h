@@ -109,6 +109,8 @@ struct Warp {
 
 struct Block {
     u32 index, sync_time;
+    // The threads that have voted for the next barrier, and those that voted for the last.
+    u32 votes, last_votes;
     std::vector<Warp> warps;
     std::vector<u8> shared, states;
     std::vector<History> histories;

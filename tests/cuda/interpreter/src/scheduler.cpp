@@ -104,6 +104,8 @@ void run_warp(Warp &warp) {
 
 void release_barrier(Block &block, int pc) {
     block.sync_time = ++now;
+    block.last_votes = block.votes;
+    block.votes = 0;
     for (Warp &warp : block.warps) {
         if (warp.barrier != pc) hazard(warp, launch.kernel->code[pc], 1, "a barrier that not all warps reach");
         warp.barrier = NO_BARRIER;
@@ -175,6 +177,7 @@ void begin_warp(Warp &warp, Block &block, u32 first, u32 threads) {
 
 void begin_block(Block &block, u32 index, u32 threads, u32 dynamic_bytes) {
     block.index = index;
+    block.votes = 0;
     block.sync_time = ++now;
 
     block.shared.assign(dynamic_bytes ? DYNAMIC_SHARED + dynamic_bytes : launch.kernel->shared_end, 0xff);
