@@ -11,6 +11,12 @@ traces = '$(or $(TRACES),$(error set TRACES to the folder of the traces; see tes
 model_path = $$(if test -e '$(1)'; then echo '$(1)'; else "$(bin)/millctl" model pull '$(1)' -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["dir"])'; fi)
 peers = --model "$$model" --cache '$(cache)/peers'
 install_peers = model="$(call model_path,$(1))" && python3 -B tests/load/peers/install.py $(peers)
+# Replaces $$model by one that peers/models.py makes of it.
+derive_model = derived="$(cache)/peers/derived/$$(printf %s "$$model" | sha256sum | cut -c1-16)-$(2)" && \
+	python3 -B tests/load/peers/models.py $(1) "$$model" "$$derived" $(3) && model=$$derived
+# ENGINES names the peers to install, with commas.
+compare_engines = python3 -B tests/load/peers/install.py $(peers) $(if $(ENGINES),--peers $(ENGINES)) && \
+	$(call script,peers/engines,$(peers) $(ENGINES_ARGS))
 # Other systems, for `make bench PEERS=1`; made last, so that it is there only when they are.
 peers_python := $(cache)/peers/bin/python-with-transfer-engines
 
@@ -37,8 +43,12 @@ about.draft-head = decode steps with an MTP head against plain ones, on a random
 run.draft-head = $(call example,draft_head,$(DRAFT_HEAD_ARGS))
 about.dualpath = DualPath's rollouts on simulated DeepSeek-V3.2 by one storage path and both, with a plot; layouts; mock nodes
 run.dualpath = $(call script,dualpath,--out "$(target_dir)/dualpath")
-about.engines = our engine beside vLLM, llama.cpp and OpenVINO on SmolLM2-1.7B (MODEL=; installs 28 GB once)
-run.engines = $(call install_peers,$(or $(own_model),HuggingFaceTB/SmolLM2-1.7B-Instruct)) && $(call script,peers/engines,$(peers) $(ENGINES_ARGS))
+about.engines = our engine beside vLLM, llama.cpp and OpenVINO on SmolLM2-1.7B (MODEL=, LAYERS=, ENGINES=; installs 28 GB once)
+run.engines = model="$(call model_path,$(or $(own_model),HuggingFaceTB/SmolLM2-1.7B-Instruct))" && \
+	$(if $(LAYERS),$(call derive_model,excerpt,$(LAYERS)-layers,--layers $(LAYERS)) &&) $(compare_engines)
+about.engines-attention = the same for decode attention with grouped heads, on 30,000 tokens (ENGINES=)
+run.engines-attention = model='$(cache)/models/smollm2-135m-instruct' && $(call derive_model,attention,attention) && \
+	$(compare_engines) --cases attention
 about.fleet = 2,000 agents with long histories on real gateways and mock nodes, through a killed gateway and a drain (needs 12 GiB)
 run.fleet = $(call script,fleet)
 about.goodput = requests/s within an SLO beside vLLM, as a table and a plot (TRACES=folder)
@@ -118,9 +128,9 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 
 cached: bench-cached
 
-$(addprefix bench-,cache-curve cuda-capacity disk dozen engines goodput isolation migration mock-cluster overload parallel): programs
+$(addprefix bench-,cache-curve cuda-capacity disk dozen engines engines-attention goodput isolation migration mock-cluster overload parallel): programs
 $(addprefix bench-,day dualpath fleet layouts moe-timing speculation tokens tracing turns wan weights): programs
-$(addprefix bench-,disk draft-head fleet goodput lora matmul sparse sweep tokens turns): setup
+$(addprefix bench-,disk draft-head engines-attention fleet goodput lora matmul sparse sweep tokens turns): setup
 $(addprefix bench-,cluster kv-quality routing tracing): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))

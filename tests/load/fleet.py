@@ -24,14 +24,16 @@ import pressure
 import scripted
 from cluster import Cluster
 from rounds import argument_parser, head, row
-from turns import MESSAGE_TOKENS, conversation, cpu_ms
+from turns import MESSAGE_TOKENS, cpu_ms
 
 NODES = ("decode-1", "decode-2", "decode-3", "decode-4")
 ANSWER_TOKENS = 4
 LOSS_MAX = 0.01
 # The requests that are open at a time, except in a burst.
 CLIENTS = 8
-TEXTS = [message["content"] for message in itertools.islice(conversation("fleet"), 997)]
+# Each is one token of SmolLM2, so that the pools can be sized before the first request.
+WORDS = ["the", "water", "turns", "wheel", "mill", "and", "file", "line", "test", "value", "return", "with", "from"]
+TEXTS = [" ".join(random.Random(seed).choices(WORDS, k=MESSAGE_TOKENS - 5)) for seed in range(997)]
 
 
 class LimitedCluster(Cluster):

@@ -1,7 +1,8 @@
 """The CPU time of an agent's turn in the proxy, the gateway and a mock node, by the length of its history.
 
-A cached turn adds 700 tokens to a conversation; a new one shares nothing with earlier ones. With --dynamo, the same
-Chat Completions requests also go to Dynamo's frontend before its mock worker, in alternating rounds.
+Messages are pieces of this project's Rust source. A cached turn adds about 700 tokens to a conversation; a new one
+shares no prefix with earlier ones. With --dynamo, the same Chat Completions requests also go to Dynamo's frontend
+before its mock worker, in alternating rounds.
 """
 
 from __future__ import annotations
@@ -32,8 +33,7 @@ CONTEXT = 1_200_000
 NEW_TOKENS_MAX = 200_000
 # A gateway still works on a turn after its answer.
 SETTLE_S = 0.05
-# Each is one token of SmolLM2.
-WORDS = ["the", "water", "turns", "wheel", "mill", "and", "file", "line", "test", "value", "return", "with", "from"]
+SOURCES = Path(__file__).resolve().parents[2] / "crates"
 Messages = list[dict[str, str]]
 APIS: dict[str, Callable[[Messages], dict[str, Any]]] = {
     "chat/completions": lambda messages: {"messages": messages, "max_tokens": 1},
@@ -53,18 +53,32 @@ def cpu_ms(pid: int) -> float:
     return 1000 * time.clock_gettime((~pid << 3) | 2)
 
 
-def conversation(seed: str) -> Iterator[dict[str, str]]:
-    words = random.Random(seed)
-    for role in itertools.cycle(["user", "assistant"]):
-        yield {"role": role, "content": " ".join(words.choices(WORDS, k=MESSAGE_TOKENS - 5))}
+class Conversations:
+    """Source code has many rare words, so it costs a tokenizer more than prose does."""
 
+    def __init__(self, server: Server) -> None:
+        self.text = "".join(path.read_text() for path in sorted(SOURCES.glob("*/src/**/*.rs")))
 
-def bodies(api: str, tokens: int, is_cached: bool, count: int) -> Iterator[bytes]:
-    length = tokens // MESSAGE_TOKENS | 1
-    for turn in range(count):
-        seed, more = (f"{tokens}", 2 * turn) if is_cached else (f"{tokens}/{turn}", 0)
-        messages = [*itertools.islice(conversation(seed), length), *itertools.islice(conversation(api), 1, 1 + more)]
-        yield json.dumps({"model": "model", **APIS[api](messages)}).encode()
+        # A sample gives the length at which a message has MESSAGE_TOKENS on average.
+        self.message_characters = 1000
+        sample = list(itertools.islice(self.conversation("sample"), 101))
+        body = {"model": "model", **APIS["chat/completions"](sample)}
+        tokens = client.ask(f"{server.url}/v1/chat/completions", body)["usage"]["prompt_tokens"]
+        self.message_characters = self.message_characters * len(sample) * MESSAGE_TOKENS // tokens
+
+    def conversation(self, seed: str) -> Iterator[dict[str, str]]:
+        draw = random.Random(seed)
+        for role in itertools.cycle(["user", "assistant"]):
+            start = draw.randrange(len(self.text) - self.message_characters)
+            yield {"role": role, "content": self.text[start : start + self.message_characters]}
+
+    def bodies(self, api: str, tokens: int, is_cached: bool, count: int) -> Iterator[bytes]:
+        length = tokens // MESSAGE_TOKENS | 1
+        for turn in range(count):
+            seed, more = (f"{tokens}", 2 * turn) if is_cached else (f"{tokens}/{turn}", 0)
+            history = itertools.islice(self.conversation(seed), length)
+            messages = [*history, *itertools.islice(self.conversation(api), 1, 1 + more)]
+            yield json.dumps({"model": "model", **APIS[api](messages)}).encode()
 
 
 def measure(server: Server, api: str, requests: list[bytes]) -> list[float]:
@@ -147,13 +161,14 @@ def main() -> None:
         model = scripted.Model(cluster.folder / "model", CONTEXT, None).folder
         millrace = start_millrace(cluster, model, args.millproxy)
         dynamo = peers.enter_context(dynamo_frontend(cluster, args.dynamo, model)) if args.dynamo else None
+        conversations = Conversations(millrace)
         head("Tokens", "Turn", "API", "Proxy, ms", "Gateway, ms", "Mock node, ms", "Dynamo's frontend, ms", "Ratio")
         cases = [(api, True) for api in APIS] + [("chat/completions", False)]
         for tokens, (api, is_cached) in itertools.product(args.tokens, cases):
             if not is_cached and tokens > NEW_TOKENS_MAX:
                 continue
             turns = args.turns if is_cached else max(1, args.turns // 5)
-            requests = list(bodies(api, tokens, is_cached, 1 + args.rounds * turns))
+            requests = list(conversations.bodies(api, tokens, is_cached, 1 + args.rounds * turns))
             servers = [millrace, dynamo] if dynamo and api == "chat/completions" else [millrace]
             figures = in_rounds(servers, api, requests, turns)
             row(f"{tokens:,}", "cached" if is_cached else "new", api, *cells(*figures))

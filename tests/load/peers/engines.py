@@ -18,6 +18,7 @@ serving   N users at once, 256 tokens in and 64 out: all tokens of answers over 
 cold      1,500 new tokens and two of answer, one request: the time to the first token, and to the second, which waits for a hand-over
 warm      1,500 tokens that were asked before and 32 that were not: the median time to the first token
 turn      700 new tokens on 7,000 that were asked before, with one token of answer: the time of the request
+attention what a history of 30,000 tokens adds to a decode step; `make bench NAME=engines-attention` runs it on one layer with grouped heads
 """
 
 import argparse
@@ -71,14 +72,38 @@ class Turn(typing.NamedTuple):
         return {f"turn, {self.new_tokens} tokens on {self.history_tokens}, ms": 1e3 * (time.perf_counter() - began)}
 
 
+class Attention(typing.NamedTuple):
+    """What a cached history adds to a decode step. Each server's own cost of a request and of a step cancels out."""
+
+    history_tokens: int
+    steps: int = 128
+    batch: tuple = ()
+
+    def measure(self, url: str, _seed: int) -> dict[str, float]:
+        added_ms = self.step_ms(url, self.history_tokens) - self.step_ms(url, 16)
+        return {f"decode attention on {self.history_tokens} tokens, ms": added_ms}
+
+    def step_ms(self, url: str, history_tokens: int) -> float:
+        history = random_tokens(history_tokens, 0)
+        complete(url, history, READY_S)
+
+        ends = [time.perf_counter()]
+        for tokens in (1, 1 + self.steps):
+            complete(url, history, READY_S, tokens)
+            ends.append(time.perf_counter())
+        return 1e3 * ((ends[2] - ends[1]) - (ends[1] - ends[0])) / self.steps
+
+
 def random_tokens(count: int, seed: int) -> list[int]:
     return random.Random(seed).choices(range(1000, 30_000), k=count)
 
 
-def complete(url: str, prompt: list[int], timeout_s: float) -> None:
+def complete(url: str, prompt: list[int], timeout_s: float, tokens: int = 1) -> None:
     model = client.ask(f"{url}/v1/models", timeout_s=5)["data"][0]["id"]
-    body = {"model": model, "prompt": prompt, "max_tokens": 1, "temperature": 0}
-    client.send_ok(f"{url}/v1/completions", body, timeout_s=timeout_s).read()
+    body = {"model": model, "prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": True}
+    answer = client.ask(f"{url}/v1/completions", body, timeout_s=timeout_s)
+    if tokens > 1 and answer["usage"]["completion_tokens"] < tokens:
+        raise ValueError(f"an answer has fewer than {tokens} tokens: {answer['usage']}")
 
 
 def random_plan(prompt, output, users, requests):
@@ -134,6 +159,7 @@ CASES = {
     "cold": cold_case(),
     "warm": warm_case("warm", 1500, 32),
     "turn": Turn(7000, 700),
+    "attention": Attention(30_000),
 }
 SHORT_CASES = {
     **CASES,
@@ -182,7 +208,8 @@ QUANTISED = ("q8_0", "q4_k_m")
 def vllm(dtype, *more):
     def command(args):
         model = as_directory(args.cache, args.model)
-        context = min(8192, json.loads((model / "config.json").read_text()).get("max_position_embeddings", 1024))
+        longest = 32768 if CASES["attention"] in args.cases else 8192
+        context = min(longest, json.loads((model / "config.json").read_text()).get("max_position_embeddings", 1024))
         serve = [args.cache / "vllm" / "bin" / "vllm", "serve", model, "--dtype", dtype, "--max-model-len", context, *more]
         # Its KV has the model's dtype, and has to hold as many tokens as the others'.
         kv_gib = args.kv_gib * (2 if dtype == "float32" else 1)
@@ -282,7 +309,7 @@ class Server:
             stack.enter_context(starting.pop_all())
 
     def ask(self, case, seed):
-        if isinstance(case, Turn):
+        if isinstance(case, (Turn, Attention)):
             return case.measure(self.url, seed)
         millload, plan, out = self.args.bin / "millload", self.scratch / "plan", self.scratch / "result"
         run([millload, "plan", "-o", plan, *case.plan, "--seed", seed])
