@@ -149,5 +149,5 @@ LIFTS: dict[str, Lift] = {
     "CALL": call,
     "EXIT": end,
     "RET": return_to_caller,
-    "BRX": branch_by_table,
+    **dict.fromkeys(["BRX", "BRXU"], branch_by_table),
 }
