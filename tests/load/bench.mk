@@ -10,7 +10,6 @@ traces = '$(or $(TRACES),$(error set TRACES to the folder of the traces; see tes
 # A model's path for other engines; a Hugging Face id is downloaded first.
 model_path = $$(if test -e '$(1)'; then echo '$(1)'; else "$(bin)/millctl" model pull '$(1)' -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["dir"])'; fi)
 peers = --model "$$model" --cache '$(cache)/peers'
-install_peers = model="$(call model_path,$(1))" && python3 -B tests/load/peers/install.py $(peers)
 # Replaces $$model by one that peers/models.py makes of it.
 derive_model = derived="$(cache)/peers/derived/$$(printf %s "$$model" | sha256sum | cut -c1-16)-$(2)" && \
 	python3 -B tests/load/peers/models.py $(1) "$$model" "$$derived" $(3) && model=$$derived
@@ -39,8 +38,6 @@ run.disk = cargo build --release --example fill_disk && \
 	$(call script,disk,--fill "$(release)/examples/fill_disk" --model '$(demo_model)')
 about.dozen = the history that twelve long agent sessions compute again, on real processes with full pools and storage
 run.dozen = $(call script,dozen,--out "$(target_dir)/dozen")
-about.draft-head = decode steps with an MTP head against plain ones, on a random model of 1B parameters (writes 2.6 GB)
-run.draft-head = $(call example,draft_head,$(DRAFT_HEAD_ARGS))
 about.dualpath = DualPath's rollouts on simulated DeepSeek-V3.2 by one storage path and both, with a plot; layouts; mock nodes
 run.dualpath = $(call script,dualpath,--out "$(target_dir)/dualpath")
 about.engines = our engine beside vLLM, llama.cpp and OpenVINO on SmolLM2-1.7B (MODEL=, LAYERS=, ENGINES=; installs 28 GB once)
@@ -51,9 +48,6 @@ run.engines-attention = model='$(cache)/models/smollm2-135m-instruct' && $(call 
 	$(compare_engines) --cases attention
 about.fleet = 2,000 agents with long histories on real gateways and mock nodes, through a killed gateway and a drain (needs 12 GiB)
 run.fleet = $(call script,fleet)
-about.goodput = requests/s within an SLO beside vLLM, as a table and a plot (TRACES=folder)
-run.goodput = $(call install_peers,$(demo_model)) --peers vllm && \
-	$(call script,peers/goodput,$(peers) --traces $(traces) --out "$(target_dir)/goodput" $(GOODPUT_ARGS))
 about.isolation = one tenant's gaps between tokens while another does the worst that the limits allow
 run.isolation = $(call script,isolation,$(ISOLATION_ARGS))
 about.kv-quality = perplexity and speed in f32, in bf16 and with int8 KV (ARGS=text files, or --speed; MODEL=)
@@ -63,47 +57,25 @@ run.layouts = $(call script,layouts,--traces $(traces))
 about.load = millload's figures against known delays, and its ceiling (PEERS=1: against AIPerf, vLLM's client and hey)
 run.load = cargo build --release --bin millload && "$(release)/millload" check && "$(release)/millload" ceiling $(CEILING_ARGS) $(ARGS) \
 	$(if $(PEERS),&& python3 -B tests/load/peers/agree.py --millload "$(release)/millload" --model '$(model)' --cache '$(cache)/peers' $(PEERS_ARGS))
-about.lora = decode steps with a LoRA adapter in each row, against the base model (MODEL=)
-run.lora = $(call example,lora,--model '$(demo_model)')
 about.matmul = matmul rates of the weight formats (ARGS=threads and columns)
 run.matmul = $(call example,matmul)
-about.migration = the gap that a drain adds to a 32,000-token stream, on mock nodes at GPU speed
-run.migration = $(call script,migration,$(MIGRATION_ARGS))
 about.mock-cluster = SLO attainment of real processes with a mock engine, beside the simulator's (TRACES=folder)
 run.mock-cluster = $(call script,mock_cluster,--traces $(traces) --out "$(target_dir)/mock-cluster" $(MOCK_ARGS))
 about.moe-timing = the timing model's error for MoE, MLA and sparse attention (ARGS=the wheel of aiconfigurator-core 0.12.0; needs pyarrow)
 run.moe-timing = $(call script,moe_timing,--out "$(target_dir)/moe-timing")
 about.overload = throughput at ten times the load that a mock cluster serves, and a gateway's CPU time for 4,000 waiting requests
 run.overload = $(call script,overload)
-about.parallel = speed and memory of two CPU ranks against one process, with SmolLM2-1.7B (fetches 3.4 GB once)
-run.parallel = $(call script,parallel)
 about.placement = a gateway's placement of one request among up to 1,000 nodes
 run.placement = $(call example,placement)
-about.routing = routing policies against each other (TRACES=folder; REQUESTS=)
-run.routing = cargo build --release && tests/load/routing.sh "$(release)" '$(model)' $(traces) "$(target_dir)/routing" $(EXPERIMENT_ARGS) $(ARGS)
 about.sessions = simulated rollouts, coding agents and documents in full caches; TRACES=folder adds recorded sessions
 run.sessions = $(if $(BIN),,cargo build --release --bin millload &&) \
 	$(call script,sessions,$(if $(TRACES),--traces $(traces)) --out "$(target_dir)/sessions")
-about.sizing = simulated goodput per GPU of the default cluster and of the best static layout (TRACES=folder)
-run.sizing = cargo build --release --bin millload && \
-	python3 -B tests/load/sizing.py --bin "$(release)" --traces $(traces) --out "$(target_dir)/sizing" $(SIZING_ARGS) $(ARGS)
-about.sparse = a decode step with sparse attention against the dense step
-run.sparse = $(call example,sparse)
-about.speculation = speculative against plain decoding, with SmolLM2-1.7B (fetches 3.4 GB once)
-run.speculation = $(call script,speculation,$(SPECULATION_ARGS))
-about.sweep = memory and time of a sweep of shared storage, over a synthetic listing (RECORDS=)
-run.sweep = SWEEP_RECORDS=$(or $(RECORDS),4000000) cargo test --release --workspace --test sweep_memory -- --nocapture $(ARGS)
 about.tokens = CPU time of a streamed token at 100 and 1,000 streams (ARGS='--dynamo PYTHON' adds Dynamo)
 run.tokens = $(call script,tokens)
-about.tracing = the throughput that tracing every request costs (installs a collector)
-run.tracing = tests/observability/install-tools && \
-	MILLRACE_BIN="$(bin)" '$(cache)/observability/bin/python' -B tests/observability/overhead.py $(TRACING_ARGS) $(ARGS)
 about.turns = CPU time of an agent's cached and new turns at up to 1,000,000 tokens (ARGS='--dynamo PYTHON' adds Dynamo)
 run.turns = $(call script,turns)
 about.wan = KV transfer beside TLS over TCP, on an emulated link with delay and loss
 run.wan = $(build_millbench) $(call script,wan,$(WAN_ARGS))
-about.weights = the rate of weights from a peer, beside that of KV transfers
-run.weights = $(build_millbench) $(call script,weights,--dir "$(target_dir)/weights" $(WEIGHTS_ARGS))
 
 build_millbench = $(if $(BIN),,cargo build --release --bin millbench &&)
 benchmarks := $(sort $(patsubst about.%,%,$(filter about.%,$(.VARIABLES))))
@@ -128,10 +100,10 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 
 cached: bench-cached
 
-$(addprefix bench-,cache-curve cuda-capacity disk dozen engines engines-attention goodput isolation migration mock-cluster overload parallel): programs
-$(addprefix bench-,day dualpath fleet layouts moe-timing speculation tokens tracing turns wan weights): programs
-$(addprefix bench-,disk draft-head engines-attention fleet goodput lora matmul sparse sweep tokens turns): setup
-$(addprefix bench-,cluster kv-quality routing tracing): setup-q4
+$(addprefix bench-,cache-curve cuda-capacity disk dozen engines engines-attention isolation mock-cluster overload): programs
+$(addprefix bench-,day dualpath fleet layouts moe-timing tokens turns wan): programs
+$(addprefix bench-,disk engines-attention fleet matmul tokens turns): setup
+$(addprefix bench-,cluster kv-quality): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))
 

@@ -24,9 +24,9 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 import client
 from cluster import Cluster, copy_model
 from rounds import argument_parser, head, row
-from speed import ONE_NODE
 
 CONTEXT, AIM_S, VICTIM_TOKENS = 8192, 0.5, 500
+ONE_NODE = ["--coordinators", "1", "--prefill", "0", "--decode", "1", "--model-name", "model"]
 Body = dict[str, Any]
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import functools
 import hashlib
+import resource
 import shlex
 import subprocess
 import sys
@@ -25,9 +26,17 @@ import session_tables
 import session_traces
 from rounds import argument_parser
 from session_loads import Load, Recorded
-from sizing_search import cpu_s, digest
 
 CURVE = "curve"
+
+
+def digest(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()[:16]
+
+
+def cpu_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The loads of the sizing benchmark, as traces of any length at one request a second.
+"""The loads of the benchmarks on mock nodes, as traces of any length at one request a second.
 
 A load that is longer than its source starts over with new block hashes, so no prefix hit is invented.
 The shifting and bursty loads have phases of a fixed length, so a longer run has more phases and not easier ones.
@@ -14,7 +14,6 @@ import random
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TypeVar
 
 LOADS = ("agent", "conversation", "summarisation", "shifting", "bursty", "sessions", "code", "swing")
 BLOCK_TOKENS = 512
@@ -30,8 +29,6 @@ RECORDED = {
 }
 CODE = "generated_code_bursts.csv"
 
-Row = TypeVar("Row")
-
 
 @dataclass(frozen=True)
 class Request:
@@ -43,14 +40,9 @@ class Request:
     hash_ids: list[int]
 
 
-def part(rows: list[Row], half: int) -> list[Row]:
-    """The first half, the second, or with 0 all."""
-    return [rows, rows[: len(rows) // 2], rows[len(rows) // 2 :]][half]
-
-
-def table(path: Path, half: int) -> list[dict[str, str]]:
+def table(path: Path) -> list[dict[str, str]]:
     with path.open() as file:
-        return part(list(csv.DictReader(file)), half)
+        return list(csv.DictReader(file))
 
 
 def lengths(rows: list[dict[str, str]], prompt: str, output: str) -> Iterator[tuple[int, int]]:
@@ -83,9 +75,9 @@ def unshared(shapes: Iterable[tuple[int, int, float]]) -> Iterator[Request]:
         yield Request(at_ms, prompt, output, list(itertools.islice(ids, -(-prompt // BLOCK_TOKENS))))
 
 
-def recorded(path: Path, half: int) -> Iterator[Request]:
+def recorded(path: Path) -> Iterator[Request]:
     """A trace again and again. Requests of one timestamp are spread until the next, as by `--spread`."""
-    rows = part([json.loads(line) for line in path.read_text().splitlines()], half)
+    rows = [json.loads(line) for line in path.read_text().splitlines()]
     groups = [list(group) for _, group in itertools.groupby(rows, lambda row: row["timestamp"])]
     times = [group[0]["timestamp"] for group in groups]
     times.append(times[-1] + (times[-1] - times[0]) / len(times))
@@ -98,17 +90,17 @@ def recorded(path: Path, half: int) -> Iterator[Request]:
                 yield Request(at_ms, row["input_length"], row["output_length"], hashes)
 
 
-def endless(folder: Path, load: str, half: int) -> Iterator[Request]:
+def endless(folder: Path, load: str) -> Iterator[Request]:
     if load in RECORDED:
-        return recorded(folder / RECORDED[load], half)
+        return recorded(folder / RECORDED[load])
     if load == "code":
-        return timed(table(folder / CODE, half))
+        return timed(table(folder / CODE))
     if load == "swing":
-        return swinging([endless(folder, part_load, half) for part_load in ("agent", "summarisation")])
+        return swinging([endless(folder, part_load) for part_load in ("agent", "summarisation")])
     if load == "bursty":
-        chats = lengths(table(folder / "AzureLLMInferenceTrace_conv.csv", half), "ContextTokens", "GeneratedTokens")
+        chats = lengths(table(folder / "AzureLLMInferenceTrace_conv.csv"), "ContextTokens", "GeneratedTokens")
         return unshared((*chat, BURST_RATE if at // BURST_REQUESTS % 2 else 1) for at, chat in enumerate(chats))
-    rows = table(folder / "vidur_arxiv_summarization_lengths.csv", half)
+    rows = table(folder / "vidur_arxiv_summarization_lengths.csv")
     papers = lengths(rows, "num_prefill_tokens", "num_decode_tokens")
     if load == "summarisation":
         return unshared((*paper, 1) for paper in papers)
@@ -119,25 +111,11 @@ def endless(folder: Path, load: str, half: int) -> Iterator[Request]:
     )
 
 
-def whole_laps(folder: Path, load: str, count: int, half: int) -> int:
-    """The nearest count that has every request of the source equally often, so that a doubled run has the same mix.
-
-    A count of under half the source stays, as does that of a load with random arrivals.
-    """
-    if load in RECORDED:
-        lap = len(part((folder / RECORDED[load]).read_text().splitlines(), half))
-    elif load == "code":
-        lap = len(table(folder / CODE, half))
-    else:
-        return count
-    return round(count / lap) * lap or count
-
-
-def trace(folder: Path, load: str, count: int, half: int = 0, warm_up: int = 0) -> list[Request]:
-    """`warm_up` requests, and then `count` that come at one a second."""
-    requests = list(itertools.islice(endless(folder, load, half), warm_up + count))
+def trace(folder: Path, load: str, count: int) -> list[Request]:
+    """So many requests that come at one a second."""
+    requests = list(itertools.islice(endless(folder, load), count))
     begin = requests[0].timestamp
-    scale = 1000 * count / (requests[-1].timestamp - requests[warm_up].timestamp)
+    scale = 1000 * count / (requests[-1].timestamp - begin)
     return [replace(request, timestamp=round((request.timestamp - begin) * scale, 3)) for request in requests]
 
 

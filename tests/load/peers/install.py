@@ -25,7 +25,6 @@ UV = "uv==0.13.9"
 LLAMA = "llama-cpp-python==0.3.36"
 # The exporter traces with torch.jit, which later versions of torch lack.
 OPENVINO = (TORCH, "openvino-genai==2026.4.1.0", "optimum-intel==2.2.0", "nncf==3.4.0")
-MATPLOTLIB = "matplotlib==3.10.7"
 GGUF_TYPES = ("bf16", "q8_0", "q4_k_m")
 OPENVINO_FORMATS = ("fp16", "int8", "int4")
 # No downloads and no usage reports; OpenVINO sends none where CI is set.
@@ -95,14 +94,6 @@ def install_openvino(cache):
     if not (home / "complete").exists():
         python_with(home, *OPENVINO)
         (home / "complete").touch()
-
-
-def plotting_python(cache):
-    home = cache / "plot"
-    if not (home / "complete").exists():
-        python_with(home, MATPLOTLIB)
-        (home / "complete").touch()
-    return home / "bin" / "python"
 
 
 def made_of(cache, model):

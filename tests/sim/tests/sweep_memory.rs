@@ -1,5 +1,5 @@
 //! The memory of a sweep, with a counting allocator and a listing that is computed instead of stored. It is an executable of its own,
-//! so that no other test allocates meanwhile. `SWEEP_RECORDS` sets another number of records; `--nocapture` shows the figures.
+//! so that no other test allocates meanwhile. `--nocapture` shows the figures.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::alloc::System;
@@ -42,8 +42,7 @@ mod slow {
 
     #[test]
     fn four_million_records_are_swept_within_64_mib() {
-        let records = std::env::var("SWEEP_RECORDS").map_or(4_000_000, |text| text.parse::<u64>().unwrap());
-        let records = records.next_multiple_of(8 * CHAIN_BLOCKS);
+        let records = 4_000_000;
         let mut stamps: Vec<Option<i64>> = (0..records).map(|number| Some(stamp_us(number, records))).collect();
         let number = |key: Key| u128::from_le_bytes(key.name.0) as u64 as usize - 1;
         let (start, mut listings) = (Instant::now(), 0);
