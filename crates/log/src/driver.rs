@@ -140,7 +140,7 @@ pub(super) struct Driver<M: StateMachine> {
     /// applied the last change of the members, and the word comes once.
     called: Option<(u64, Message)>,
     /// Sends that failed since raft was last told: peer, and whether a snapshot was lost.
-    failed_sends: Vec<(u64, bool)>,
+    pub failed_sends: Vec<(u64, bool)>,
     sends_dropped: u64,
     /// The snapshot that raft is being told of.
     pub received: Option<Received<M::State>>,

@@ -137,9 +137,10 @@ impl<M: StateMachine> Driver<M> {
         };
         let messages = self.node.raft.msgs.extract_if(.., may_leave).collect();
         self.send(messages);
-        // Raft takes them as lost, and they would pile up.
+        // The other messages would pile up. Raft repeats all but a snapshot, whose peer it pauses until it hears of the failure.
         if is_hung {
-            self.node.raft.msgs.clear();
+            let snapshots = self.node.raft.msgs.drain(..).filter(|message| message.get_msg_type() == MessageType::MsgSnapshot);
+            self.failed_sends.extend(snapshots.map(|snapshot| (snapshot.to, true)));
         }
 
         for read in std::mem::take(&mut self.node.raft.read_states) {

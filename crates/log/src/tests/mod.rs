@@ -10,6 +10,7 @@ mod hostile;
 mod members;
 mod network;
 mod ship;
+mod syncing;
 mod world;
 
 use std::path::PathBuf;
