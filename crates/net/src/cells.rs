@@ -108,7 +108,7 @@ impl Lane {
     pub async fn send_cells(&self, header: &CellsHeader, payload: Vec<Bytes>, priority: i32) -> Result<(), CellsError> {
         check(header)?;
         let reserved = match self.rings.outgoing.get() {
-            Some(ring) => ring.reserve(payload.iter().map(Bytes::len).sum()).await,
+            Some(ring) => ring.reserve(payload.iter().map(Bytes::len).sum(), priority).await,
             None => None,
         };
         let Some(mut reserved) = reserved else { return send_cells(&self.quic, header, payload, priority).await };
@@ -123,6 +123,7 @@ impl Lane {
         let announcement = [&IN_RING[..], &reserved.claim.mask().to_le_bytes(), &encode_cells_header(header)?].concat();
         let mut guard = Unfinished(Some(self.quic.open_uni().await?));
         let stream = guard.0.as_mut().expect("put there by the line above");
+        let _ = stream.set_priority(priority);
         stream.write_all(&announcement).await?;
         let stopped = stream.stopped();
         tokio::spawn(async move {

@@ -4,6 +4,8 @@
 //! leaves the pages on QUIC: the peer is on another host, is an earlier release, or was told not to share memory. The socket only
 //! passes the two files. Streams announce the pages ([`crate::cells`]), so the rings end with their link.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,7 +19,7 @@ use rustix::net::{
 };
 use tokio::io::Interest;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::{LANE_TIMEOUT, Secret};
@@ -48,14 +50,34 @@ pub(crate) struct Rings {
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     writer: Arc<Writer>,
-    /// A permit for each free slot, so that senders wait in their order.
-    free: Arc<Semaphore>,
+    /// It also changes when slots are freed.
+    queue: watch::Sender<Queue>,
 }
 
-/// The slots of one stream. They are freed before their permits, so whoever gets a permit finds a slot.
+/// The streams that wait for slots. Only the first may take any, so that small streams cannot keep a large one waiting.
+#[derive(Debug, Default)]
+struct Queue {
+    waiting: BTreeSet<Position>,
+    arrivals: u64,
+}
+
+/// A higher priority goes first, as on QUIC. Equal streams go in their order of arrival.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    priority: Reverse<i32>,
+    arrival: u64,
+}
+
+/// A stream's entry in the queue. Dropping it wakes the streams that wait.
+struct Entry {
+    queue: watch::Sender<Queue>,
+    position: Position,
+}
+
+/// The slots of one stream. They are freed before the entry is dropped, so the streams that it wakes find them.
 pub(crate) struct Reserved {
     pub(crate) claim: Claim,
-    _permits: OwnedSemaphorePermit,
+    _entry: Entry,
 }
 
 /// What only the two ends of a link know. Anybody on the host can see the socket's name, so each end also proves itself.
@@ -155,14 +177,49 @@ impl Rings {
 impl Outgoing {
     fn create(lanes: usize) -> io::Result<(Self, OwnedFd)> {
         let (writer, file) = Writer::create(KV_SEND_WINDOW as usize * lanes.min(WINDOWS_MAX) / SLOTS)?;
-        Ok((Self { writer, free: Arc::new(Semaphore::new(SLOTS)) }, file))
+        Ok((Self { writer, queue: watch::Sender::default() }, file))
     }
 
     /// Waits for space; `None` for more bytes than the ring has.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Option<Reserved> {
-        let slots = Some(self.writer.slots_for(bytes)).filter(|slots| *slots <= SLOTS)?;
-        let permits = Arc::clone(&self.free).acquire_many_owned(slots as u32).await.expect("the semaphore is never closed");
-        Some(Reserved { claim: self.writer.claim(bytes).expect("each permit stands for a free slot"), _permits: permits })
+    pub(crate) async fn reserve(&self, bytes: usize, priority: i32) -> Option<Reserved> {
+        if self.writer.slots_for(bytes) > SLOTS {
+            return None;
+        }
+
+        let entry = Entry::join(self.queue.clone(), priority);
+        let mut changes = self.queue.subscribe();
+        loop {
+            let is_first = changes.borrow_and_update().waiting.first() == Some(&entry.position);
+            if is_first && let Some(claim) = self.writer.claim(bytes) {
+                entry.leave();
+                return Some(Reserved { claim, _entry: entry });
+            }
+            changes.changed().await.expect("the ring keeps a sender");
+        }
+    }
+}
+
+impl Entry {
+    fn join(queue: watch::Sender<Queue>, priority: i32) -> Self {
+        let mut position = Position::default();
+        // An arrival lets no other stream go on, so it wakes none.
+        queue.send_if_modified(|queue| {
+            queue.arrivals += 1;
+            position = Position { priority: Reverse(priority), arrival: queue.arrivals };
+            queue.waiting.insert(position);
+            false
+        });
+        Self { queue, position }
+    }
+
+    fn leave(&self) {
+        self.queue.send_modify(|queue| _ = queue.waiting.remove(&self.position));
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        self.leave();
     }
 }
 
@@ -218,10 +275,55 @@ async fn receive(socket: &UnixStream, proof: &Secret) -> io::Result<Option<Owned
 
 #[cfg(test)]
 mod tests {
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Poll, Waker};
+
     use super::*;
 
     fn secrets(dialer: u8, acceptor: u8) -> Secrets {
         Secrets { name: [0; 32], dialer: [dialer; 32], acceptor: [acceptor; 32] }
+    }
+
+    /// Polls once, and gives the slots if the stream has got them.
+    fn poll(stream: Pin<&mut impl Future<Output = Option<Reserved>>>) -> Option<Reserved> {
+        match stream.poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(reserved) => Some(reserved.expect("the stream fits the ring")),
+            Poll::Pending => None,
+        }
+    }
+
+    #[test]
+    fn streams_get_slots_by_priority_and_then_by_arrival() {
+        let (ring, _) = Outgoing::create(1).unwrap();
+        let whole = KV_SEND_WINDOW as usize;
+        let mut held = poll(pin!(ring.reserve(whole, 0)));
+        let mut streams = Vec::from_iter([i32::MIN, 3, 7, 3].map(|priority| Some(Box::pin(ring.reserve(whole, priority)))));
+        assert!(held.is_some() && streams.iter_mut().flatten().all(|stream| poll(stream.as_mut()).is_none()));
+
+        let mut order = Vec::new();
+        while held.take().is_some() {
+            for (at, waiting) in streams.iter_mut().enumerate() {
+                if let Some(reserved) = waiting.as_mut().and_then(|stream| poll(stream.as_mut())) {
+                    held = Some(reserved);
+                    *waiting = None;
+                    order.push(at);
+                }
+            }
+        }
+        assert_eq!(order, [2, 1, 3, 0]);
+    }
+
+    #[test]
+    fn a_small_stream_passes_a_large_one_only_if_it_is_more_urgent_or_that_is_cancelled() {
+        let (ring, _) = Outgoing::create(1).unwrap();
+        let _held = poll(pin!(ring.reserve(1, 0))).unwrap();
+        let mut large = Box::pin(ring.reserve(KV_SEND_WINDOW as usize, 0));
+        let mut small = pin!(ring.reserve(1, 0));
+        assert!(poll(large.as_mut()).is_none() && poll(small.as_mut()).is_none());
+        assert!(poll(pin!(ring.reserve(1, 1))).is_some());
+
+        drop(large);
+        assert!(poll(small).is_some());
     }
 
     #[tokio::test]
