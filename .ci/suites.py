@@ -5,7 +5,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 RELEASES = sorted(path.name for path in (ROOT / "tests/data/released").iterdir())
 OLDEST_RELEASE = "f7d2599"
-NEWEST_RELEASE = "e070c7a"
+NEWEST_RELEASE = "691ea50"
 
 LIBTORCH = "python3 deploy/fetch.py --models"
 BUILD = "make build-tests"

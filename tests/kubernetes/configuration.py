@@ -17,7 +17,7 @@ from shell import CHECKOUT, Failure, check, run, wait_for
 MINIMAL = "--set=image.repository=example.com/millrace,models.a.huggingFace=org/a"
 RELEASES = CHECKOUT / "tests/data/released"
 # f7d2599 had no chart.
-RELEASED_CHARTS = ("9a27f77", "d5ab9fd", "4dc7b19", "f74ae7f", "45970d4", "aff6652", "e070c7a")
+RELEASED_CHARTS = ("9a27f77", "d5ab9fd", "4dc7b19", "f74ae7f", "45970d4", "aff6652", "e070c7a", "691ea50")
 DIGEST = "sha256:" + "0" * 64
 ROLES = ("prefill", "decode")
 EVICTABLE = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"

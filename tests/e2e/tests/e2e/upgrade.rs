@@ -33,6 +33,11 @@ mod quick {
 }
 
 #[tokio::test]
+async fn layered_runs_adapter_copies_and_names_of_691ea50_still_work() {
+    check_release("691ea50", &[]).await;
+}
+
+#[tokio::test]
 async fn weights_learners_adapters_batches_and_names_of_e070c7a_still_work() {
     check_release("e070c7a", &[]).await;
 }
