@@ -130,6 +130,8 @@ pub struct Node {
     arriving: BTreeMap<AttemptId, Arriving>,
     /// The last hand-overs that arrived whole, in the order of their ends, and who sent them.
     received: VecDeque<(AttemptId, (String, Epoch))>,
+    /// The last attempts that their gateways have cancelled, oldest first.
+    cancelled: VecDeque<AttemptId>,
     /// The last KV transfers that were cancelled after their manifest had left, oldest first.
     unconfirmed: VecDeque<Unconfirmed>,
     startup: Startup,

@@ -5,6 +5,7 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use super::asked::CANCELLED;
 use super::{LinkNo, Node, NodeOutput};
 use crate::batch::SchedulerInput;
 use crate::ids::{AttemptId, BlockHash, Epoch, Generation, SlotRef, Time};
@@ -17,6 +18,8 @@ use crate::transfer::recv::{Input, Output, Receiver};
 /// Hand-overs that arrived whole and are remembered, for a sender that lost the link and has not heard of it. At the bound the oldest is
 /// forgotten, and its sender is told that there is none: a new ticket follows.
 const RECEIVED_MAX: usize = 1024;
+/// Cancelled attempts that are remembered. A KV transfer that opens after so many later cancellations is decoded in vain.
+const CANCELLED_MAX: usize = 1024;
 
 /// A ticket whose sender waits for slots.
 #[derive(Debug)]
@@ -52,10 +55,21 @@ impl Node {
         self.uplinks.link(ticket.gateway).is_none().then_some("there is no connection to the request's gateway")
     }
 
+    /// A cancellation can overtake its KV transfer, and does not reach a sender that has lost its gateway.
+    pub(super) fn remember_cancelled(&mut self, attempt: AttemptId) {
+        if self.cancelled.len() == CANCELLED_MAX {
+            self.cancelled.pop_front();
+        }
+        self.cancelled.push_back(attempt);
+    }
+
     /// Finds slots for the KV transfer that a sender opens.
     pub(super) fn reserve(&mut self, link: LinkNo, open: OpenTransfer) {
         let ticket = &open.assignment.ticket;
         let attempt = ticket.attempt;
+        if self.cancelled.contains(&attempt) {
+            return self.send(link, Message::Declined { attempt, kind: FailKind::Stopping, detail: CANCELLED.into() });
+        }
         if let Some(detail) = self.refusal(&open) {
             return self.send(link, Message::Declined { attempt, kind: FailKind::PeerLost, detail: detail.into() });
         }

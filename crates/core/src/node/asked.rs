@@ -10,10 +10,15 @@ use crate::message::{Assignment, AttemptFailed, FailKind, Message};
 use crate::planted::{Bug, planted};
 use crate::transfer::{recv, send};
 
+pub(super) const CANCELLED: &str = "cancelled by the gateway";
+
 impl Node {
     pub(super) fn on_coordinator(&mut self, replica: ReplicaId, message: Message) {
         match message {
-            Message::Cancel(attempt) => self.cancel(attempt, FailKind::Stopping, "cancelled by the gateway"),
+            Message::Cancel(attempt) => {
+                self.remember_cancelled(attempt);
+                self.cancel(attempt, FailKind::Stopping, CANCELLED);
+            }
             Message::CacheOrder(order) => self.on_order(replica, order),
             Message::Joined { node, epoch } => self.on_joined(node, epoch),
             Message::JoinRefused { reason, retry } => self.on_refused(reason, retry),

@@ -173,6 +173,7 @@ impl Node {
             paths: super::paths::Paths::default(),
             arriving: BTreeMap::new(),
             received: VecDeque::new(),
+            cancelled: VecDeque::new(),
             unconfirmed: VecDeque::new(),
             startup: Startup::Ready,
             migrating: Default::default(),

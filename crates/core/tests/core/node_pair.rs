@@ -355,6 +355,15 @@ fn a_client_that_goes_away_leaves_nothing_on_either_node() {
 }
 
 #[test]
+fn a_kv_transfer_that_its_cancellation_has_overtaken_is_not_decoded() {
+    let mut world = World::new();
+    world.tell(DECODE, Input::Message(UPLINK, Message::Cancel(ATTEMPT).into()));
+    world.finish();
+    assert!(world.tokens.len() <= 1, "the decode node has sent tokens: {:?}", world.tokens);
+    assert_eq!((world.written, world.warnings), (0, 0));
+}
+
+#[test]
 fn a_link_lost_at_any_point_costs_what_was_on_its_way() {
     let mut resumes = 0;
     for at in 0..undisturbed() {
