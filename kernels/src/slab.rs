@@ -15,7 +15,6 @@ mod table;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -309,19 +308,6 @@ impl KvSlab {
         let guard = self.pages.write(self.page_to_write(slot, layer));
         self.writes[slot >> self.halvings].fetch_add(1, Ordering::Release);
         guard
-    }
-
-    /// Writes one layer's cell of each slot to a file at its position, without a copy and without a lock, so that a write which hangs
-    /// keeps no slot from its next user. A cell that is written meanwhile leaves bytes without meaning in the file.
-    ///
-    /// # Errors
-    /// As the system's `writev`.
-    ///
-    /// # Panics
-    /// When a slot or `layer` is out of range.
-    #[doc(hidden)]
-    pub fn write_unlocked(&self, file: BorrowedFd<'_>, slots: impl Iterator<Item = usize>, layer: usize) -> io::Result<()> {
-        self.pages.write_unlocked(file, slots.map(|slot| self.page(slot, layer)))
     }
 
     /// An owned read guard: whoever holds it sees these bytes unchanged, on any thread, without a copy.

@@ -127,7 +127,7 @@ pub struct TierConfig {
     /// Whether the driver takes [`Job::Check`] and [`Job::CloseFiles`].
     #[doc(hidden)]
     pub has_upkeep: bool,
-    /// Whether the driver takes [`Job::ReadBatch`].
+    /// Whether the driver takes [`Job::ReadBatch`]. Every node's does, but not one that was written against an earlier release.
     #[doc(hidden)]
     pub reads_batches: bool,
     /// Whether it can read a batch from the disk straight into [its slots](BatchRead::slots).
@@ -155,7 +155,16 @@ impl TierConfig {
     #[doc(hidden)]
     #[must_use]
     pub fn of_node(sizes: &NodeSizes, windows: Option<&Windows>) -> Self {
-        let mut config = Self { forwards: true, probes_ahead: true, slice_bytes_min: SLICE_BYTES_MIN, ..Self::default() };
+        let mut config = Self {
+            forwards: true,
+            probes_ahead: true,
+            has_upkeep: true,
+            reads_batches: true,
+            // A drive cannot place smaller pages, and the records of such a model are small enough to read whole.
+            reads_into_slots: sizes.layout.cell_bytes() >= record::ALIGN,
+            slice_bytes_min: SLICE_BYTES_MIN,
+            ..Self::default()
+        };
         config.use_runs(sizes.bare_bytes + sizes.head_bytes, (sizes.pool_blocks * sizes.layout.block_bytes()) as u64);
         config.use_shared_runs(sizes.bare_bytes);
         if let Some(windows) = windows {

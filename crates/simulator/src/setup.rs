@@ -292,6 +292,8 @@ impl Setup {
         (config.disk, config.shared) = (limits(self.disk_bytes), limits(self.shared_bytes));
         config.record_bytes = record_bytes;
         config.forwards = self.has_dual_path;
+        // This storage reads whole records, so a batch must not be sized for slices of them.
+        config.slice_bytes_min = 0;
         if windows.is_some() {
             let nominal = RecordBytes::new(self, self.nominal_layout());
             config.bare_record_bytes = Some(nominal.bare);

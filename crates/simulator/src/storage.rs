@@ -85,6 +85,7 @@ impl Storage {
         match job {
             Job::ReadRun(read) => self.bytes.of_record(!read.window),
             Job::ReadShared(read, _) => self.bytes.of_record(!read.window),
+            Job::ReadBatch(batch) => self.bytes.of_record(!batch.first.window) * batch.hashes.len() as u64,
             Job::Write { .. } => self.bytes.of_record(false),
             Job::WriteBare { .. } => self.bytes.bare,
             Job::WriteRun(run) => self.bytes.of_run(run.pages) * run.blocks.len() as u64,
@@ -105,6 +106,10 @@ impl Storage {
         match job {
             Job::ReadRun(read) => end(read.location.run.name),
             Job::ReadShared(read, group) => end(group.first.name).max(end(read.key.name)),
+            Job::ReadBatch(batch) => match &batch.group {
+                Some(group) => batch.hashes.iter().chain([&group.first.name]).filter_map(|file| end(*file)).max(),
+                None => end(batch.first.location.run.name),
+            },
             Job::Probe(_, keys) | Job::ProbeHit(_, keys) => keys.iter().skip(known_blocks).filter_map(|key| end(key.name)).max(),
             Job::ProbeAhead(known_blocks, probe) => self.awaited_write(medium, probe, *known_blocks),
             _ => None,
@@ -128,8 +133,13 @@ fn written_file(job: &Job) -> Option<BlockHash> {
 }
 
 impl Process {
-    /// Lets the pages that a read has found through its gate.
-    fn finish_read(&mut self, read: &RunRead, mut found: Read, layers: u16) -> Done {
+    /// Lets the pages that a read has found through its gate. A disk, which has no `group`, has all that its node asks for.
+    fn finish_read(&mut self, read: &RunRead, group: Option<&Group>, files: &SharedFiles, layers: u16) -> Read {
+        let mut found = match group {
+            Some(group) => files.read(group, read.location.index as usize, read.window),
+            None if read.window => Read::Hit,
+            None => Read::Bare,
+        };
         if found == Read::Bare && !self.storage.has_windows() {
             found = Read::Hit;
         }
@@ -137,7 +147,7 @@ impl Process {
             let pages = self.storage.pages(layers, read.block, found == Read::Bare);
             self.place(read.gate, read.generation, pages.into_iter());
         }
-        Done::Read(read.key, read.gate, read.block, found)
+        found
     }
 }
 
@@ -178,7 +188,8 @@ impl Simulator {
                 opened.id = u64::from(medium == Medium::Shared);
                 Done::Opened(Ok(opened))
             }
-            Job::Mark(_) => Done::Touched(Ok(())),
+            Job::Mark(_) | Job::Check => Done::Touched(Ok(())),
+            Job::CloseFiles(_) => Done::FilesClosed,
             Job::WriteRun(run) => {
                 let blocks = (0..run.blocks.len()).take_while(|at| run.is_valid(*at)).count();
                 stats.disk_written_bytes += blocks as u64 * bytes.of_run(run.pages);
@@ -187,7 +198,14 @@ impl Simulator {
                 }
                 Done::WrittenRun(Ok(blocks))
             }
-            Job::ReadRun(read) => process.finish_read(&read, if read.window { Read::Hit } else { Read::Bare }, layout.layers),
+            Job::ReadRun(read) => {
+                Done::Read(read.key, read.gate, read.block, process.finish_read(&read, None, files, layout.layers))
+            }
+            Job::ReadBatch(batch) => {
+                let read_block = |at| process.finish_read(&batch.read_at(at), batch.group.as_ref(), files, layout.layers);
+                let reads = (0..batch.hashes.len()).map(read_block).collect();
+                Done::ReadBatch(batch, reads)
+            }
             Job::Remove(keys) => Done::Removed(keys, Ok(())),
             Job::RemoveWindows(keys) => {
                 for key in &keys {
@@ -220,7 +238,7 @@ impl Simulator {
                 Done::Touched(Ok(()))
             }
             Job::ReadShared(read, group) => {
-                process.finish_read(&read, files.read(&group, read.location.index as usize, read.window), layout.layers)
+                Done::Read(read.key, read.gate, read.block, process.finish_read(&read, Some(&group), files, layout.layers))
             }
             Job::ProbeAhead(known_blocks, job) => probe(files, process, &job, known_blocks),
             Job::Probe(..) | Job::ProbeHit(..) => probe(files, process, &job, 0),

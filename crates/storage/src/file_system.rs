@@ -5,7 +5,6 @@
 use std::ffi::OsString;
 use std::fs::TryLockError;
 use std::io::{self, ErrorKind, IoSliceMut};
-use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -79,10 +78,6 @@ pub trait File: Send + Sync {
             }
         }
         Ok(filled)
-    }
-    /// The operating system's handle, if it is a real file.
-    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        None
     }
     /// Writes all of `bytes` after those of the previous call.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;

@@ -7,8 +7,6 @@ use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
 use millrace_core::tier::Key;
 use millrace_core::tier::record::Format;
 
-use crate::File;
-
 /// The pages of a node's blocks. Those of a draft head are numbered after the model's.
 pub trait Pool {
     /// Whether the block in `slot` has this page of the model. It may lack those of sliding windows.
@@ -25,11 +23,6 @@ pub trait Pool {
     /// As [`Self::place_row`], but has `fill` write the pages into their slots, and verifies them there. `None` if the gate does not want
     /// all of them, or if `fill` returns false.
     fn fill_row(&self, _row: &PageRow<'_>, _fill: FillPages<'_>) -> Option<io::Result<Vec<bool>>> {
-        None
-    }
-    /// Appends one page of each slot to a file without a copy, if this pool can. It locks no page, because the write may hang. So the
-    /// bytes count only if nothing has changed them by the time that it returns.
-    fn append_row(&self, _file: &dyn File, _slots: &[Slot], _page: u16) -> Option<io::Result<()>> {
         None
     }
 }

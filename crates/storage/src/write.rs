@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use millrace_core::planted::{TierBug, planted_tier};
 use millrace_core::tier::run::{self, Location, RunPages, RunWrite};
 use millrace_core::tier::{Done, Key, Medium};
 
@@ -227,11 +228,10 @@ impl RunWriter {
             None => directory.begin_file(content.kind, self.serial * run::BLOCKS_MAX as u64 + first as u64)?,
         };
         if let Some(layered) = attempt.layered.as_mut().filter(|_| number == 0) {
-            let last = written.blocks - 1;
-            let is_direct = directory.can_move(content.kind.format.page(0).len());
-            let is_done =
-                self.run.is_valid(last) && layered.write_some((driver, pool), &self.run, (&mut appender, buffer), is_direct)?;
-            if !self.run.is_valid(last) {
+            let is_unchecked = planted_tier(TierBug::LastRowUnchecked) && layered.is_at_last_row(driver, &self.run);
+            let is_whole = || is_unchecked || self.run.is_valid(written.blocks - 1);
+            let is_done = is_whole() && layered.write_some((driver, pool), &self.run, (&mut appender, buffer))?;
+            if !is_whole() {
                 // The pool is evicting the run from its end. Record by record, the write keeps the blocks that it has reached.
                 attempt.layered = None;
                 return Ok(());

@@ -229,6 +229,10 @@ bugs! {
     RestartNotAwaited,
     /// A drain offers nothing that only the disk of a restarted node knows of.
     DiskHistoryDropped,
+    /// A read into the pool gives its slots back before it returns.
+    ReadHoldEndsEarly,
+    /// A run that is stored by layer takes its last row from evicted blocks.
+    LastRowUnchecked,
 }
 
 bugs! {

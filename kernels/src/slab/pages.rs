@@ -4,7 +4,6 @@
 use std::fs::File;
 use std::io;
 use std::ops::{Deref, DerefMut, Range};
-use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr::slice_from_raw_parts_mut;
 use std::sync::Arc;
 
@@ -62,33 +61,6 @@ impl Pages {
     pub fn write(&self, page: usize) -> CellMut<'_> {
         // SAFETY: the guard keeps all others out for as long as the reference lives.
         RwLockWriteGuard::map(self.locks[page].write(), |()| unsafe { &mut *self.bytes(page) })
-    }
-
-    pub fn write_unlocked(&self, file: BorrowedFd<'_>, pages: impl Iterator<Item = usize>) -> io::Result<()> {
-        let vector = |page: usize| {
-            assert!(page < self.locks.len(), "page {page} of {}", self.locks.len());
-            libc::iovec { iov_base: self.bytes(page).cast(), iov_len: self.page_bytes }
-        };
-        let mut vectors = Vec::from_iter(pages.map(vector));
-        let mut next = 0;
-        while let Some(rest) = vectors.get(next..).filter(|rest| !rest.is_empty()) {
-            // SAFETY: each vector is within the piece, which `self` keeps mapped. Only the system reads there, and no reference is made.
-            let result = unsafe { libc::writev(file.as_raw_fd(), rest.as_ptr(), rest.len().min(libc::UIO_MAXIOV as usize) as i32) };
-            let mut written = match usize::try_from(result).map_err(|_| io::Error::last_os_error()) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                written => written?,
-            };
-            while written > 0 {
-                let vector = &mut vectors[next];
-                let taken = written.min(vector.iov_len);
-                vector.iov_base = vector.iov_base.wrapping_byte_add(taken);
-                vector.iov_len -= taken;
-                written -= taken;
-                next += usize::from(vector.iov_len == 0);
-            }
-        }
-        Ok(())
     }
 
     pub fn share(self: &Arc<Self>, page: usize) -> SharedCell {

@@ -21,7 +21,7 @@ use std::path::Path;
 use millrace_core::ids::{BlockHash, Time};
 use millrace_core::layout::Windows;
 use millrace_core::tier::record::Format;
-use millrace_core::tier::{Job, Key, Limits, Medium, TierConfig};
+use millrace_core::tier::{Job, Key, Limits, Medium, NodeSizes, TierConfig};
 use millrace_storage::{Access as OpenAs, Config, FileSystem};
 
 use self::mount::{Machine, Mount};
@@ -149,7 +149,7 @@ impl Storage {
         let layout = &plan.model.layout;
         let format = Format::new(plan.model.fingerprint(), layout.layers, usize::from(layout.block_tokens) * size_of::<u64>());
         let mut storage = Self {
-            config: draw_config(format.bytes() as u64, random),
+            config: draw_config(plan, format.bytes() as u64, random),
             counts: Counts::default(),
             machine: Machine::default(),
             hosts: Vec::from_iter((0..hosts.end).map(|_| HostStorage::default())),
@@ -243,8 +243,7 @@ impl Storage {
     }
 
     fn add_volumes(&mut self, random: &mut Random) {
-        // Only disks with runs have ever had several drives.
-        let drives = if self.loses_files && self.config.run_blocks > 0 { random.between((1, 3)) } else { 1 };
+        let drives = if self.loses_files { random.between((1, 3)) } else { 1 };
         for host in self.nodes.clone() {
             self.hosts[host].drives = (0..drives).map(|drive| format!("/disk-{host}-{drive}")).collect();
         }
@@ -286,9 +285,7 @@ impl Storage {
         config.group_blocks = self.config.shared_run_blocks;
         config.write_bytes_min = 0;
         config.stores_by_layer = self.config.reads_into_slots;
-        if self.config.has_upkeep {
-            config.open_files_max = if host.is_multiple_of(2) { 2 } else { 1024 };
-        }
+        config.open_files_max = if host.is_multiple_of(2) { 2 } else { 1024 };
         let smallest =
             self.format.packed().bytes_with(self.windows.as_ref().map_or(self.format.layers().into(), Windows::full_pages) as u16);
         config.copied_at_once_bytes_max = smallest * random.below(pool::COPIED_AT_ONCE_BLOCKS_MAX as u64 + 1) as usize;
@@ -297,23 +294,25 @@ impl Storage {
     }
 }
 
-fn draw_config(record_bytes: u64, random: &mut Random) -> TierConfig {
+/// A node's tiers, with sizes so small that a few requests fill them and span several runs.
+fn draw_config(plan: &Plan, record_bytes: u64, random: &mut Random) -> TierConfig {
+    let sizes = NodeSizes { layout: plan.model.layout, pool_blocks: plan.slots as usize, bare_bytes: record_bytes, head_bytes: 0 };
+    let mut config = TierConfig::of_node(&sizes, None);
+    // A page has one word for each token here, so chance decides whether it stands for one that a drive can place.
+    config.reads_into_slots = random.chance(875);
+
     let mut limits = |one_in: u64| {
         let bytes = random.pick(&[24, 200]) * record_bytes;
         (random.below(one_in) > 0).then(|| Limits::new(bytes, random.chance(500).then_some(bytes / 4)))
     };
-    let mut config = TierConfig::default();
     config.disk = limits(4);
     config.shared = limits(2);
     config.record_bytes = record_bytes;
-    config.forwards = true;
-    config.probes_ahead = true;
-    config.has_upkeep = true;
-    config.run_blocks = random.pick(&[0, 1, 3, 8, 128]);
-    config.shared_run_blocks = random.pick(&[0, 1, 2, 2, 3]);
+    config.run_blocks = random.pick(&[1, 3, 8, 8, 128]);
+    config.shared_run_blocks = random.pick(&[1, 2, 2, 3]);
     config.slice_bytes_min = u64::from(config.run_blocks != 3);
     config.plain_blocks = random.pick(&[0, config.shared_run_blocks]);
     config.write_delay_us = random.pick(&[0, 0, 2_000, 100_000]);
-    config.index_share = random.pick(&[None, None, Some(16), Some(64), Some(1000)]);
+    config.index_share = random.pick(&[config.index_share, config.index_share, Some(16), Some(64), Some(1000)]);
     config
 }

@@ -32,9 +32,6 @@ use crate::plan::Plan;
 use crate::random::Random;
 use crate::storage::{Access, Storage, Task};
 
-/// From this seed on, nodes read in batches, and most store their runs by layer. Lower seeds have the drivers of earlier releases.
-/// It is above every seed in `planted.txt`, so that those keep their worlds.
-pub const BATCHED_SEEDS: u64 = 1_017;
 const HOSTS: [(&str, Role); 3] = [("prefill", Role::Prefill), ("decode-1", Role::Decode), ("decode-2", Role::Decode)];
 /// Time for the world to come to rest: more than a request's budget, a hang and the longest wait to reopen a tier.
 const REST_US: u64 = 400_000_000;
@@ -207,9 +204,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let plan = Plan::draw(&mut random);
-        let mut storage = Storage::draw(&plan, 0..HOSTS.len(), &mut random);
-        storage.config.reads_batches = seed >= BATCHED_SEEDS;
-        storage.config.reads_into_slots = seed >= BATCHED_SEEDS && !seed.is_multiple_of(4);
+        let storage = Storage::draw(&plan, 0..HOSTS.len(), &mut random);
         Self::of_plan(plan, storage, Coordinators::new(1, None), random)
     }
 

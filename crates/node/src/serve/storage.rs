@@ -19,7 +19,7 @@ use millrace_core::engine::Engine;
 use millrace_core::layout::Windows;
 use millrace_core::message::ModelIdentity;
 use millrace_core::node::NodeInput;
-use millrace_core::tier::record::{ALIGN, Format};
+use millrace_core::tier::record::Format;
 use millrace_core::tier::{Job, Limits, Medium, NodeSizes, TierConfig};
 use millrace_storage::{Config, Driver};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -59,11 +59,6 @@ impl Setup {
         let sizes = NodeSizes { layout: model.layout, pool_blocks, bare_bytes: bare.unwrap_or(format.bytes() as u64), head_bytes };
         let defaults = TierConfig::of_node(&sizes, windows.as_ref());
         let mut config = options::config(options, whole_format.bytes() as u64 + head_bytes, defaults)?;
-        // A drive cannot place smaller pages, and the records of such a model are small enough to read whole.
-        let stores_by_layer = model.layout.cell_bytes() >= ALIGN;
-        config.has_upkeep = true;
-        config.reads_batches = true;
-        config.reads_into_slots = stores_by_layer;
         config.bare_record_bytes = bare.map(|bytes| bytes + head_bytes);
         config.window_record_bytes = windows.as_ref().map_or(0, |windows| format.bytes_with(windows.window_pages() as u16) as u64);
         let driver_config = |medium: Medium, paths: Vec<PathBuf>, limits: Limits| {
@@ -74,7 +69,7 @@ impl Setup {
             own.weight_format = engine.weight_format();
             own.group_blocks = config.shared_run_blocks;
             own.bytes_max = limits.bytes;
-            own.stores_by_layer = stores_by_layer;
+            own.stores_by_layer = config.reads_into_slots;
             own.open_files_max = open_files_max();
             own
         };

@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use millrace_core::ids::Slot;
 use millrace_core::tier::record::ALIGN;
 use millrace_core::tier::{Key, Medium};
 
 use super::{Directory, names};
 use crate::buffer::Buffer;
 use crate::formats::Kind;
-use crate::{Access, File, FileSystem, Pool};
+use crate::{Access, File, FileSystem};
 
 /// A file under a temporary name. It is deleted unless it is [renamed](Directory::commit).
 pub(crate) struct Temporary {
@@ -56,16 +55,6 @@ impl Appender {
         }
         self.buffered += bytes;
         Ok(&mut buffer[self.buffered - bytes..self.buffered])
-    }
-
-    /// See [`Pool::append_row`].
-    pub fn append_row(&mut self, pool: &dyn Pool, slots: &[Slot], page: u16, page_bytes: usize) -> Option<io::Result<()>> {
-        if self.buffered > 0 {
-            return None;
-        }
-        let result = pool.append_row(&*self.file, slots, page)?;
-        self.written += (slots.len() * page_bytes) as u64;
-        Some(result)
     }
 
     /// Writes the buffer's whole pages. Less than a page stays.

@@ -1,4 +1,7 @@
-//! Writes a run by layer, from the pool's own memory if the pool and the drive allow that.
+//! Writes a run by layer.
+//!
+//! Each page is copied into the driver's buffer as its checksum is taken. The pool may give a slot away at any time, and ZFS, btrfs and
+//! drives with protection information fail a direct write whose memory changes before it returns.
 
 use std::io;
 
@@ -18,29 +21,29 @@ pub(crate) struct LayeredWrite {
 }
 
 impl LayeredWrite {
+    /// Whether some rows are written, and just one is left.
+    pub fn is_at_last_row(&self, driver: &Driver, run: &RunWrite) -> bool {
+        let shape = Shape::new(&driver.formats, run.blocks.len());
+        !self.checksums.is_empty() && self.checksums.len() == (shape.rows - 1) * shape.blocks
+    }
+
     /// Writes the next few rows, and the headers after the last. Returns whether only the trailer is left.
     ///
-    /// The file is of no use unless all blocks are still valid afterwards. `is_direct` says that a row is a valid size for a write call.
+    /// The file is of no use unless all blocks are still valid afterwards.
     pub fn write_some(
         &mut self,
         (driver, pool): (&Driver, &dyn Pool),
         run: &RunWrite,
         (appender, buffer): (&mut Appender, &mut Buffer),
-        is_direct: bool,
     ) -> io::Result<bool> {
         let shape = Shape::new(&driver.formats, run.blocks.len());
-        let slots = Vec::from_iter(run.blocks.iter().map(|(_, slot)| *slot));
         let rows = driver.config.write_bytes_min.div_ceil(shape.blocks * shape.page_bytes).max(1);
         for page in stored_pages(&driver.formats).skip(self.checksums.len() / shape.blocks).take(rows) {
-            let appended = is_direct.then(|| appender.append_row(pool, &slots, page, shape.page_bytes)).flatten().transpose()?;
             for (hash, slot) in &run.blocks {
-                // No page is locked while the file is written, because that may hang.
-                let mut copy = if appended.is_none() { Some(appender.reserve(buffer, shape.page_bytes)?) } else { None };
-                let bytes = pool.page(*slot, page);
-                if let Some(copy) = &mut copy {
-                    copy.copy_from_slice(&bytes);
-                }
-                self.checksums.push(cell_digest(hash, page, &bytes));
+                // Reserving may write the buffer out, which may hang, so the page is locked only afterwards.
+                let copy = appender.reserve(buffer, shape.page_bytes)?;
+                copy.copy_from_slice(&pool.page(*slot, page));
+                self.checksums.push(cell_digest(hash, page, copy));
             }
         }
         if self.checksums.len() < shape.rows * shape.blocks {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
-use millrace_core::identity::{Fingerprint, Owner};
+use millrace_core::identity::{Fingerprint, Owner, cell_digest};
 use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
 use millrace_core::layout::{HeadPages, KvDtype, KvLayout, KvParts, Windows};
 use millrace_core::sampling::mix;
@@ -92,6 +92,8 @@ pub struct Bench {
     pub medium: Medium,
     /// For the next process.
     pub open_files_max: usize,
+    /// For the next process. A node stores by record only if its pages are small.
+    pub stores_by_layer: bool,
     process: Option<(Driver, Receiver<Done>)>,
     pool: Pages,
 }
@@ -114,6 +116,7 @@ impl Bench {
             notes: Vec::new(),
             medium,
             open_files_max: 0,
+            stores_by_layer: true,
             process: None,
             pool: Pages::default(),
         };
@@ -135,6 +138,7 @@ impl Bench {
         config.write_bytes_min = 0;
         config.open_files_max = self.open_files_max;
         config.copied_at_once_bytes_max = 5_000;
+        config.stores_by_layer = self.stores_by_layer;
         let (sender, reports) = channel();
         let report = move |done| sender.send(done).expect("the bench outlives its driver's steps");
         self.process = Some((Driver::new(config, Arc::new(self.mount.clone()), Box::new(report)), reports));
@@ -220,6 +224,15 @@ impl Bench {
         files.remove(0)
     }
 
+    /// Where the last page of a file's last record ends. A run that is stored by layer has its headers after that.
+    pub fn end_of_pages(file: &RecordFile) -> usize {
+        if file.is_layered(&FORMAT) {
+            file.records(&FORMAT) as usize * usize::from(MODEL_PAGES - 1) * PAGE_BYTES
+        } else {
+            file.record_bytes() as usize
+        }
+    }
+
     /// The blocks that have an intact record of the model.
     pub fn intact_blocks(&self) -> Vec<BlockHash> {
         let formats = ModelFormats::new(FORMAT);
@@ -251,16 +264,29 @@ impl Pool for Pages {
     }
 
     fn place(&self, record: &Record<'_>) -> bool {
-        let slot = Slot((u128::from_le_bytes(record.key.name.0) >> 64) as u32);
         record.format.verify_some(&record.key, record.bytes, record.pages.clone(), |layer, bytes| {
-            let page = record.first_page + layer;
-            assert!(bytes == page_bytes(slot, page), "I2: page {page} of {slot:?} is served with another's bytes");
-            self.placed.borrow_mut().push(page);
+            self.place_page(&record.key.name, record.first_page + layer, bytes);
         })
     }
 
-    fn place_row(&self, _: &PageRow<'_>, _: &[u8]) -> Vec<bool> {
-        unreachable!("the bench does not store by layer")
+    fn place_row(&self, row: &PageRow<'_>, bytes: &[u8]) -> Vec<bool> {
+        let mut intact = Vec::new();
+        for ((hash, stated), page) in row.expected.iter().zip(bytes.chunks(PAGE_BYTES)) {
+            let is_intact = cell_digest(hash, row.page, page) == *stated;
+            if is_intact {
+                self.place_page(hash, row.page, page);
+            }
+            intact.push(is_intact);
+        }
+        intact
+    }
+}
+
+impl Pages {
+    fn place_page(&self, hash: &BlockHash, page: u16, bytes: &[u8]) {
+        let slot = Slot((u128::from_le_bytes(hash.0) >> 64) as u32);
+        assert!(bytes == page_bytes(slot, page), "I2: page {page} of {slot:?} is served with another's bytes");
+        self.placed.borrow_mut().push(page);
     }
 }
 

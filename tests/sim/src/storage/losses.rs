@@ -18,8 +18,8 @@ const FOREVER: Time = Time(u64::MAX);
 
 /// A read names the damaged run and its fault, other runs stay readable, and a write of the same run repairs it.
 pub fn damaged_run_of_a_disk() {
-    for kind in FILE_FAULTS {
-        let mut bench = disk_with_two_runs();
+    for (kind, by_layer) in FILE_FAULTS.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
+        let mut bench = disk_with_two_runs(by_layer);
         let path = damage(&bench, &bench.file(&CHAIN.key(0)), kind);
         assert_lost(&read(&mut bench, 0, 3), kind, &path);
         // The store asks for a plain record of a block that is not in its index. That must not cost a run of this name.
@@ -42,8 +42,9 @@ pub fn damaged_run_of_a_disk() {
 
 /// A listing names its cut and unreadable files, up to a limit, and finds them only once.
 pub fn damaged_files_in_a_listing() {
-    for (kind, blocks) in [(FaultKind::Cut, 0), (FaultKind::Unreadable, 4)] {
-        let mut bench = disk_with_two_runs();
+    let faults = [(FaultKind::Cut, 0), (FaultKind::Unreadable, 4)];
+    for ((kind, blocks), by_layer) in faults.into_iter().flat_map(|fault| [(fault, true), (fault, false)]) {
+        let mut bench = disk_with_two_runs(by_layer);
         let path = damage(&bench, &bench.file(&CHAIN.key(0)), kind);
         bench.restart();
         let faults = bench.open().faults;
@@ -52,7 +53,8 @@ pub fn damaged_files_in_a_listing() {
             "{faults:?}"
         );
         assert_eq!(read(&mut bench, 4, 7), Read::Bare);
-        assert_eq!(read(&mut bench, 0, 0).is_intact(), kind == FaultKind::Cut);
+        // A cut takes the last layers of every block from a run that is stored by layer.
+        assert_eq!(read(&mut bench, 0, 0).is_intact(), kind == FaultKind::Cut && !by_layer);
         assert_eq!(bench.open().faults, []);
 
         for chain in (2..102).map(Chain) {
@@ -65,7 +67,7 @@ pub fn damaged_files_in_a_listing() {
 
 /// No file is deleted or blamed for an error of the whole disk, or for an error that passes.
 pub fn failing_disk() {
-    let mut bench = disk_with_two_runs();
+    let mut bench = disk_with_two_runs(true);
     let bytes = bench.open().bytes();
     for outage in Outage::ALL {
         bench.machine.volume("/drive-0").outage = Some((outage, FOREVER));
@@ -218,6 +220,9 @@ pub fn slow_write() {
     // The write takes about 60 calls.
     for (step_us, notes) in [(1_100_000, 50..70), (20_000, 4..7)] {
         let mut bench = Bench::new(Medium::Disk, 1, 0);
+        // By layer, the bench's two rows would be two steps.
+        bench.stores_by_layer = false;
+        bench.restart();
         bench.open();
         bench.step_us = step_us;
         bench.run(CHAIN.write_run(0..100));
@@ -249,8 +254,10 @@ pub fn concurrent_jobs(seed: u64) {
     assert_eq!(bench.intact_blocks().len(), 20 + 2, "I6: a deleted record is there");
 }
 
-fn disk_with_two_runs() -> Bench {
+fn disk_with_two_runs(stores_by_layer: bool) -> Bench {
     let mut bench = Bench::new(Medium::Disk, 1, 0);
+    bench.stores_by_layer = stores_by_layer;
+    bench.restart();
     bench.open();
     bench.run_all(vec![CHAIN.write_run(0..4), CHAIN.write_run(4..8)]);
     bench
@@ -272,7 +279,7 @@ fn is_on_second_drive(bench: &Bench, chain: Chain) -> bool {
 
 /// Spoils at least the last record of a file, and returns the file's path.
 fn damage(bench: &Bench, file: &RecordFile, kind: FaultKind) -> String {
-    let last_byte = file.record_bytes() as usize - 1;
+    let last_byte = Bench::end_of_pages(file) - 1;
     match kind {
         FaultKind::Corrupt => file.inode.lock().damage()[last_byte] ^= 1,
         FaultKind::Cut => file.inode.lock().damage().truncate(last_byte / 2),
@@ -283,8 +290,10 @@ fn damage(bench: &Bench, file: &RecordFile, kind: FaultKind) -> String {
 }
 
 fn assert_lost(result: &Read, kind: FaultKind, path: &str) {
+    // Of a missing run, the driver cannot know whether it was in the directory of those that are stored by layer.
+    let known = if kind == FaultKind::Missing { path.splitn(6, '/').last().expect("it has a tenant and a name") } else { path };
     assert!(
-        matches!(result, Read::Lost(fault) if fault.kind() == kind && fault.path == path),
+        matches!(result, Read::Lost(fault) if fault.kind() == kind && fault.path.ends_with(known)),
         "{result:?} is not {kind:?} of {path}"
     );
 }

@@ -5,6 +5,7 @@ use std::io::{self, IoSliceMut};
 
 use millrace_core::ids::Slot;
 use millrace_core::tier::Job;
+use millrace_core::tier::run::RunWrite;
 use millrace_storage::{FillPages, Page, PageRow, Pool, Record};
 
 use crate::memory::digest;
@@ -57,15 +58,30 @@ impl Pool for Snapshot {
 }
 
 /// The node as it is now.
-pub struct NodePool<'a>(pub RefCell<&'a mut Node>);
+pub struct NodePool<'a> {
+    pub node: RefCell<&'a mut Node>,
+    /// The write whose step runs.
+    pub write: Option<&'a RunWrite>,
+}
+
+impl NodePool<'_> {
+    /// I2: a write checksums its own copy, so a page of a slot that has another use by now would pass every later check.
+    fn assert_cached(&self, slot: Slot) {
+        let write = self.write.expect("only the write of a run copies pages in its steps");
+        let (hash, _) = write.blocks.iter().find(|(_, own)| *own == slot).expect("a write copies only its own slots");
+        let cached = self.node.borrow().machine.batch().resident(hash);
+        assert!(cached.is_some_and(|block| block.at.slot == slot), "I2: a block that the pool has evicted is written");
+    }
+}
 
 impl Pool for NodePool<'_> {
     fn has_page(&self, slot: Slot, page: u16) -> bool {
-        !self.0.borrow_mut().memory.page(slot, page).is_empty()
+        !self.node.borrow_mut().memory.page(slot, page).is_empty()
     }
 
     fn page(&self, slot: Slot, page: u16) -> Page<'_> {
-        page_of(&self.0.borrow_mut().memory.page(slot, page))
+        self.assert_cached(slot);
+        page_of(&self.node.borrow_mut().memory.page(slot, page))
     }
 
     fn place(&self, record: &Record<'_>) -> bool {
@@ -82,7 +98,7 @@ impl Pool for NodePool<'_> {
                 cells.push(Cell { layer, block: record.block, words, digest: stated });
             }
         }
-        self.0.borrow_mut().record_arrives(record.gate, record.generation, &cells);
+        self.node.borrow_mut().record_arrives(record.gate, record.generation, &cells);
         is_intact
     }
 
@@ -95,7 +111,7 @@ impl Pool for NodePool<'_> {
             let is_intact = digest(hash, row.page, &words) == *stated;
             if is_intact {
                 let cell = Cell { layer: row.page, block, words, digest: *stated };
-                self.0.borrow_mut().record_arrives(row.gate, row.generation, &[cell]);
+                self.node.borrow_mut().record_arrives(row.gate, row.generation, &[cell]);
             }
             intact.push(is_intact);
         }
@@ -104,7 +120,7 @@ impl Pool for NodePool<'_> {
 
     /// A step of the driver takes no time here. The node checks instead that the slots of such a read get no other use.
     fn fill_row(&self, row: &PageRow<'_>, fill: FillPages<'_>) -> Option<io::Result<Vec<bool>>> {
-        let page_bytes = self.0.borrow().page_bytes;
+        let page_bytes = self.node.borrow().page_bytes;
         let mut bytes = vec![0; row.expected.len() * page_bytes];
         let is_filled = fill(&mut Vec::from_iter(bytes.chunks_mut(page_bytes).map(IoSliceMut::new)));
         is_filled.map(|is_filled| is_filled.then(|| self.place_row(row, &bytes))).transpose()

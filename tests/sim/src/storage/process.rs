@@ -118,16 +118,18 @@ impl Storage {
         started.extend(tier.queued_writes.drain(..free_writers.min(tier.queued_writes.len())));
         for task in started {
             let lane = task.lane();
-            progress.next.push((self.start_delay_us(access, lane), Task::Step(tier.medium, task.serial())));
+            progress.next.push((self.start_delay_us(access, &task), Task::Step(tier.medium, task.serial())));
             tier.running.insert(task.serial(), Running { task, lane, is_over: false });
         }
     }
 
-    fn start_delay_us(&mut self, access: &mut Access<'_>, lane: Lane) -> u64 {
+    fn start_delay_us(&mut self, access: &mut Access<'_>, task: &millrace_storage::Task) -> u64 {
+        let lane = task.lane();
         let host = &mut self.hosts[access.host];
         match host.rates.or(self.rates) {
             Some(rates) if lane == Lane::Read => {
-                host.reading_until = host.reading_until.max(host.hanging_until).max(access.now).after(rates.read_us);
+                let blocks = if let Some(Job::ReadBatch(batch)) = task.read_job() { batch.hashes.len() as u64 } else { 1 };
+                host.reading_until = host.reading_until.max(host.hanging_until).max(access.now).after(blocks * rates.read_us);
                 host.reading_until.since(access.now)
             }
             Some(_) => STEP_US,
@@ -178,7 +180,8 @@ impl Storage {
         running: &mut Running,
         progress: &mut Progress,
     ) -> Trace {
-        running.is_over = running.task.step(&tier.driver, &NodePool(RefCell::new(access.node)));
+        let write = tier.writes.get(&running.task.serial()).map(|write| &*write.run);
+        running.is_over = running.task.step(&tier.driver, &NodePool { node: RefCell::new(access.node), write });
         let trace = mount.take_trace();
         if mount.trouble() == Trouble::Dead {
             return trace;

@@ -65,6 +65,11 @@ impl ModelFormats {
 }
 
 impl RecordFile {
+    /// Whether it is a run that is stored by layer.
+    pub fn is_layered(&self, format: &Format) -> bool {
+        self.model == format.layered_directory()
+    }
+
     /// The bytes of its records, without the trailer.
     pub fn record_bytes(&self) -> u64 {
         let bytes = &self.inode.lock().bytes;
@@ -87,7 +92,7 @@ impl RecordFile {
         if inode.is_unreadable {
             return Vec::new();
         }
-        let verify_all = || match self.model == format.layered_directory() {
+        let verify_all = || match self.is_layered(format) {
             true => verify(&by_record(&inode.bytes, format), format, &self.key),
             false => verify(&inode.bytes, format, &self.key),
         };

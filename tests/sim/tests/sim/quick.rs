@@ -20,8 +20,7 @@ fn quick_cluster_worlds_hold_every_invariant() {
 
 #[test]
 fn quick_tier_worlds_hold_every_invariant() {
-    let seeds = [1, 2, tiers::BATCHED_SEEDS, tiers::BATCHED_SEEDS + 1];
-    let runs: Vec<_> = seeds.into_iter().flat_map(|seed| [tiers::run(seed, 5_000), tiers::run_with_windows(seed, 5_000)]).collect();
+    let runs: Vec<_> = (1..=4).flat_map(|seed| [tiers::run(seed, 5_000), tiers::run_with_windows(seed, 5_000)]).collect();
     let loaded = runs.iter().map(|run| run.hits.disk + run.hits.shared + run.hits.peer).sum();
     assert_reached(&[("answers", runs.iter().map(|run| run.answers).sum(), 50), ("tokens that were loaded", loaded, 50)]);
 }

@@ -1,15 +1,6 @@
 //! Worlds with storage tiers and fetches.
 
-use millrace_sim::tiers::{BATCHED_SEEDS, Reached, run, run_with_windows};
-
-#[test]
-fn worlds_that_read_runs_by_layer_into_their_slots_hold_every_invariant() {
-    let mut runs = Vec::from_iter((BATCHED_SEEDS..).take(100).map(|seed| run(seed, 10_000)));
-    runs.extend((BATCHED_SEEDS..).take(30).map(|seed| run_with_windows(seed, 10_000)));
-    let sum = |of: fn(&Reached) -> u64| runs.iter().map(of).sum::<u64>();
-    assert!(sum(|r| r.direct_reads) >= 300, "{} reads went into their slots", sum(|r| r.direct_reads));
-    assert!(sum(|r| r.abandoned_reads) >= 3, "{} of those were given up", sum(|r| r.abandoned_reads));
-}
+use millrace_sim::tiers::{Reached, run};
 
 #[test]
 fn worlds_with_tiers_hold_every_invariant() {
@@ -21,6 +12,8 @@ fn worlds_with_tiers_hold_every_invariant() {
         ("tokens from shared storage", sum(|r| r.hits.shared), 1_000),
         ("tokens forwarded by a decode node", sum(|r| r.hits.forwarded), 200),
         ("tokens from a peer", sum(|r| r.hits.peer), 500),
+        ("reads into their slots", sum(|r| r.direct_reads), 300),
+        ("such reads that were given up", sum(|r| r.abandoned_reads), 3),
         ("damaged records", sum(|r| r.damaged), 50),
         ("outages of a tier", sum(|r| r.outages), 5),
         ("writes to a full file system", sum(|r| r.full_writes), 50),

@@ -9,6 +9,7 @@ use core::ops::Range;
 use super::{Load, Purpose};
 use crate::batch::Batch;
 use crate::ids::AttemptId;
+use crate::planted::{TierBug, planted_tier};
 use crate::tier::run::BatchRead;
 
 /// Such reads have at most one part in this many of the pool, which is what a drive that hangs can take away.
@@ -40,6 +41,9 @@ impl DirectReads {
     /// the loader hears of it.
     pub fn begin(&mut self, batch: &mut Batch, load: &Load, (gate, hold): (AttemptId, AttemptId), blocks: Range<usize>) {
         batch.hold_slots(hold, load.chain.table[blocks.clone()].to_vec());
+        if planted_tier(TierBug::ReadHoldEndsEarly) {
+            batch.release(hold);
+        }
         self.0.push(DirectRead { gate, blocks, hold });
     }
 

@@ -4,7 +4,6 @@
 
 use std::fs::{self, DirBuilder, DirEntry, FileType, Permissions, TryLockError};
 use std::io::{self, ErrorKind, IoSliceMut, Write};
-use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -142,10 +141,6 @@ impl File for SystemFile {
 
     fn read_vectored_at(&self, buffers: &mut [IoSliceMut<'_>], offset: u64) -> io::Result<usize> {
         Ok(nix::sys::uio::preadv(&self.0, buffers, offset.cast_signed())?)
-    }
-
-    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.0.as_fd())
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {

@@ -4,7 +4,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use millrace_core::ids::Slot;
-use millrace_storage::{File, FillPages, Page, PageRow, Pool, Record};
+use millrace_storage::{FillPages, Page, PageRow, Pool, Record};
 use parking_lot::Mutex;
 
 use crate::serve::receiving::StreamContext;
@@ -55,11 +55,6 @@ impl Pool for NodePool {
     fn fill_row(&self, row: &PageRow<'_>, fill: FillPages<'_>) -> Option<io::Result<Vec<bool>>> {
         let page_bytes = self.context.pages.model.cell_bytes();
         self.context.fill_row(row, &|pages| fill(pages).inspect(|_| self.pay_for(row.expected.len() * page_bytes)))
-    }
-
-    fn append_row(&self, file: &dyn File, slots: &[Slot], page: u16) -> Option<io::Result<()>> {
-        let slots = slots.iter().map(|slot| slot.0 as usize);
-        Some(self.context.pages.model.write_unlocked(file.descriptor()?, slots, page.into()))
     }
 }
 

@@ -67,11 +67,6 @@ static size_t total(const struct iovec *vectors, int count) {
     return bytes;
 }
 
-ssize_t writev(int fd, const struct iovec *vectors, int count) {
-    delay(fd, total(vectors, count));
-    return ((ssize_t(*)(int, const struct iovec *, int))dlsym(RTLD_NEXT, "writev"))(fd, vectors, count);
-}
-
 ssize_t preadv(int fd, const struct iovec *vectors, int count, off_t offset) {
     if (is_unreadable(fd)) return errno = EIO, -1;
     while (is_held(fd, total(vectors, count), offset)) {

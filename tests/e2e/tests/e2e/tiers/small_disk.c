@@ -41,13 +41,6 @@ ssize_t write(int fd, const void *bytes, size_t count) {
     return ((ssize_t(*)(int, const void *, size_t))dlsym(RTLD_NEXT, "write"))(fd, bytes, count);
 }
 
-ssize_t writev(int fd, const struct iovec *vectors, int count) {
-    size_t bytes = 0;
-    for (int i = 0; i < count; i++) bytes += vectors[i].iov_len;
-    if (is_full(fd, bytes)) return errno = atoi(getenv("TEST_ERRNO")), -1;
-    return ((ssize_t(*)(int, const struct iovec *, int))dlsym(RTLD_NEXT, "writev"))(fd, vectors, count);
-}
-
 int flock(int fd, int operation) {
     char path[4096];
     if (tier_of(fd, path)) return errno = ENOSYS, -1;

@@ -1,6 +1,7 @@
 //! What each attempt's steps compute, and which tiers held those blocks. It is read from the engines' steps and the ledger. Of a
-//! node's words only the first token is used, and that is checked.
+//! node's words only the first token is used, which is checked, and whether it still lists a damaged block.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -82,6 +83,8 @@ pub(super) struct Attempt {
     pub blocks_to_load: usize,
     /// For each host, the leading blocks that the router should have known there.
     known_blocks: [usize; HOSTS.len()],
+    /// The positions of the blocks that were damaged on its prefill node's disk, although that node still listed them.
+    pub unnoticed_damage: BTreeSet<usize>,
     progress: [Progress; HOSTS.len()],
     /// For each token of the prompt, whether its prefill node has computed it.
     is_computed: Vec<bool>,
@@ -135,6 +138,18 @@ impl Histories {
         &self.ledger.blocks[&attempt.blocks[position]]
     }
 
+    /// The positions in a chain whose files on a host's disk are damaged, before the last block that its node lists.
+    fn unnoticed_damage(&self, host: Host, chain: &[BlockHash]) -> BTreeSet<usize> {
+        let is_damaged = |position: &usize| self.ledger.blocks[&chain[*position]].was_damaged(Place::Disk(host), self.world.now);
+        let mut damaged = BTreeSet::from_iter((0..chain.len()).filter(is_damaged));
+        if !damaged.is_empty() {
+            let listed = BTreeSet::from_iter(self.world.hosts[host].node.iter().flat_map(|node| node.machine.listed_blocks()));
+            let last_listed = chain.iter().rposition(|hash| listed.contains(hash));
+            damaged.retain(|position| Some(*position) <= last_listed);
+        }
+        damaged
+    }
+
     /// A gateway has placed a request.
     pub(super) fn begin_attempt(&mut self, client: Client, placement: &Placement) {
         self.end_attempt(client, false);
@@ -168,6 +183,7 @@ impl Histories {
             blocks: call.blocks.clone(),
             blocks_to_load: blocks.iter().filter(is_to_load).count(),
             known_blocks,
+            unnoticed_damage: self.unnoticed_damage(prefill, &call.blocks),
             progress: [Progress { tokens: 0, last_step: now }; HOSTS.len()],
             is_computed: vec![false; ticket.tokens.len()],
             was_preempted: false,

@@ -249,7 +249,11 @@ impl Histories {
     /// Whether the router had a reason not to use the blocks of `holder`.
     fn may_pass_over(&self, holder: Host, shortfall: Shortfall<'_>) -> bool {
         let attempt = shortfall.attempt;
-        let compute_us = self.compute_us(shortfall.blocks);
+        // The router names no second source for blocks that the chosen node lists. Only a read shows that their file is damaged.
+        let was_listed = |computed: &&Computed| {
+            computed.held_by.contains(&shortfall.tier) && attempt.unnoticed_damage.contains(&computed.position)
+        };
+        let compute_us = self.compute_us(shortfall.blocks - attempt.computed.iter().filter(was_listed).count());
         let is_blip = |incident: &Incident| match incident.trouble {
             Trouble::Cut(_) | Trouble::Freeze(_) => incident.until.is_some() && incident.lasted_us(self.world.now) <= BLIP_US,
             trouble => matches!(trouble, Trouble::GatewayDown(_)),

@@ -151,6 +151,7 @@ impl Setup {
         config.use_runs(record_bytes, 0);
         config.use_shared_runs(record_bytes);
         config.write_delay_us = self.write_delay_us;
+        config.reads_into_slots = true;
         config.slice_bytes_min = 0;
         storage
     }
