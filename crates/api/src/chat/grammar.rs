@@ -15,13 +15,18 @@ pub(super) use self::rules::Rules;
 pub(crate) use self::source::{Culprit, GrammarSource};
 use self::values::Budget;
 pub(super) use self::values::answer as json_answer;
-use super::constraint::{Constraint, escaped, literal};
+use super::constraint::{Constraint, literal};
 use super::format::{Body, CALL_ID, Dialect, INNER_TOKENS, Syntax, Thinking, ToolFormat};
 use super::tools::Tool;
 use crate::error::ApiError;
 
 /// Any text, the empty one too.
 const TEXT: &str = "/(?s:.*)/";
+/// Any bytes, as the complement of nothing. What a complement excludes must end in this, and not in [`TEXT`].
+///
+/// The lexer drops a lexeme that can no longer match. It sees at once that the complement of any bytes is empty. The complement of any
+/// text holds invalid UTF-8, so beside a `maxLength` the lexer would try every remaining length, at each character.
+const BYTES: &str = r"(~/[^\x00-\x{10ffff}]/)";
 /// What models write around reasoning.
 const BREAK: &str = r"/\n{1,2}/?";
 
@@ -247,5 +252,5 @@ impl<'a> Builder<'a> {
 
 /// Everything that does not contain `marker`.
 fn without(marker: &str) -> String {
-    format!("~/(?s:.*){}(?s:.*)/", escaped(marker))
+    format!("~({BYTES} {} {BYTES})", literal(marker))
 }

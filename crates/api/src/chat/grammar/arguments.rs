@@ -10,7 +10,7 @@ use super::super::tools::Tool;
 use super::rules::{Count, Member, Members};
 use super::strings::Spelling;
 use super::values::{ARRAY_START, Alternative, COMMA, Fields, Notation, OBJECT_START, Values};
-use super::{Builder, TEXT, without};
+use super::{BYTES, Builder, TEXT, without};
 
 /// The keys that a schema does not name, in a tag and in a Python call.
 const TAG_KEY: &str = r#"/[^\s<>"'=]+/"#;
@@ -200,12 +200,12 @@ impl Builder<'_> {
             .collect();
         let mut texts: Vec<String> = value.iter().filter_map(|one| one.scalar(true)).collect();
         if let Some(strings) = strings {
-            let mut misread = types.misread_strings();
+            let mut misread: Vec<String> = types.misread_strings().iter().map(|whole| format!(r"/\s*(?:{whole})\s*/")).collect();
             let starts = rules.iter().map(|(_, first)| *first).chain(other_starts);
-            misread.extend(starts.map(|first| format!("{first}(?s:.*)")));
+            misread.extend(starts.map(|first| format!(r"/\s*{first}/ {BYTES}")));
             misread.sort_unstable();
             misread.dedup();
-            texts.push(if misread.is_empty() { strings } else { format!(r"({strings}) & ~/\s*(?:{})\s*/", misread.join("|")) });
+            texts.push(if misread.is_empty() { strings } else { format!("({strings}) & ~({})", misread.join(" | ")) });
             if !types.keeps_quotes() {
                 let quoted = self.values(tool).strings(value).join(" | ");
                 texts.push(format!("({quoted}) & {}", without(tags.value_close)));

@@ -9,6 +9,7 @@ use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, HirKind};
 
 use super::super::constraint::literal;
 use super::super::schema::pattern::{Language, Pattern};
+use super::BYTES;
 use super::rules::{Count, Rules};
 
 /// Characters of a grammar's keys and listed strings that get escapes. Later ones have the spelling of JavaScript's serialiser.
@@ -83,6 +84,7 @@ impl Spelling {
             Language::Intersection(parts) => joined(parts, " & "),
             Language::Complement(inner) => format!("~{}", self.language(inner, rules)),
             Language::Regex(hir) => self.regex(hir, rules),
+            Language::Bytes => BYTES.to_owned(),
         };
         rules.terminal(&body)
     }

@@ -70,8 +70,8 @@ pub(super) struct Values<'a, 's> {
     budget: &'a mut Budget,
     document: Document<'s>,
     notation: Notation,
-    /// Properties come in the schema's order.
-    is_ordered: bool,
+    /// The value is a structured answer, and no argument. Its properties come in the schema's order, and nothing checks it afterwards.
+    is_answer: bool,
     containers: HashMap<(Container, Vec<usize>), Progress>,
     deferred: Vec<Deferred<'s>>,
     depth: usize,
@@ -85,7 +85,7 @@ pub(super) struct Values<'a, 's> {
 pub(in crate::chat) fn answer(schema: &Value, is_strict: bool, rules: &mut Rules) -> Result<String, String> {
     let mut budget = Budget::default();
     let mut values = Values::new(Document::new(schema, is_strict), Notation::Json, rules, &mut budget);
-    values.is_ordered = true;
+    values.is_answer = true;
     values.write(|values| {
         let alternatives = values.required(&[schema])?;
         Ok((!alternatives.is_empty()).then(|| values.expression(&alternatives)))
@@ -99,7 +99,7 @@ impl<'a, 's> Values<'a, 's> {
             budget,
             document,
             notation,
-            is_ordered: false,
+            is_answer: false,
             containers: HashMap::new(),
             deferred: Vec::new(),
             depth: 0,
@@ -392,7 +392,7 @@ impl<'a, 's> Values<'a, 's> {
     /// The rule of an object's members, between braces. `None` if their count cannot be met.
     fn braced(&mut self, named: Vec<Member>, others: Vec<String>, count: Count) -> Option<String> {
         let members = Members { named, others, count, separator: self.notation.comma(), end: r#""}""# };
-        let members = if self.is_ordered { self.rules.in_order(&members) } else { self.rules.any_order(members, None) };
+        let members = if self.is_answer { self.rules.in_order(&members) } else { self.rules.any_order(members, None) };
         Some(format!(r#""{{" {}"#, members?))
     }
 

@@ -33,6 +33,9 @@ pub(in crate::chat) enum Language {
     Intersection(Vec<Self>),
     /// Only as a part of an intersection.
     Complement(Box<Self>),
+    /// Whatever follows the match of a look-ahead, also only in an intersection. Unlike that of any text, its complement is plainly
+    /// empty, so a lexer need not search it.
+    Bytes,
 }
 
 /// A pattern with its text, by which its grammar is shared.
@@ -93,6 +96,7 @@ impl Language {
             Self::Union(parts) => parts.iter().any(Self::is_surely_inhabited),
             Self::Intersection(parts) => matches!(&parts[..], [only] if only.is_surely_inhabited()),
             Self::Complement(_) => false,
+            Self::Bytes => true,
         }
     }
 
@@ -111,6 +115,7 @@ impl Language {
             Self::Union(parts) => RegexAst::Or(each(parts)),
             Self::Intersection(parts) => RegexAst::And(each(parts)),
             Self::Complement(inner) => RegexAst::Not(Box::new(inner.ast())),
+            Self::Bytes => RegexAst::Not(Box::new(RegexAst::NoMatch)),
         }
     }
 
@@ -161,7 +166,7 @@ impl Translation<'_> {
         match hir.kind() {
             HirKind::Look(Look::Start) if at == Position::Start => Ok(rest),
             HirKind::Look(Look::Start) if at == Position::Later => Ok(Language::NONE),
-            HirKind::Look(Look::End) if rest.is_empty_string() || rest == Language::any(0, None) => {
+            HirKind::Look(Look::End) if rest.is_empty_string() || rest == Language::any(0, None) || rest == Language::Bytes => {
                 Ok(Language::Regex(Hir::empty()))
             }
             HirKind::Look(Look::End) => {
@@ -170,7 +175,7 @@ impl Translation<'_> {
             }
             HirKind::Capture(group) if is_look_ahead(hir) => {
                 self.count_assertion()?;
-                let ahead = self.followed_by(&group.sub, Language::any(0, None), at)?;
+                let ahead = self.followed_by(&group.sub, Language::Bytes, at)?;
                 let is_negative = group.name.as_ref().is_some_and(|name| name.starts_with(NOT_AHEAD));
                 Ok(match is_negative {
                     true if ahead.is_none() => rest,
@@ -217,7 +222,7 @@ impl Translation<'_> {
         let mut each = Vec::new();
         for option in options {
             // A rest that is one expression costs nothing to copy. Any other may hold copies itself.
-            if !matches!(rest, Language::Regex(_)) {
+            if !matches!(rest, Language::Regex(_) | Language::Bytes) {
                 self.copies = 2 * self.copies + 1;
                 self.steps.spend(self.bytes.saturating_mul(self.copies))?;
             }

@@ -1,6 +1,7 @@
 //! A grammar forbids no ordinary value of its schema, in any spelling that a model uses. A strict one allows no other value.
 
 mod cases;
+mod lengths;
 pub(super) mod serialisers;
 
 use millrace_api::chat::{Chat, Constraint, ToolChoice};

@@ -19,6 +19,12 @@ const COUNT_MAX: u64 = 1 << 24;
 /// The largest count that a schema which is not strict gets enforced. Each character of a bounded string takes states of the lexer,
 /// and a request fails when those run out.
 const LENIENT_COUNT_MAX: u64 = 1 << 14;
+/// The largest `maxLength` that the grammar of a call enforces. The lexer's states run out before a longer string ends, so only
+/// `validate.rs` checks a larger one.
+const ARGUMENT_LENGTH_MAX: u32 = 1 << 15;
+/// The largest `minLength` that a grammar enforces on an argument without quotes. The lexer must find such a string without a closing
+/// tag, one character at a time. `validate.rs` checks a larger one.
+const RAW_LENGTH_MIN_MAX: u32 = 1 << 12;
 /// Automata that one request may build, each in about a millisecond.
 const AUTOMATA_MAX: usize = 256;
 
@@ -47,7 +53,8 @@ impl Text {
     pub fn contents(&self, spelling: Spelling, rules: &mut Rules) -> String {
         let mut parts: Vec<String> = self.patterns.iter().map(|pattern| spelling.pattern(pattern, rules)).collect();
         if parts.is_empty() || self.length != Count::default() {
-            parts.push(spelling.free(self.length, rules));
+            let min = if spelling == Spelling::Raw { self.length.min.min(RAW_LENGTH_MIN_MAX) } else { self.length.min };
+            parts.push(spelling.free(Count { min, ..self.length }, rules));
         }
         parts.join(" & ")
     }
@@ -103,7 +110,14 @@ impl Budget {
 impl<'s> Values<'_, 's> {
     /// `None` if the branch allows no string.
     pub(super) fn text(&mut self, branch: &Branch<'s>) -> Result<Option<Text>, String> {
-        let length = self.count(branch, ["minLength", "maxLength"])?;
+        let mut length = self.count(branch, ["minLength", "maxLength"])?;
+        if length.max.is_some_and(|max| max < length.min) {
+            return Ok(None);
+        }
+        if !self.is_answer {
+            length.max = length.max.filter(|max| *max <= ARGUMENT_LENGTH_MAX);
+        }
+
         let is_strict = self.document.is_strict;
         let formats = branch.each("format").filter_map(|format| formats::pattern(format.as_str()?, is_strict));
         let mut text = Text { length, patterns: formats.collect() };
@@ -115,7 +129,7 @@ impl<'s> Values<'_, 's> {
             }
         }
 
-        if length.max.is_some_and(|max| max < length.min) || text.patterns.iter().any(|pattern| pattern.language.is_none()) {
+        if text.patterns.iter().any(|pattern| pattern.language.is_none()) {
             return Ok(None);
         }
         let is_surely_inhabited = match &text.patterns[..] {
