@@ -1,7 +1,7 @@
 //! The strings of each `format`. A format that is not listed here allows any string.
 //!
-//! A strict schema gets what validators accept. Any other also gets what people write for such a value: a time without its zone, or
-//! an address with accents. A model that may not write those would write another value, and nothing would warn.
+//! A schema gets what validators accept, whether it is strict or not: a client parses the value by its format, and fails at a time
+//! without its zone.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -16,75 +16,109 @@ const DATE: &str = concat!(
     "|(?:[0-9]{2}(?:0[48]|[2468][048]|[13579][26])|(?:0[48]|[2468][048]|[13579][26])00)-02-29)",
 );
 const MINUTE: &str = "(?:[01][0-9]|2[0-3]):[0-5][0-9]";
-const SECOND: &str = r":[0-5][0-9](?:\.[0-9]+)?";
+/// Of a second, down to nanoseconds. Without a bound, a model may write zeros until its answer is cut off.
+const FRACTION: &str = r"(?:\.[0-9]{1,9})?";
 const OCTET: &str = "(?:25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])";
 const HEX: &str = "[0-9A-Fa-f]";
-const LABEL: &str = "[0-9A-Za-z](?:[0-9A-Za-z-]{0,61}[0-9A-Za-z])?";
 const SCHEME: &str = "[A-Za-z][0-9A-Za-z+.-]*:";
+/// The members of a class: the blocks beyond ASCII that have letters. IDNA's own tables would make a grammar too large.
+const NON_ASCII: &str = r"\x{a1}-\x{1fff}\x{200c}\x{200d}\x{2070}-\x{2fff}\x{3001}-\x{d7ff}\x{f900}-\x{efffd}";
+/// The members of a class: RFC 3987's `ucschar`, with the few noncharacters between its planes.
+const IRI_CHARACTERS: &str = r"\x{a0}-\x{d7ff}\x{f900}-\x{fdcf}\x{fdf0}-\x{ffef}\x{10000}-\x{efffd}";
 
-/// The patterns for a strict schema and for any other, by the format's name.
-static FORMATS: LazyLock<HashMap<(String, bool), Arc<Pattern>>> = LazyLock::new(|| {
-    let mut formats = HashMap::new();
-    for (name, exact, loose) in table() {
-        for (is_strict, expression) in [(true, Some(exact)), (false, loose)] {
-            let Some(expression) = expression else { continue };
-            let pattern = Pattern::parse(&format!("^(?:{expression})$"), &mut Steps::default());
-            formats.insert((name.clone(), is_strict), Arc::new(pattern.expect("the formats' patterns are supported")));
-        }
-    }
-    formats
-});
+/// JSON Schema's own formats, which every schema gets.
+static STANDARD: LazyLock<Patterns> = LazyLock::new(|| parsed(standard()));
+/// The other names that pydantic generates. Validators ignore them, so only a strict schema gets them.
+static PYDANTIC: LazyLock<Patterns> = LazyLock::new(|| parsed(pydantic()));
+
+/// By the format's name.
+type Patterns = HashMap<&'static str, Arc<Pattern>>;
 
 /// `None` if the format allows any string.
 pub(in crate::chat) fn pattern(name: &str, is_strict: bool) -> Option<Arc<Pattern>> {
-    FORMATS.get(&(name.to_owned(), is_strict)).cloned()
+    match STANDARD.get(name) {
+        None if is_strict => PYDANTIC.get(name).cloned(),
+        standard => standard.cloned(),
+    }
 }
 
-/// Each format's name, its exact expression, and its loose one.
-fn table() -> Vec<(String, String, Option<String>)> {
-    let zone = format!("(?:[Zz]|[+-]{MINUTE})");
-    let loose_time = format!("{MINUTE}(?:{SECOND})?{zone}?");
-    let ipv4 = format!(r"{OCTET}(?:\.{OCTET}){{3}}");
-    let ipv6 = ipv6(&ipv4);
-    let hostname = format!(r"{LABEL}(?:\.{LABEL})*");
-    let atom = "[0-9A-Za-z!#$%&'*+/=?^_`{|}~-]+";
-    let uuid = |version: &str, variant: &str| format!("{HEX}{{8}}-{HEX}{{4}}-{version}{HEX}{{3}}-{variant}{HEX}{{3}}-{HEX}{{12}}");
+/// Each row has the names of one or more formats, and their expression.
+fn parsed(table: Vec<(&'static str, String)>) -> Patterns {
+    let mut patterns = HashMap::new();
+    for (names, expression) in table {
+        let pattern = Pattern::parse(&format!("^(?:{expression})$"), &mut Steps::default());
+        let pattern = Arc::new(pattern.expect("the formats' patterns are supported"));
+        patterns.extend(names.split(' ').map(|name| (name, Arc::clone(&pattern))));
+    }
+    patterns
+}
 
-    let standard = [
-        ("date", DATE.to_owned(), DATE.to_owned()),
-        ("time", format!("{MINUTE}{SECOND}{zone}"), loose_time.clone()),
-        ("date-time", format!("{DATE}[Tt]{MINUTE}{SECOND}{zone}"), format!("{DATE}(?:[Tt ]{loose_time})?")),
-        ("duration", duration(), format!("-?{}", duration())),
-        ("email", format!(r"{atom}(?:\.{atom})*@(?:{hostname}|\[{ipv4}\])"), "[^@]+@.+".to_owned()),
-        ("hostname", hostname, r"\S+".to_owned()),
-        ("ipv4", ipv4.clone(), ipv4.clone()),
-        ("ipv6", ipv6.clone(), format!(r"{ipv6}(?:%\S+)?")),
-        ("uuid", uuid(HEX, HEX), uuid(HEX, HEX)),
-        ("uri", uri(&ipv6), format!("{SCHEME}.*")),
-    ];
-    let mut table: Vec<_> = standard.into_iter().map(|(name, exact, loose)| (name.to_owned(), exact, Some(loose))).collect();
+fn standard() -> Vec<(&'static str, String)> {
+    let time = format!("{MINUTE}:[0-5][0-9]{FRACTION}(?:[Zz]|[+-]{MINUTE})");
+    let pointer = "(?:/(?:[^/~]|~[01])*)*";
+    vec![
+        ("date", DATE.to_owned()),
+        ("date-time", format!("{DATE}[Tt]{time}")),
+        ("time", time),
+        ("duration", duration()),
+        ("email", email("")),
+        ("idn-email", email(NON_ASCII)),
+        ("hostname", hostname("")),
+        ("idn-hostname", hostname(NON_ASCII)),
+        ("ipv4", ipv4()),
+        ("ipv6", ipv6()),
+        ("uuid", uuid(HEX, HEX)),
+        ("uri", uri("", false)),
+        ("uri-reference", uri("", true)),
+        ("iri", uri(IRI_CHARACTERS, false)),
+        ("iri-reference", uri(IRI_CHARACTERS, true)),
+        ("json-pointer", pointer.to_owned()),
+        ("relative-json-pointer", format!("(?:0|[1-9][0-9]*)(?:#|{pointer})")),
+    ]
+}
 
-    // The other names that pydantic generates.
+fn pydantic() -> Vec<(&'static str, String)> {
+    let ipv4 = ipv4();
+    let ipv6 = ipv6();
     let ipv4_network = format!("{ipv4}(?:/(?:3[0-2]|[12]?[0-9]|{ipv4}))?");
     let ipv6_network = format!("{ipv6}(?:/(?:12[0-8]|1[01][0-9]|[1-9]?[0-9]))?");
-    let others = [
-        ("iri multi-host-uri", format!(r"{SCHEME}\S*")),
-        ("idn-email name-email", "[^@]+@.+".to_owned()),
-        ("idn-hostname", r"\S+".to_owned()),
+    let mut table = vec![
+        ("multi-host-uri", format!(r"{SCHEME}\S*")),
+        ("name-email", "[^@]+@.+".to_owned()),
         ("ipvanyaddress", format!("{ipv4}|{ipv6}")),
         ("ipvanyinterface ipvanynetwork", format!("{ipv4_network}|{ipv6_network}")),
         ("ipv4interface ipv4network", ipv4_network),
         ("ipv6interface ipv6network", ipv6_network),
     ];
-    for (names, exact) in others {
-        table.extend(names.split(' ').map(|name| (name.to_owned(), exact.clone(), None)));
+    for name in ["uuid1", "uuid2", "uuid3", "uuid4", "uuid5", "uuid6", "uuid7", "uuid8"] {
+        table.push((name, uuid(name.trim_start_matches("uuid"), "[89ABab]")));
     }
-    table.extend((1..=8).map(|version| (format!("uuid{version}"), uuid(&version.to_string(), "[89ABab]"), None)));
     table
 }
 
+fn uuid(version: &str, variant: &str) -> String {
+    format!("{HEX}{{8}}-{HEX}{{4}}-{version}{HEX}{{3}}-{variant}{HEX}{{3}}-{HEX}{{12}}")
+}
+
+/// RFC 1123, section 2.1. `letters` are further members of a class.
+fn hostname(letters: &str) -> String {
+    let label = format!("[0-9A-Za-z{letters}](?:[0-9A-Za-z{letters}-]{{0,61}}[0-9A-Za-z{letters}])?");
+    format!(r"{label}(?:\.{label})*")
+}
+
+/// RFC 5321, section 4.1.2, without quoted names. `letters` are further members of a class.
+fn email(letters: &str) -> String {
+    let atom = format!("[0-9A-Za-z{letters}!#$%&'*+/=?^_`{{|}}~-]+");
+    format!(r"{atom}(?:\.{atom})*@(?:{}|\[{}\])", hostname(letters), ipv4())
+}
+
+fn ipv4() -> String {
+    format!(r"{OCTET}(?:\.{OCTET}){{3}}")
+}
+
 /// RFC 4291, section 2.2: eight groups, of which `::` stands for one or more, and an IPv4 address for the last two.
-fn ipv6(ipv4: &str) -> String {
+fn ipv6() -> String {
+    let ipv4 = ipv4();
     let group = format!("{HEX}{{1,4}}");
     let mut forms = vec![format!("(?:{group}:){{6}}(?:{group}:{group}|{ipv4})")];
     for before in 0..=7_usize {
@@ -99,16 +133,25 @@ fn ipv6(ipv4: &str) -> String {
 
 /// ISO 8601's durations, which may skip a unit and have a fraction of a second.
 fn duration() -> String {
-    let seconds = r"[0-9]+(?:\.[0-9]+)?S";
+    let seconds = format!("[0-9]+{FRACTION}S");
     let time = format!("T(?:[0-9]+H(?:[0-9]+M)?(?:{seconds})?|[0-9]+M(?:{seconds})?|{seconds})");
     let date = "(?:[0-9]+Y(?:[0-9]+M)?(?:[0-9]+D)?|[0-9]+M(?:[0-9]+D)?|[0-9]+D)";
     format!("P(?:{date}(?:{time})?|{time}|[0-9]+W)")
 }
 
-/// RFC 3986, section 3.
-fn uri(ipv6: &str) -> String {
-    let character = |more: &str| format!("(?:[0-9A-Za-z._~!$&'()*+,;={more}-]|%{HEX}{{2}})");
-    let (segment, query) = (character(":@"), character(":@/?"));
-    let authority = format!(r"(?:{}*@)?(?:\[{ipv6}\]|{}*)(?::[0-9]*)?", character(":"), character(""));
-    format!(r"{SCHEME}(?://{authority}(?:/{segment}*)*|/?(?:{segment}+(?:/{segment}*)*)?)(?:\?{query}*)?(?:#{query}*)?")
+/// RFC 3986, section 3, and if it `may_be_relative` section 4.1. `letters` are further members of a class.
+fn uri(letters: &str, may_be_relative: bool) -> String {
+    let character = |more: &str| format!("(?:[0-9A-Za-z{letters}._~!$&'()*+,;={more}-]|%{HEX}{{2}})");
+    let segment = character(":@");
+    let query = character(":@/?");
+    let authority = format!(r"(?:{}*@)?(?:\[{}\]|{}*)(?::[0-9]*)?", character(":"), ipv6(), character(""));
+
+    let segments = format!("(?:/{segment}*)*");
+    let rooted = format!("//{authority}{segments}|/(?:{segment}+{segments})?");
+    let mut start = format!("{SCHEME}(?:{rooted}|{segment}+{segments})?");
+    if may_be_relative {
+        // A colon in the first segment would end a scheme.
+        start += &format!("|(?:{rooted}|{}+{segments})?", character("@"));
+    }
+    format!(r"(?:{start})(?:\?{query}*)?(?:#{query}*)?")
 }

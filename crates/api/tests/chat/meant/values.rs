@@ -1,6 +1,7 @@
 //! A grammar forbids no ordinary value of its schema, in any spelling that a model uses. A strict one allows no other value.
 
 mod cases;
+mod formats;
 mod lengths;
 pub(super) mod serialisers;
 
@@ -146,9 +147,6 @@ fn untidy() -> Vec<(Value, Value)> {
         (json!({"type": "string", "pattern": "("}), json!("ø")),
         (json!({"type": "string", "pattern": "^a$", "minLength": 2}), json!("ab")),
         (json!({"anyOf": [{"type": "integer"}, {"type": "string", "pattern": r"\bx"}]}), json!("x")),
-        (json!({"type": "string", "format": "time"}), json!("10:30")),
-        (json!({"type": "string", "format": "date-time"}), json!("2027-01-02 10:30:00")),
-        (json!({"type": "string", "format": "uri"}), json!("https://no.wikipedia.org/wiki/Tromsø")),
         (json!({"type": "string", "format": "ipvanyaddress"}), json!("localhost")),
         (json!({"type": "string", "nullable": true}), json!(null)),
         (json!({"$ref": "https://example.com/other.json"}), json!({"a": 1})),

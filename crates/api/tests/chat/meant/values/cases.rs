@@ -47,7 +47,7 @@ const FORMATS: [(&str, &[&str], &str); 15] = [
     ("iri", &["https://no.wikipedia.org/wiki/Tromsø"], "Tromsø"),
 ];
 /// Formats that allow any string, each with a value.
-const FREE_FORMATS: [(&str, &str); 3] = [("uri-reference", "../notes/a.txt"), ("path", "/tmp/a b"), ("name-of-a-new-kind", "ø")];
+const FREE_FORMATS: [(&str, &str); 3] = [("regex", "^a+$"), ("path", "/tmp/a b"), ("name-of-a-new-kind", "ø")];
 /// A pattern, strings in which it finds a match, and one in which it finds none.
 const PATTERNS: [(&str, &[&str], &str); 10] = [
     (r"^[^\s]+$", &["Tromsø", "😀", "a\"b\\c/d"], "a b"),
