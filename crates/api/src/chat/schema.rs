@@ -1,9 +1,10 @@
-//! Reads JSON schemas. `branches` finds the schemas that apply to a value, and `pattern` and `formats` the strings that they allow.
-//! `grammar/values.rs` writes the grammar.
+//! Reads JSON schemas. `references` makes each `$ref` a pointer, `branches` finds the schemas that apply to a value, and `pattern` and
+//! `formats` the strings that they allow. `grammar/values.rs` writes the grammar.
 
 pub(super) mod branches;
 pub(super) mod formats;
 pub(super) mod pattern;
+pub(super) mod references;
 
 use percent_encoding::percent_decode_str;
 use serde_json::Value;

@@ -1,6 +1,7 @@
 //! Checks a request's tools and `tool_choice`.
 
 use super::ToolChoice;
+use super::schema::references::localised;
 use super::schema::{self, SCHEMA_DEPTH_MAX};
 use crate::error::ApiError;
 use serde_json::{Value, json};
@@ -40,7 +41,7 @@ impl Tools {
 #[derive(Debug)]
 pub(super) struct Tool {
     pub name: String,
-    /// The JSON schema of its arguments, always that of an object.
+    /// The JSON schema of its arguments, always that of an object. Its references are pointers from its root.
     pub parameters: Value,
     pub strict: bool,
 }
@@ -152,7 +153,11 @@ fn read(tool: &Value) -> Result<Tool, String> {
 fn parameters(given: &Value, strict: bool) -> Result<Value, String> {
     let mut parameters = match given {
         Value::Null => json!({}),
-        Value::Object(_) if schema::depth(given) <= SCHEMA_DEPTH_MAX => given.clone(),
+        Value::Object(_) if schema::depth(given) <= SCHEMA_DEPTH_MAX => match localised(given) {
+            Ok(localised) => localised.into_owned(),
+            Err(problem) if strict => return Err(problem),
+            Err(_) => json!({"type": "object"}),
+        },
         Value::Object(_) if !strict => json!({"type": "object"}),
         Value::Object(_) => return Err(format!("is nested deeper than {SCHEMA_DEPTH_MAX} levels, which is the limit")),
         _ => return Err("must be a JSON schema object".into()),

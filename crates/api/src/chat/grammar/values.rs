@@ -8,6 +8,7 @@ mod keywords;
 mod notation;
 mod objects;
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 
 use serde_json::Value;
@@ -16,6 +17,7 @@ pub(super) use self::keywords::{Budget, Text};
 pub(super) use self::notation::{COMMA, Notation};
 pub(super) use self::objects::Fields;
 use super::super::schema::branches::{Branch, Document, Types, is_equal};
+use super::super::schema::references::localised;
 use super::super::validate;
 use super::numbers::{self, NUMBER, Written};
 use super::rules::{Count, Member, Members, Rules};
@@ -83,6 +85,13 @@ pub(super) struct Values<'a, 's> {
 
 /// The expression of a structured answer. The error names the property and what cannot be enforced.
 pub(in crate::chat) fn answer(schema: &Value, is_strict: bool, rules: &mut Rules) -> Result<String, String> {
+    let schema = match localised(schema) {
+        Ok(schema) => schema,
+        Err(problem) if is_strict => return Err(format!("the schema {problem}")),
+        Err(_) => Cow::Owned(Value::Bool(true)),
+    };
+    let schema = schema.as_ref();
+
     let mut budget = Budget::default();
     let mut values = Values::new(Document::new(schema, is_strict), Notation::Json, rules, &mut budget);
     values.is_answer = true;

@@ -152,15 +152,14 @@ enum Task<'s> {
 /// Reads the schemas of one document. An error names what cannot be enforced. Unless the document is strict, only a lack of steps is
 /// one, and all else that cannot be read allows any value.
 pub(in crate::chat) struct Document<'s> {
+    /// Its references are [localised](super::references::localised).
     pub root: &'s Value,
     pub is_strict: bool,
-    /// The schemas that have an `$id` or an `$anchor`, once a reference has needed them.
-    named: Option<Vec<(String, &'s Value)>>,
 }
 
 impl<'s> Document<'s> {
     pub const fn new(root: &'s Value, is_strict: bool) -> Self {
-        Self { root, is_strict, named: None }
+        Self { root, is_strict }
     }
 
     /// A strict document fails at something that cannot be enforced, and any other goes on without it.
@@ -169,7 +168,7 @@ impl<'s> Document<'s> {
     }
 
     /// The branches of a value to which all of `schemas` apply.
-    pub fn branches(&mut self, schemas: &[&'s Value], steps: &mut Steps) -> Result<Vec<Branch<'s>>, String> {
+    pub fn branches(&self, schemas: &[&'s Value], steps: &mut Steps) -> Result<Vec<Branch<'s>>, String> {
         let branches = self.expand(schemas, steps)?;
         if !self.is_strict {
             return Ok(branches);
@@ -190,7 +189,7 @@ impl<'s> Document<'s> {
         Ok(branches)
     }
 
-    fn expand(&mut self, schemas: &[&'s Value], steps: &mut Steps) -> Result<Vec<Branch<'s>>, String> {
+    fn expand(&self, schemas: &[&'s Value], steps: &mut Steps) -> Result<Vec<Branch<'s>>, String> {
         let branch = Branch { schemas: Vec::new(), types: Types::ALL, exclusive: Vec::new() };
         let todo = schemas.iter().rev().map(|schema| Task::Visit(schema)).collect();
         let mut open = vec![Partial { branch, visited: Vec::new(), todo, choices: Vec::new() }];
@@ -216,7 +215,7 @@ impl<'s> Document<'s> {
     }
 
     /// Does all tasks of a partial branch. Returns whether a value can still satisfy it.
-    fn follow(&mut self, partial: &mut Partial<'s>, steps: &mut Steps) -> Result<bool, String> {
+    fn follow(&self, partial: &mut Partial<'s>, steps: &mut Steps) -> Result<bool, String> {
         while let Some(task) = partial.todo.pop() {
             steps.spend(1 + partial.visited.len() / 64)?;
             match task {
@@ -238,7 +237,7 @@ impl<'s> Document<'s> {
     }
 
     fn visit(
-        &mut self,
+        &self,
         schema: &'s Value,
         keywords: &'s Map<String, Value>,
         partial: &mut Partial<'s>,
@@ -253,10 +252,16 @@ impl<'s> Document<'s> {
         for (keyword, value) in keywords {
             match (keyword.as_str(), value) {
                 ("properties", _) => tasks.push(Task::Apply(schema)),
-                ("$ref", Value::String(reference)) => match self.target(reference, steps)? {
-                    Some(target) => tasks.push(Task::Visit(target)),
-                    None => self.unenforced(|| format!("`$ref` names `{reference:.128}`, which is not in the schema"))?,
-                },
+                ("$ref", Value::String(reference)) => {
+                    steps.spend(reference.len() / 64)?;
+                    match resolve(self.root, reference) {
+                        Some(target) => tasks.push(Task::Visit(target)),
+                        None => self.unenforced(|| format!("`$ref` names `{reference:.128}`, which is not in the schema"))?,
+                    }
+                }
+                ("$ref", Value::Array(_)) => {
+                    self.unenforced(|| format!("`$ref` names several schemas: {:.256}", value.to_string()))?
+                }
                 ("allOf", Value::Array(parts)) => tasks.extend(parts.iter().map(Task::Visit)),
                 ("anyOf" | "oneOf", Value::Array(options)) if !options.is_empty() => {
                     partial.choices.push((options, keyword == "oneOf"));
@@ -287,36 +292,8 @@ impl<'s> Document<'s> {
         Ok(())
     }
 
-    /// What a reference names: by a pointer, an `$anchor`, or an `$id` within this document.
-    fn target(&mut self, reference: &str, steps: &mut Steps) -> Result<Option<&'s Value>, String> {
-        steps.spend(reference.len() / 64)?;
-        if let Some(target) = resolve(self.root, reference) {
-            return Ok(Some(target));
-        }
-
-        let root = self.root;
-        let named = self.named.get_or_insert_with(|| {
-            let mut named = Vec::new();
-            collect_names(root, &mut named);
-            named
-        });
-        steps.spend(named.len() * (1 + reference.len() / 64))?;
-        let (base, fragment) = reference.split_at(reference.find('#').unwrap_or(reference.len()));
-        let is_anchor = fragment.len() > 1 && !fragment.starts_with("#/");
-        if is_anchor {
-            return Ok(named.iter().find(|(name, _)| name == fragment).map(|(_, schema)| *schema));
-        }
-
-        // A relative name is the end of the absolute one.
-        let ends_with = |long: &str, short: &str| long.strip_suffix(short).is_some_and(|rest| rest.ends_with('/'));
-        let base = base.trim_start_matches("./").trim_start_matches('/');
-        let is_meant = |name: &str| base.is_empty() || name == base || ends_with(name, base) || ends_with(base, name);
-        let mut meant = named.iter().filter(|(name, _)| is_meant(name.trim_end_matches('#').trim_start_matches('/')));
-        Ok(meant.find_map(|(_, schema)| if fragment.is_empty() { Some(*schema) } else { resolve(schema, fragment) }))
-    }
-
     /// Whether the types, the listed values or a required property show that no value satisfies both branches.
-    fn are_disjoint(&mut self, one: &Branch<'s>, other: &Branch<'s>, depth: usize, steps: &mut Steps) -> Result<bool, String> {
+    fn are_disjoint(&self, one: &Branch<'s>, other: &Branch<'s>, depth: usize, steps: &mut Steps) -> Result<bool, String> {
         let common = Types(one.types.0 & other.types.0);
         if common.is_empty() {
             return Ok(true);
@@ -364,13 +341,4 @@ impl<'s> Document<'s> {
 /// `1` and `1.0` are the same number.
 pub(in crate::chat) fn is_equal(one: &Value, other: &Value) -> bool {
     one == other || one.is_number() && one.as_f64() == other.as_f64()
-}
-
-fn collect_names<'s>(value: &'s Value, named: &mut Vec<(String, &'s Value)>) {
-    named.extend(["$id", "id"].iter().filter_map(|keyword| Some((value[keyword].as_str()?.to_owned(), value))));
-    named.extend(value["$anchor"].as_str().map(|anchor| (format!("#{anchor}"), value)));
-    let fields = value.as_object().into_iter().flat_map(Map::values);
-    for inner in fields.chain(value.as_array().into_iter().flatten()) {
-        collect_names(inner, named);
-    }
 }

@@ -3,6 +3,7 @@
 mod cases;
 mod formats;
 mod lengths;
+mod references;
 pub(super) mod serialisers;
 
 use millrace_api::chat::{Chat, Constraint, ToolChoice};
