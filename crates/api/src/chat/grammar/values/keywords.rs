@@ -22,6 +22,9 @@ const LENIENT_COUNT_MAX: u64 = 1 << 14;
 /// The largest `maxLength` that the grammar of a call enforces. The lexer's states run out before a longer string ends, so only
 /// `validate.rs` checks a larger one.
 const ARGUMENT_LENGTH_MAX: u32 = 1 << 15;
+/// The same beside a pattern that has negative look-ahead or markup. To find a string of such a pattern, the lexer may first try one of
+/// each length.
+const SEARCHED_LENGTH_MAX: u32 = 128;
 /// The largest `minLength` that a grammar enforces on an argument without quotes. The lexer must find such a string without a closing
 /// tag, one character at a time. `validate.rs` checks a larger one.
 const RAW_LENGTH_MIN_MAX: u32 = 1 << 12;
@@ -115,7 +118,10 @@ impl<'s> Values<'_, 's> {
             return Ok(None);
         }
         if !self.is_answer {
-            length.max = length.max.filter(|max| *max <= ARGUMENT_LENGTH_MAX);
+            let mut sources = branch.each("pattern").filter_map(Value::as_str);
+            let is_searched = sources.any(|source| source.contains("(?!") || source.contains('<'));
+            let enforced_max = if is_searched { SEARCHED_LENGTH_MAX } else { ARGUMENT_LENGTH_MAX };
+            length.max = length.max.filter(|max| *max <= enforced_max);
         }
 
         let is_strict = self.document.is_strict;

@@ -118,6 +118,8 @@ mod slow {
             (json!({"type": "string", "pattern": "March", "maxLength": 9000}), json!(QUERY)),
             (json!({"type": "string", "pattern": r"^(?=.*\d)(?=.*[A-Z]).+$", "maxLength": 9000}), json!("tide Tables 7")),
             (json!({"type": "string", "pattern": zod_email, "maxLength": 9000}), json!("ola.n@example.no")),
+            (json!({"type": "string", "pattern": zod_email, "maxLength": 128}), json!("ola.n@example.no")),
+            (json!({"type": "string", "pattern": "^<b>.*</b>$", "maxLength": 16_000}), json!("<b>tide</b>")),
             (json!({"type": "string", "format": "email", "maxLength": 254}), json!("ola.n@example.no")),
             (json!({"type": "string", "format": "uri", "minLength": 1, "maxLength": 2083}), json!("https://example.no/a?b=1")),
         ];
