@@ -126,7 +126,8 @@ impl<'s> Values<'_, 's> {
 
         let is_strict = self.document.is_strict;
         let formats = branch.each("format").filter_map(|format| formats::pattern(format.as_str()?, is_strict));
-        let mut text = Text { length, patterns: formats.collect() };
+        let formatted = Text { length, patterns: formats.collect() };
+        let mut text = formatted.clone();
         for source in branch.each("pattern") {
             let source = source.as_str().ok_or_else(|| "`pattern` must be a string".to_owned());
             match source.and_then(|source| self.budget.pattern(source)) {
@@ -152,7 +153,7 @@ impl<'s> Values<'_, 's> {
         Ok(match self.budget.is_inhabited(identity, || text.language()) {
             Some(is_inhabited) => is_inhabited.then_some(text),
             None if is_strict => Some(text),
-            None => Some(Text { length, patterns: Vec::new() }),
+            None => Some(formatted),
         })
     }
 

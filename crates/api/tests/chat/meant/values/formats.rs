@@ -40,6 +40,13 @@ fn an_answer_has_its_format() {
 }
 
 #[test]
+fn a_format_stays_beside_a_length_that_takes_long_to_search() {
+    let grammar = answering(&format("hermes").model(false), &json!({"type": "string", "format": "uri", "minLength": 300}), false);
+    let path = "a".repeat(300);
+    assert!(grammar.allows(&format!(r#""urn:{path}""#)) && !grammar.allows(&format!(r#""{path}""#)));
+}
+
+#[test]
 fn the_arguments_of_a_tool_that_is_not_strict_have_their_formats() {
     let properties =
         CASES.iter().enumerate().map(|(index, (name, ..))| (format!("p{index}"), json!({"type": "string", "format": name})));
