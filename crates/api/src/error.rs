@@ -3,13 +3,16 @@
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use millrace_checkpoint::TextError;
+use millrace_checkpoint::{GrammarSubject, TextError};
 use millrace_control::failure::FailureReason;
 use millrace_memory::Shortage;
 use serde_json::{Value, json};
 
 use millrace_control::models::Unbound;
 use millrace_control::types::{FailureKind, RETRY_ADVICE, SubmitError};
+
+/// A node puts this before the failure of any grammar, also one for tools.
+const GRAMMAR_PREFIX: &str = "structured output: ";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
@@ -53,6 +56,10 @@ impl ApiError {
 
     /// A request that was accepted and has no whole answer.
     pub fn failed(kind: FailureKind, detail: &str) -> Self {
+        if let Some(cause) = detail.strip_prefix(GRAMMAR_PREFIX).filter(|cause| GrammarSubject::blames_tools(cause)) {
+            return Self { param: Some("tools".into()), ..Self::failed(kind, cause) };
+        }
+
         let advised_s = split_advice(detail).map_or(1, |(_, seconds)| seconds);
         let temporary = |status, code, seconds| Self { retry_after_s: Some(seconds), ..Self::new(status, code, detail) };
         match FailureReason::of(detail).filter(|reason| reason.kind() == kind) {

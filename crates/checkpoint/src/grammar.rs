@@ -4,6 +4,9 @@
 //! matchers share no lexer state, and work is bounded by llguidance's fuel and not by a clock. Special tokens match only where a grammar
 //! names them, as `<[id]>` or `<name>`.
 
+mod subject;
+
+pub use self::subject::GrammarSubject;
 use crate::TextCodec;
 use llguidance::ParserFactory;
 use llguidance::api::TopLevelGrammar;
@@ -32,6 +35,8 @@ const COMPILE_STACK_BYTES: usize = 512 << 20;
 /// A resource limit counts the whole stack, so under one it has a base and a part for each byte of the grammar.
 const BASE_STACK_BYTES: usize = 32 << 20;
 const STACK_BYTES_PER_BYTE: usize = 4 << 10;
+/// Tokens that a matcher takes without a mask. Only a mask renews the lexer's fuel, which a long replay would otherwise use up.
+const UNMASKED_TOKENS_MAX: u32 = 128;
 /// Longest error message in bytes; llguidance quotes the grammar.
 const MESSAGE_BYTES_MAX: usize = 600;
 
@@ -90,7 +95,18 @@ impl Grammars {
             Some(inner) => inner,
             None => self.0.compile_and_cache(lark)?,
         };
-        Ok(Matcher { inner, ends: Arc::clone(&self.0.ends), ended: false })
+        let ends = Arc::clone(&self.0.ends);
+        let mut matcher = Matcher {
+            inner,
+            ends,
+            ended: false,
+            unmasked_tokens: 0,
+            subject: GrammarSubject::of(lark),
+            captures_read: 0,
+            has_optional_call: false,
+        };
+        matcher.read_captures();
+        Ok(matcher)
     }
 
     /// As [`Self::compile`], but text that the grammar prescribes may be spelled in any tokens, not only in the tokenizer's own.
@@ -226,20 +242,30 @@ pub struct Matcher {
     ends: Arc<[u32]>,
     /// An end token was taken. Sequences that ignore it get only end tokens from then on.
     ended: bool,
+    /// Tokens since the last mask.
+    unmasked_tokens: u32,
+    /// It is kept here because llguidance forgets its captures at an error.
+    subject: GrammarSubject,
+    captures_read: usize,
+    /// A call of a tool that is not strict has begun.
+    has_optional_call: bool,
 }
 
 impl Matcher {
     /// Takes the next token. Fails if the grammar does not allow it.
     pub fn advance(&mut self, token: u32) -> Result<(), GrammarError> {
-        let is_end = self.ends.contains(&token);
-        if is_end && self.may_end()? {
-            self.ended = true;
-            Ok(())
-        } else if is_end || self.ended {
-            Err(GrammarError(format!("the grammar does not allow token {token} here")))
-        } else {
-            self.inner.consume_token(token).map_err(GrammarError::new)
+        if self.unmasked_tokens == UNMASKED_TOKENS_MAX {
+            self.allowed()?;
         }
+        self.unmasked_tokens += 1;
+
+        let taken = self.take(token);
+        self.read_captures();
+        // Another node may have left the grammar in an earlier call, and its tokens may break the grammar only now.
+        if taken.is_err() && self.has_optional_call {
+            self.subject = GrammarSubject::Optional;
+        }
+        taken
     }
 
     /// Sets the logits of forbidden tokens to minus infinity. End tokens are allowed exactly where the grammar may end.
@@ -249,7 +275,10 @@ impl Matcher {
 
     /// The tokens that may come next: bit `t % 32` of word `t / 32` stands for token `t`.
     pub fn allowed(&mut self) -> Result<Arc<[u32]>, GrammarError> {
+        self.unmasked_tokens = 0;
         let mut allowed = self.inner.compute_mask_or_eos().map_err(GrammarError::new)?;
+        // A mask also takes the text that the grammar prescribes.
+        self.read_captures();
         // The lexer has built states, of which the matchers of all sequences together may have more than fit.
         if self.inner.last_step_stats().is_ok_and(|stats| stats.lexer_cost > 0) {
             check_margin().map_err(GrammarError::new)?;
@@ -283,10 +312,39 @@ impl Matcher {
         }
     }
 
-    /// A copy to look ahead with. It shares the lexer's tables with this one.
+    /// A copy to look ahead with. It shares the lexer's tables with this one, so if the lexer fails in either, both fail.
     #[must_use]
     pub fn fork(&self) -> Self {
-        Self { inner: self.inner.clone(), ends: Arc::clone(&self.ends), ended: self.ended }
+        Self { inner: self.inner.clone(), ends: Arc::clone(&self.ends), subject: self.subject.clone(), ..*self }
+    }
+
+    /// What the grammar enforces here, or enforced where it failed.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn subject(&self) -> &GrammarSubject {
+        &self.subject
+    }
+
+    fn take(&mut self, token: u32) -> Result<(), GrammarError> {
+        let is_end = self.ends.contains(&token);
+        if is_end && self.may_end()? {
+            self.ended = true;
+            Ok(())
+        } else if is_end || self.ended {
+            Err(GrammarError(format!("the grammar does not allow token {token} here")))
+        } else {
+            self.inner.consume_token(token).map_err(GrammarError::new)
+        }
+    }
+
+    fn read_captures(&mut self) {
+        for capture in self.inner.captures().iter().skip(self.captures_read) {
+            self.captures_read += 1;
+            if let Some(subject) = GrammarSubject::after(capture) {
+                self.has_optional_call |= subject == GrammarSubject::Optional;
+                self.subject = subject;
+            }
+        }
     }
 
     fn may_end(&mut self) -> Result<bool, GrammarError> {

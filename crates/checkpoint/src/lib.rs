@@ -84,7 +84,7 @@ pub use extras::{Activation, DeltaNet, Extras, GateUp, LayerTable, LongRope, Mam
 pub use families::Architecture;
 pub use generation::GenerationDefaults;
 pub use gguf::{GGUF_ALIGNMENT_MAX, GGUF_KEYS_MAX, GGUF_NAME_BYTES_MAX, GGUF_TENSORS_MAX};
-pub use grammar::{GRAMMAR_BYTES_MAX, GrammarError, Grammars, Matcher};
+pub use grammar::{GRAMMAR_BYTES_MAX, GrammarError, GrammarSubject, Grammars, Matcher};
 pub use mapping::TensorBytes;
 #[doc(hidden)]
 pub use mapping::weight_reads;

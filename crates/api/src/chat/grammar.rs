@@ -80,12 +80,13 @@ impl<'a> Builder<'a> {
     fn build(&mut self, tools: &[Tool], answer: Option<&(Constraint, &'static str)>) -> Result<Option<String>, ApiError> {
         let answer = answer.map(|(constraint, param)| constraint.expression(param, &mut self.rules)).transpose()?;
         let start = self.start(tools, answer);
-        match self.refusal.take() {
-            Some(refusal) => Err(ApiError::invalid("tools", refusal)),
-            None => {
-                Ok(start.map(|start| self.rules.with_start(&start) + if self.has_token_after_values { NO_FORCING } else { "" }))
-            }
+        if let Some(refusal) = self.refusal.take() {
+            return Err(ApiError::invalid("tools", refusal));
         }
+
+        let first_line = self.source.subject().first_line();
+        let options = if self.has_token_after_values { NO_FORCING } else { "" };
+        Ok(start.map(|start| format!("{first_line}{}{options}", self.rules.with_start(&start))))
     }
 
     fn start(&mut self, tools: &[Tool], answer: Option<String>) -> Option<String> {
@@ -191,10 +192,13 @@ impl<'a> Builder<'a> {
             String::new()
         });
         if let Body::Envelope(key) = self.syntax.body {
-            let before = self.pieces(&["{", "\"name\"", ": ", &literal(&tool.name), ", ", key, ": "]);
-            return format!("{before} {arguments} \"}}\"");
+            let name = self.rules.tool_name(&literal(&literal(&tool.name)), tool.strict);
+            let before_name = self.pieces(&["{", "\"name\"", ": "]);
+            let before_arguments = self.pieces(&[", ", key, ": "]);
+            return format!("{before_name} {name} {before_arguments} {arguments} \"}}\"");
         }
-        format!("{} {} {arguments}", literal(&tool.name), self.pieces(self.syntax.middle))
+        let name = self.rules.tool_name(&literal(&tool.name), tool.strict);
+        format!("{name} {} {arguments}", self.pieces(self.syntax.middle))
     }
 
     /// Any text up to the first `marker`, and the marker.

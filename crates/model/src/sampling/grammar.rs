@@ -1,9 +1,14 @@
 //! A sequence's place in its grammar, and its token masks. A node computes them outside the step, through [`masker`].
+//!
+//! A grammar fails when a mask exceeds llguidance's limits, or all masks their CPU budget. That fails the request, unless the grammar is
+//! optional at that place ([`GrammarSubject`]): a tool that is not strict never fails one.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_checkpoint::Matcher;
+use millrace_checkpoint::{GrammarSubject, Matcher};
+use millrace_memory::SHORTAGE_PREFIX;
 use millrace_types::engine::{MaskJob, Masker, TokenMask};
 use millrace_types::ids::TokenId;
 use millrace_types::message::LogitsOptions;
@@ -12,38 +17,91 @@ use super::processors::Vocabulary;
 
 /// A draft is only a guess, so it gets masks only while its job has taken less than this.
 const DRAFT_TIME_MAX: Duration = Duration::from_millis(1);
+/// CPU time that a sequence's masks may take on one node: this much, and the next constant for each output token. The scheduler fails
+/// a request at the same limit, but cannot tell whether its grammar is optional, or name a tool.
+const BUDGET_US: u64 = 2_000_000;
+const BUDGET_PER_TOKEN_US: u64 = 50_000;
 
-/// `None` after an end token: with `ignore_eos` the output goes on past the grammar's end, unconstrained.
-pub(crate) struct Grammar(Option<Matcher>);
+pub(crate) struct Grammar {
+    /// `None` once the output is unconstrained: past an end token with `ignore_eos`, or after an optional grammar has failed.
+    matcher: Option<Matcher>,
+    output: Vec<TokenId>,
+    spent_us: u64,
+}
 
-/// Does the jobs of sequences with this vocabulary.
+/// Does the jobs of sequences with this vocabulary, and adds their CPU time to [`MaskJob::cpu_us`].
 pub(crate) fn masker(vocab: Vocabulary) -> Masker {
-    Arc::new(move |job| job.masks = masks(job, &vocab))
+    Arc::new(move |job| {
+        let began = Instant::now();
+        let cpu_before_us = thread_cpu_us();
+        let masks = masks(job, &vocab);
+
+        let cpu_us = thread_cpu_us().zip(cpu_before_us).map(|(after, before)| after.saturating_sub(before));
+        job.cpu_us += cpu_us.unwrap_or(u64::MAX).min(began.elapsed().as_micros() as u64);
+        job.masks = masks.and_then(|masks| within_budget(job, masks));
+    })
 }
 
 fn masks(job: &mut MaskJob, vocab: &Vocabulary) -> Result<Vec<TokenMask>, String> {
     let began = Instant::now();
     // The options are not held while it works: the engine takes them as a sign that the sequence lives.
-    let options = job.options.upgrade().ok_or("the sequence has ended")?;
-    let logits = job.state.is_none().then(|| options.logits.clone());
-    drop(options);
-    if let Some(logits) = logits {
-        job.state.0 = Some(Box::new(Grammar::compile(&logits, vocab)?));
+    let compile = || {
+        let logits = job.options.upgrade().ok_or("the sequence has ended")?.logits.clone();
+        Grammar::compile(&logits, vocab)
+    };
+    if job.options.strong_count() == 0 {
+        return Err("the sequence has ended".into());
     }
-    let grammar = job.state.0.as_mut().and_then(|state| state.downcast_mut::<Grammar>()).ok_or("another engine's job")?;
+    if job.state.is_none() {
+        job.state.0 = Some(Box::new(compile()?));
+    }
+
+    let grammar = Grammar::of(&mut job.state.0)?;
     grammar.advance(&job.tokens, vocab)?;
     let mut masks = vec![grammar.mask()?];
+
+    let Some(matcher) = &grammar.matcher else { return Ok(masks) };
     let mut ahead = None;
     for token in job.draft.iter().copied() {
         if began.elapsed() > DRAFT_TIME_MAX || !masks.last().is_some_and(|mask| allows(mask, token)) {
             break;
         }
-        // On a copy, because not every grammar can be rolled back. If the sequence gets there, its next job meets the error again.
-        let ahead = ahead.get_or_insert_with(|| grammar.clone());
-        let Ok(mask) = ahead.advance(&[token], vocab).and_then(|()| ahead.mask()) else { break };
-        masks.push(mask);
+        if vocab.eos.contains(&token) {
+            masks.push(TokenMask::Any);
+            break;
+        }
+
+        // On a copy, because not every grammar can be rolled back.
+        let ahead = ahead.get_or_insert_with(|| matcher.fork());
+        let Ok(allowed) = ahead.advance(token).and_then(|()| ahead.allowed()) else {
+            // The copy's error has also stopped the lexer that both share, and a guess must not decide the sequence's fate.
+            let mut fresh = compile()?;
+            fresh.advance(&grammar.output, vocab)?;
+            grammar.matcher = fresh.matcher;
+            break;
+        };
+        masks.push(TokenMask::Only(allowed));
     }
     Ok(masks)
+}
+
+/// The masks of a finished job, once its CPU time is charged to its grammar.
+fn within_budget(job: &mut MaskJob, masks: Vec<TokenMask>) -> Result<Vec<TokenMask>, String> {
+    let grammar = Grammar::of(&mut job.state.0)?;
+    grammar.charge(job.cpu_us)?;
+    if grammar.matcher.is_some() {
+        return Ok(masks);
+    }
+
+    // The scheduler would fail the request for the time of a grammar that is gone.
+    job.cpu_us = 0;
+    Ok(vec![TokenMask::Any; job.draft.len() + 1])
+}
+
+/// Exact to a scheduler tick. A budget in wall time would fail requests because the machine is busy.
+fn thread_cpu_us() -> Option<u64> {
+    let stat = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    Some(stat.split(' ').next()?.parse::<u64>().ok()? / 1000)
 }
 
 impl Grammar {
@@ -52,29 +110,81 @@ impl Grammar {
         let grammars = vocab.grammars.as_ref().ok_or("the model has no tokenizer")?;
         let lark = options.grammar.as_deref().unwrap_or_default();
         let names_tokens = !(options.logit_bias.is_empty() && options.allowed_tokens.is_empty() && options.bad_words.is_empty());
-        let matcher = if names_tokens { grammars.compile_any_spelling(lark) } else { grammars.compile(lark) };
-        Ok(Self(Some(matcher.map_err(|error| error.to_string())?)))
+        let compiled = if names_tokens { grammars.compile_any_spelling(lark) } else { grammars.compile(lark) };
+
+        let matcher = match compiled.map_err(|error| error.to_string()) {
+            Ok(matcher) => Some(matcher),
+            // A shortage is no fault of the grammar, and the client is told to try again.
+            Err(cause) if cause.starts_with(SHORTAGE_PREFIX) => return Err(GrammarSubject::of(lark).blame(&cause)),
+            Err(cause) => {
+                excuse(&GrammarSubject::of(lark), &cause)?;
+                None
+            }
+        };
+        Ok(Self { matcher, output: Vec::new(), spent_us: 0 })
     }
 
     pub(crate) fn advance(&mut self, output: &[TokenId], vocab: &Vocabulary) -> Result<(), String> {
+        self.output.extend(output);
         for &token in output {
-            self.0.take_if(|_| vocab.eos.contains(&token));
-            let Some(matcher) = &mut self.0 else { break };
-            matcher.advance(token).map_err(|error| error.to_string())?;
+            self.matcher.take_if(|_| vocab.eos.contains(&token));
+            let Some(matcher) = &mut self.matcher else { break };
+            if let Err(error) = matcher.advance(token) {
+                self.give_up(&error.to_string())?;
+            }
         }
         Ok(())
     }
 
     pub(crate) fn mask(&mut self) -> Result<TokenMask, String> {
-        let Some(matcher) = &mut self.0 else { return Ok(TokenMask::Any) };
-        Ok(TokenMask::Only(matcher.allowed().map_err(|error| error.to_string())?))
+        let Some(matcher) = &mut self.matcher else { return Ok(TokenMask::Any) };
+        match matcher.allowed() {
+            Ok(allowed) => Ok(TokenMask::Only(allowed)),
+            Err(error) => self.give_up(&error.to_string()).map(|()| TokenMask::Any),
+        }
+    }
+
+    fn of(state: &mut Option<Box<dyn Any + Send + Sync>>) -> Result<&mut Self, &'static str> {
+        state.as_mut().and_then(|state| state.downcast_mut()).ok_or("another engine's job")
+    }
+
+    fn charge(&mut self, cpu_us: u64) -> Result<(), String> {
+        self.spent_us = self.spent_us.saturating_add(cpu_us);
+        if self.spent_us <= BUDGET_US + BUDGET_PER_TOKEN_US * self.output.len() as u64 {
+            return Ok(());
+        }
+
+        let [spent, budget, per_token] = [self.spent_us, BUDGET_US, BUDGET_PER_TOKEN_US].map(|us| us / 1000);
+        self.give_up(&format!(
+            "the grammar is too expensive: its token masks took {spent} ms of CPU time for {} tokens, and the limit is {budget} ms \
+             plus {per_token} ms per token. Ambiguous rules are the usual cause",
+            self.output.len()
+        ))
+    }
+
+    /// Leaves the rest of the output unconstrained, if the grammar is optional here.
+    fn give_up(&mut self, cause: &str) -> Result<(), String> {
+        if let Some(matcher) = &self.matcher {
+            excuse(matcher.subject(), cause)?;
+        }
+        self.matcher = None;
+        Ok(())
     }
 }
 
 impl Clone for Grammar {
     fn clone(&self) -> Self {
-        Self(self.0.as_ref().map(Matcher::fork))
+        Self { matcher: self.matcher.as_ref().map(Matcher::fork), output: self.output.clone(), spent_us: self.spent_us }
     }
+}
+
+/// Lets the failure of an optional grammar pass. For any other, the error is for the client.
+fn excuse(subject: &GrammarSubject, cause: &str) -> Result<(), String> {
+    if *subject != GrammarSubject::Optional {
+        return Err(subject.blame(cause));
+    }
+    tracing::warn!(cause, "a call of a tool that is not strict goes on without its grammar");
+    Ok(())
 }
 
 pub(super) fn allows(mask: &TokenMask, token: TokenId) -> bool {

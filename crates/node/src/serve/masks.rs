@@ -6,7 +6,6 @@
 use std::collections::{HashMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Instant;
 
 use millrace_core::engine::{MaskJob, Masker};
 use millrace_core::identity::Owner;
@@ -139,18 +138,9 @@ impl Queue {
 
 /// A panic fails the job's request, not the thread.
 fn run(masker: &Masker, job: &mut MaskJob) {
-    let (began, cpu_before) = (Instant::now(), thread_cpu_us());
     if catch_unwind(AssertUnwindSafe(|| masker(job))).is_err() {
         job.masks = Err("the grammar engine failed".into());
     }
-    let cpu_us = thread_cpu_us().zip(cpu_before).map(|(after, before)| after.saturating_sub(before));
-    job.cpu_us = cpu_us.unwrap_or(u64::MAX).min(began.elapsed().as_micros() as u64);
-}
-
-/// Exact to a scheduler tick. A budget in wall time would fail requests because the machine is busy.
-fn thread_cpu_us() -> Option<u64> {
-    let stat = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    Some(stat.split(' ').next()?.parse::<u64>().ok()? / 1000)
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use millrace_checkpoint::GrammarSubject;
+
 use super::free::Continuations;
 
 /// Bits of a rule's parameter. An object with more members has them in a fixed order.
@@ -102,6 +104,11 @@ impl Rules {
 
     pub fn lazy(&mut self, body: &str) -> String {
         self.named("r", "[lazy]", body)
+    }
+
+    /// The rule for a tool's name, by which a node knows whose call it is in.
+    pub fn tool_name(&mut self, body: &str, is_strict: bool) -> String {
+        self.named("r", &GrammarSubject::name_options(is_strict), body)
     }
 
     /// As [`Self::rule`], but one for all equal bodies.

@@ -2,10 +2,11 @@
 //!
 //! Writing a grammar finds most faults of a schema, but only the compiler finds that one is too large or too expensive. An agent may
 //! have a hundred tools that other people wrote, so a tool that is not strict then loses its schema, and the request goes on.
+//! For the faults that only a mask finds, the grammar tells the node where it may be given up ([`GrammarSubject`]).
 
 use std::sync::Arc;
 
-use millrace_checkpoint::{GRAMMAR_BYTES_MAX, GrammarError};
+use millrace_checkpoint::{GRAMMAR_BYTES_MAX, GrammarError, GrammarSubject};
 use serde_json::json;
 
 use super::super::constraint::Constraint;
@@ -89,6 +90,17 @@ impl GrammarSource {
             return Builder::new(self, true).build(tools, answer);
         }
         Ok(grammar)
+    }
+
+    /// What the grammar enforces before the first call.
+    pub(super) fn subject(&self) -> GrammarSubject {
+        if self.answer.is_some() {
+            GrammarSubject::Answer
+        } else if self.tools.callable.iter().any(|tool| tool.strict) {
+            GrammarSubject::Calls
+        } else {
+            GrammarSubject::Optional
+        }
     }
 
     /// Whether calls are constrained also where the model chooses whether to make one. The prompt shows barred tools too, so only a

@@ -5,6 +5,7 @@ mod formats;
 mod lengths;
 mod references;
 pub(super) mod serialisers;
+mod subjects;
 
 use millrace_api::chat::{Chat, Constraint, ToolChoice};
 use millrace_checkpoint::Checkpoint;
