@@ -65,6 +65,7 @@ mod template_kimi;
 mod template_messages;
 mod template_mistral;
 mod template_python;
+mod template_schemas;
 mod tensor;
 mod text;
 mod text_cache;
@@ -105,6 +106,8 @@ pub use stream::{DecodeStream, Special};
 pub use template::{CHAT_FUEL, CHAT_TEXT_BYTES_MAX, ChatOptions, TemplateTraits};
 pub use template_messages::{MESSAGES_MAX, call_arguments, message_text, normalize_messages, normalize_with_parts};
 pub use template_python::python_json;
+#[doc(hidden)]
+pub use template_schemas::SchemaRendering;
 pub use tensor::{QUANT_BLOCK, TensorType, TensorView};
 pub use text::{TEXT_BYTES_MAX, TextCodec};
 #[doc(hidden)]

@@ -7,6 +7,7 @@
 use crate::template_effort::Efforts;
 use crate::template_fit::{Fit, LONG_CHAT_MESSAGES, Misfit, last_text, shows_all};
 use crate::template_python::{self, value_of};
+use crate::template_schemas::SchemaRendering;
 use crate::{TextError, call_arguments, normalize_with_parts, python_json, strftime, template_file, template_kimi};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::{Environment, Error, ErrorKind, Value};
@@ -70,6 +71,7 @@ pub struct TemplateTraits {
     calls: CallShape,
     fit: Fit,
     efforts: Efforts,
+    schemas: SchemaRendering,
 }
 
 impl TemplateTraits {
@@ -78,6 +80,12 @@ impl TemplateTraits {
     #[doc(hidden)]
     pub fn nearest_effort(&self, asked: &str) -> Option<&'static str> {
         self.efforts.nearest(asked)
+    }
+
+    /// What the template prints of a tool's schema.
+    #[doc(hidden)]
+    pub fn schema_rendering(&self) -> &SchemaRendering {
+        &self.schemas
     }
 }
 
@@ -218,7 +226,9 @@ impl ChatTemplate {
             let with_effort = |options| plain(&ChatOptions { kwargs: kwargs.as_object(), ..options });
             with_effort(ChatOptions::default()).or_else(|| with_effort(with_tools))
         });
-        TemplateTraits { source, renders_tools, renders_calls, renders_text: !fit.drops_the_question(&render), calls, fit, efforts }
+        let schemas = SchemaRendering::probe(|tools| plain(&ChatOptions { tools, ..ChatOptions::default() }));
+        let renders_text = !fit.drops_the_question(&render);
+        TemplateTraits { source, renders_tools, renders_calls, renders_text, calls, fit, efforts, schemas }
     }
 
     fn tool_variables(&self, tools: &[Json]) -> Vec<(&'static str, Value)> {

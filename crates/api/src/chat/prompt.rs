@@ -1,5 +1,12 @@
 //! Renders a chat's prompt, and adapts its tools and history where the model's template cannot take them as OpenAI's clients send them.
 
+mod declarations;
+mod inline;
+mod losses;
+mod subschemas;
+mod typescript;
+
+use self::declarations::Declarations;
 use super::format::{Body, Dialect, LFM2, Syntax, ToolFormat};
 use super::{Chat, ToolChoice, gemma};
 use millrace_checkpoint::{ChatOptions, TextCodec, TextError, call_arguments, message_text, normalize_with_parts, python_json};
@@ -106,10 +113,14 @@ fn render_with_tools(chat: &Chat, mut messages: Vec<Value>, text: &TextCodec, di
     }
     if traits.renders_tools {
         let messages = Value::from(messages);
-        return render(&messages, &chat.tools).or_else(|error| {
-            let tools = completed(&chat.tools);
-            render(&messages, &tools).or_else(|_| render(&as_text(&messages), &tools)).map_err(|_| error)
-        });
+        let render_or_repair = |tools: &[Value]| {
+            render(&messages, tools).or_else(|error| {
+                let tools = completed(tools);
+                render(&messages, &tools).or_else(|_| render(&as_text(&messages), &tools)).map_err(|_| error)
+            })
+        };
+        let is_harmony = dialect.tools == ToolFormat::Harmony;
+        return Declarations { tools: &chat.tools, text, is_harmony, render: &render_or_repair }.prompt();
     }
     let phi = traits.source.contains("<|/tool|>");
     if !traits.renders_calls {

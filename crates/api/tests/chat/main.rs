@@ -6,6 +6,7 @@ mod adapters;
 mod breakpoints;
 mod builtin;
 mod control_tokens;
+mod declarations;
 mod defaults;
 mod embeddings;
 mod families;
