@@ -4,9 +4,11 @@
 //! many or too few, a raw control character, an unknown escape, and closing brackets that are missing or come too early. After any other
 //! fault the text passes as it is and the object counts as broken, because a guess could make a tool run with other arguments.
 
+mod container;
 mod lenient;
 mod verbatim;
 
+pub(super) use self::container::Container;
 use self::lenient::Bare;
 use super::gemma::{self, QUOTE};
 use super::scan::{Cursor, Miss, before};

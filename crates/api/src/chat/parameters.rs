@@ -154,6 +154,29 @@ impl Types {
         if self.keeps_quotes() && read.starts_with('"') { Value::from(text).to_string() } else { read }
     }
 
+    /// Whether [`Self::read_unquoted`] may read a text that begins with `start` as anything but that string. The types allow a string.
+    /// Once it is false, it is false for every longer start.
+    pub fn may_begin_other_reading(&self, start: &str) -> bool {
+        let start = start.trim_start();
+        let word = start.trim_end();
+        let may_spell = |constants: &[&str]| constants.iter().any(|constant| constant.starts_with(start) || *constant == word);
+        let is_number_char = |c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.' | 'e' | 'E');
+        let may_be_json = || {
+            // A number that is out of range may come back into it with its exponent.
+            let settled = word.trim_end_matches(is_number_char);
+            serde_json::from_str::<Value>(settled).err().is_none_or(|error| error.is_eof())
+        };
+
+        match start.chars().next() {
+            None => true,
+            Some('"') => !self.keeps_quotes() && may_be_json(),
+            Some('[') => self.array && may_be_json(),
+            Some('{') => self.object && may_be_json(),
+            Some('-' | '0'..='9') => self.number && word.chars().all(is_number_char),
+            Some(_) => self.null && may_spell(&["null", "None"]) || self.boolean && may_spell(&["true", "True", "false", "False"]),
+        }
+    }
+
     /// Whether [`Self::read_unquoted`] takes quotes for a part of the string.
     pub fn keeps_quotes(&self) -> bool {
         self.string && !(self.other() || self.restricted || self.bounded)

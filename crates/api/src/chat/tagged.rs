@@ -3,10 +3,11 @@
 //! Values are not escaped, and models leave out closing tags, so `unescaped.rs` decides where a value ends.
 
 mod markup;
+mod value;
 
 use self::markup::TagMarkup;
+use self::value::TaggedValue;
 use super::format::{Syntax, Tags};
-use super::json::string_contents;
 use super::parameters::Types;
 use super::scan::{Cursor, Miss};
 use super::unescaped::{Context, Keys, Piece, Unescaped};
@@ -17,13 +18,13 @@ pub(super) struct Tagged {
     markup: TagMarkup,
     at: At,
     keys: Keys,
-    value: Box<Unescaped>,
+    /// Finds the end of the present value.
+    extent: Box<Unescaped>,
     /// The bytes of the value's leading padding that have not been passed. An empty value shares them with its end.
     padding_bytes: usize,
-    /// Those of the present value.
-    types: Types,
-    /// A value that need not be a string is held until it ends.
-    held: String,
+    value: Box<TaggedValue>,
+    /// A value has ended that was given in part and is not valid. The call is read to its end, but nothing more is given.
+    is_broken: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,10 +53,10 @@ impl Tagged {
             markup: TagMarkup { syntaxes, tags, is_padded: false, is_scalar: false },
             at: At::Key,
             keys: Keys::default(),
-            value: Box::default(),
+            extent: Box::default(),
             padding_bytes: 0,
-            types: Types::default(),
-            held: String::new(),
+            value: Box::default(),
+            is_broken: false,
         }
     }
 
@@ -66,15 +67,17 @@ impl Tagged {
 
     /// As `Parser::step`.
     pub fn step(&mut self, text: &str, context: &mut Context<'_>, out: &mut String) -> Option<usize> {
+        let mut dropped = String::new();
+        let out = if self.is_broken { &mut dropped } else { out };
         match self.at {
             At::Ended { .. } => None,
             At::Key => self.begin_value(Cursor::new(text, context.ending.is_some()), context, out).ok(),
             At::ValueStart => {
                 let padding = self.markup.tags.padding;
                 self.markup.is_padded = text.starts_with(padding);
-                self.markup.is_scalar = self.types.is_scalar();
+                self.markup.is_scalar = self.value.is_scalar();
                 self.padding_bytes = if self.markup.is_padded { padding.len() } else { 0 };
-                *self.value = Unescaped::default();
+                *self.extent = Unescaped::default();
                 self.at = At::Value;
                 Some(0)
             }
@@ -86,21 +89,24 @@ impl Tagged {
     pub fn close(&mut self, out: &mut String) {
         match self.at {
             At::Ended { .. } => return,
-            _ if self.keys.may_have_lost_one() => return self.cut_off(out),
-            At::Value if !self.value.may_end_unclosed() => return self.cut_off(out),
+            _ if self.is_broken || self.keys.may_have_lost_one() => return self.cut_off(out),
+            At::Value if !self.extent.may_end_unclosed() => return self.cut_off(out),
             At::ValueStart => return self.cut_off(out),
             At::Value => self.end_value(out),
             At::Key => {}
         }
-        out.push_str(if self.keys.given.is_empty() { "{}" } else { "}" });
-        self.at = At::Ended { valid: true };
+        if !self.is_broken {
+            out.push_str(if self.keys.given.is_empty() { "{}" } else { "}" });
+        }
+        self.at = At::Ended { valid: !self.is_broken };
     }
 
     /// The output limit has ended the call, which may lack arguments.
     pub fn cut_off(&mut self, out: &mut String) {
+        if self.at == At::Value && !self.is_broken {
+            std::mem::take(&mut self.value).cut_off(out);
+        }
         if self.ended().is_none() {
-            // A brace in the value must not close the arguments.
-            out.push_str(std::mem::take(&mut self.held).trim_end_matches(|c: char| c == '}' || c.is_whitespace()));
             self.at = At::Ended { valid: false };
         }
     }
@@ -117,16 +123,16 @@ impl Tagged {
             }
             return Ok(0);
         };
-        self.types = Types::of(context.parameters, key).marked(is_string);
-        let (before, quote) = (if self.keys.given.is_empty() { "{" } else { ", " }, if self.types.is_text() { "\"" } else { "" });
-        out.push_str(&format!("{before}{}: {quote}", Value::from(key)));
+        let before = if self.keys.given.is_empty() { "{" } else { ", " };
+        out.push_str(&format!("{before}{}: ", Value::from(key)));
+        *self.value = TaggedValue::begin(Types::of(context.parameters, key).marked(is_string), out);
         self.keys.given.insert(key.to_owned());
         self.at = At::ValueStart;
         Ok(cursor.taken)
     }
 
     fn value(&mut self, text: &str, context: &mut Context<'_>, out: &mut String) -> Option<usize> {
-        let bytes = match self.value.step(text, &self.markup, &mut self.keys, context)? {
+        let bytes = match self.extent.step(text, &self.markup, &mut self.keys, context)? {
             Piece::Value(bytes) => bytes,
             Piece::End(bytes) => {
                 self.end_value(out);
@@ -134,17 +140,16 @@ impl Tagged {
             }
         };
         let part = &text[std::mem::take(&mut self.padding_bytes)..bytes];
-        if self.types.is_text() {
-            out.push_str(&string_contents(part));
-        } else {
-            self.held.push_str(part);
-        }
+        self.value.push(part, out);
         Some(bytes)
     }
 
     fn end_value(&mut self, out: &mut String) {
-        let held = std::mem::take(&mut self.held);
-        out.push_str(&if self.types.is_text() { "\"".into() } else { self.types.read_unquoted(&held) });
+        let mut value = std::mem::take(&mut self.value);
+        if !value.end(out) {
+            value.cut_off(out);
+            self.is_broken = true;
+        }
         self.at = At::Key;
     }
 }

@@ -3,6 +3,7 @@
 mod apis;
 mod formats;
 mod property;
+mod streaming;
 mod values;
 
 use formats::{FORMATS, Format, Outcome, format, read, save, shell};

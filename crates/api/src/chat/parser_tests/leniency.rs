@@ -80,6 +80,14 @@ pub(super) const SAMPLES: &[(Variant, &str, &str)] = &[
     (GEMMA, r#"<|tool_call>call:f{x:[<|"|>a]}<tool_call|>"#, r#"f {"x":["a"]}"#),
     (GEMMA, "<|tool_call>call:f(s:g(x))<tool_call|>", r#"f {"s":"g(x)"}"#),
     (GEMMA, "<|tool_call>call:now<tool_call|><|tool_call>call:g", "now {} g {}"),
+    // A value that is long enough to stream.
+    (
+        GLM_47,
+        "<tool_call>f<arg_key>l</arg_key><arg_value>[{'s': 'The tide is high at noon, and low at six in the evening.'}, \
+         {s: 'The next day it is high at one, and low at seven.'}, {'s': 'Later', 'z': 1.5,}]</arg_value></tool_call>",
+        "f {\"l\": [{\"s\": \"The tide is high at noon, and low at six in the evening.\"}, \
+         {\"s\": \"The next day it is high at one, and low at seven.\"}, {\"s\": \"Later\", \"z\": 1.5}]}",
+    ),
     // The schema's types.
     (
         GEMMA,
