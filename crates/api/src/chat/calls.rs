@@ -5,6 +5,7 @@
 //! the client can tell the model its mistake.
 
 use super::format::{Body, CALL_ID, Syntax};
+use super::gemma::KeyReader;
 use super::json::{JsonObject, repaired};
 use super::markdown::Markdown;
 use super::parser::{Delta, Ending, emit};
@@ -22,6 +23,8 @@ use std::sync::Arc;
 pub(super) struct Calls {
     syntaxes: &'static [Syntax],
     tools: Arc<Tools>,
+    /// One for each callable tool, if calls are in Gemma's notation.
+    key_readers: Arc<[KeyReader]>,
     /// The tags that may follow a call's arguments.
     pub markers: Arc<[&'static str]>,
     /// Calls after so many are dropped.
@@ -109,9 +112,12 @@ impl Calls {
     pub fn new(syntaxes: &'static [Syntax], tools: Arc<Tools>, calls_max: usize, expected: Expected) -> Self {
         let markers = syntaxes.iter().flat_map(Syntax::closing_markers).collect();
         let (content, state) = (Trimmer::default(), State::Text(Place::Start));
+        let is_gemma = syntaxes.iter().any(|syntax| matches!(syntax.body, Body::Gemma));
+        let key_readers = tools.callable.iter().filter(|_| is_gemma).map(|tool| KeyReader::of(&tool.parameters)).collect();
         Self {
             syntaxes,
             tools,
+            key_readers,
             markers,
             calls_max,
             expected,
@@ -427,7 +433,10 @@ impl Calls {
         match &syntax.body {
             Body::Tags(tags) => State::Tagged(syntax, Tagged::new(self.syntaxes, tags)),
             Body::Python => State::Python(syntax, PythonCall::default()),
-            Body::Gemma => State::Json(syntax, JsonObject::gemma()),
+            Body::Gemma => {
+                let key_reader = self.tool.map(|tool| self.key_readers[tool].clone()).unwrap_or_default();
+                State::Json(syntax, JsonObject::gemma(key_reader.constrained(self.has_grammar)))
+            }
             _ => State::Json(syntax, JsonObject::default()),
         }
     }

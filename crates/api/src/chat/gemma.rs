@@ -2,7 +2,9 @@
 //!
 //! It is JSON with bare keys, and with strings that stand unescaped between two [`QUOTE`] tokens.
 
-use super::scan::LOOKAHEAD_BYTES_MAX;
+mod keys;
+
+pub(super) use self::keys::{KeyReader, is_plain, is_readable};
 use serde_json::Value;
 
 pub(super) const QUOTE: &str = "<|\"|>";
@@ -23,15 +25,9 @@ pub(super) fn write(value: &Value) -> String {
     }
 }
 
-/// A key with its colon; in quotes if it could not be read back without them.
-pub(super) fn key(name: &str) -> String {
-    let plain = name.trim() == name && name.chars().all(|c| is_key_char(c) && !matches!(c, '"' | '\''));
-    let bare = plain && (1..LOOKAHEAD_BYTES_MAX).contains(&name.len());
-    if bare { format!("{name}:") } else { format!("{QUOTE}{name}{QUOTE}:") }
-}
-
-pub(super) fn is_key_char(c: char) -> bool {
-    !matches!(c, ':' | '=' | ',' | '{' | '}' | '[' | ']' | '(' | ')' | '<' | '\n')
+/// A key with its colon; in quotes if it has punctuation.
+fn key(name: &str) -> String {
+    if is_plain(name) { format!("{name}:") } else { format!("{QUOTE}{name}{QUOTE}:") }
 }
 
 /// The template writes an assistant's text after the results of its calls, closes the turn, and then opens none for the answer.

@@ -10,7 +10,7 @@ mod verbatim;
 
 pub(super) use self::container::Container;
 use self::lenient::Bare;
-use super::gemma::{self, QUOTE};
+use super::gemma::{KeyReader, QUOTE};
 use super::scan::{Cursor, Miss, before};
 use super::unescaped::{Keys, Unescaped};
 use serde_json::Value;
@@ -32,6 +32,7 @@ pub(super) struct JsonObject {
     keywords: bool,
     /// Keys may be any bare text, and strings may stand between Gemma's quotes.
     gemma: bool,
+    key_reader: KeyReader,
     bare: Bare,
     verbatim: Box<Unescaped>,
     /// The arguments of a call in Gemma's notation.
@@ -68,8 +69,8 @@ enum At {
 
 impl JsonObject {
     /// Reads Gemma 4's notation.
-    pub fn gemma() -> Self {
-        Self { gemma: true, ..Self::default() }
+    pub fn gemma(key_reader: KeyReader) -> Self {
+        Self { gemma: true, key_reader, ..Self::default() }
     }
 
     /// Once the object has ended, whether the text that was given out is valid.
@@ -138,9 +139,14 @@ impl JsonObject {
             self.give("\"", At::Verbatim { is_key: !is_value }, out);
             return Some(QUOTE.len());
         }
+        if self.gemma && self.at == At::Key && !first.is_whitespace() && !matches!(first, ',' | '}' | '"' | '\'') {
+            let key = self.key_reader.read(&mut Cursor::new(text, ended)).ok()?;
+            if !key.is_empty() {
+                return Some(self.word(key, out));
+            }
+        }
         // Gemma sometimes writes a call's outer brackets as Python does.
         self.keywords |= self.gemma && self.at == At::Start && first == '(';
-        let belongs = if self.gemma { gemma::is_key_char } else { is_word_char };
         let first = match first {
             '(' if self.keywords && self.at == At::Start => '{',
             ')' if self.gemma && self.open.len() == 1 => '}',
@@ -174,8 +180,8 @@ impl JsonObject {
                 self.at = At::Bare;
                 return Some(0);
             }
-            (At::Key | At::Value | At::Element, _) if belongs(first) && !first.is_whitespace() => {
-                return Some(self.word(Cursor::new(text, ended).word(belongs).ok()?.trim_end(), out));
+            (At::Key | At::Value | At::Element, _) if is_word_char(first) => {
+                return Some(self.word(Cursor::new(text, ended).word(is_word_char).ok()?, out));
             }
             _ => {
                 self.give("", At::Broken, out);

@@ -156,6 +156,11 @@ impl<'a> Cursor<'a> {
         self.until("\"")
     }
 
+    /// The text that was taken since this cursor stood at `earlier`.
+    pub fn since(self, earlier: Self) -> &'a str {
+        &earlier.rest[..self.taken - earlier.taken]
+    }
+
     pub fn skip_space(&mut self) {
         self.take(self.rest.len() - self.rest.trim_start().len());
     }

@@ -2,6 +2,7 @@
 
 mod apis;
 mod formats;
+mod keys;
 mod property;
 mod streaming;
 mod values;

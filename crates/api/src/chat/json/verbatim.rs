@@ -1,6 +1,6 @@
 //! Gemma 4's strings, which are not escaped and have the same delimiter at both ends.
 
-use super::super::gemma::{CALL_BEGIN, CALL_END, QUOTE, is_key_char};
+use super::super::gemma::{CALL_BEGIN, CALL_END, KeyReader, QUOTE};
 use super::super::scan::{Cursor, Miss, before};
 use super::super::tools::is_name_char;
 use super::super::unescaped::{Context, End, Fit, KeyKind, Mark, Markup, Next, Piece, Role};
@@ -10,6 +10,7 @@ use super::{At, JsonObject, string_contents};
 struct GemmaMarkup<'a> {
     /// The closing bracket of each object or array that the string is in, outermost first.
     open: &'a [char],
+    key_reader: &'a KeyReader,
 }
 
 impl JsonObject {
@@ -20,7 +21,8 @@ impl JsonObject {
 
     /// As `Parser::step`.
     pub fn verbatim_value(&mut self, text: &str, context: &mut Context<'_>, out: &mut String) -> Option<usize> {
-        match self.verbatim.step(text, &GemmaMarkup { open: &self.open }, &mut self.keys, context)? {
+        let markup = GemmaMarkup { open: &self.open, key_reader: &self.key_reader };
+        match self.verbatim.step(text, &markup, &mut self.keys, context)? {
             Piece::Value(bytes) => {
                 out.push_str(&string_contents(&text[..bytes]));
                 Some(bytes)
@@ -76,7 +78,7 @@ impl GemmaMarkup<'_> {
         let has_marker = tail.accept(&[CALL_END])?;
         if has_marker || tail.is_blank()? || depth == 0 && !may_open && tail.sees(CALL_BEGIN)? {
             let fit = if has_marker && depth == 0 && surplus.is_empty() { Fit::Exact } else { Fit::Loose };
-            let end = Some(End { bytes, fit, next: after_call(tail)? });
+            let end = Some(End { bytes, fit, next: after_call(tail, self.key_reader)? });
             return Ok(Mark { bytes: tail.taken, role: Role::CloseValueAndCall, end });
         }
         let member = cursor.attempt(|cursor| self.member(depth, cursor, kind))?;
@@ -100,7 +102,7 @@ impl GemmaMarkup<'_> {
     fn member(&self, depth: usize, cursor: &mut Cursor<'_>, kind: &dyn Fn(&str) -> KeyKind) -> Result<(Fit, Next), Miss> {
         let close = *self.open[..depth].last().ok_or(Miss::No)?;
         let has_comma = !cursor.word(|c| c == ',')?.is_empty();
-        let name = if close == '}' { key(cursor)? } else { "" };
+        let name = if close == '}' { key(cursor, self.key_reader)? } else { "" };
         let has_value = sees_value(*cursor)?;
         let next = if depth == 1 { Next::Argument(name.to_owned()) } else { Next::Element };
         let is_plausible = match depth {
@@ -127,9 +129,8 @@ fn header(cursor: &mut Cursor<'_>) -> Result<(), Miss> {
 }
 
 /// Takes a key and its colon.
-fn key<'a>(cursor: &mut Cursor<'a>) -> Result<&'a str, Miss> {
-    let name =
-        if cursor.accept(&[QUOTE])? { cursor.until(QUOTE)? } else { cursor.word(is_key_char)?.trim_matches([' ', '"', '\'']) };
+fn key<'a>(cursor: &mut Cursor<'a>, reader: &KeyReader) -> Result<&'a str, Miss> {
+    let name = if cursor.accept(&[QUOTE])? { cursor.until(QUOTE)? } else { reader.read(cursor)?.trim_matches([' ', '"', '\'']) };
     if cursor.accept(&[":"])? || cursor.accept(&["="])? { Ok(name) } else { Err(Miss::No) }
 }
 
@@ -143,13 +144,13 @@ fn sees_value(mut cursor: Cursor<'_>) -> Result<bool, Miss> {
 }
 
 /// A call that does not begin with a string counts as text, because it would not notice a surplus end after it.
-fn after_call(mut cursor: Cursor<'_>) -> Result<Next, Miss> {
+fn after_call(mut cursor: Cursor<'_>, reader: &KeyReader) -> Result<Next, Miss> {
     if cursor.is_blank()? {
         return Ok(Next::Nothing);
     }
     let is_call = cursor.starts_with(CALL_BEGIN)?
         && cursor.attempt(header)?.is_some()
-        && cursor.attempt(key)?.is_some()
+        && cursor.attempt(|cursor| key(cursor, reader))?.is_some()
         && cursor.sees(QUOTE)?;
     Ok(if is_call { Next::Call } else { Next::Text })
 }

@@ -80,6 +80,7 @@ pub(super) const SAMPLES: &[(Variant, &str, &str)] = &[
     (GEMMA, r#"<|tool_call>call:f{x:[<|"|>a]}<tool_call|>"#, r#"f {"x":["a"]}"#),
     (GEMMA, "<|tool_call>call:f(s:g(x))<tool_call|>", r#"f {"s":"g(x)"}"#),
     (GEMMA, "<|tool_call>call:now<tool_call|><|tool_call>call:g", "now {} g {}"),
+    (GEMMA, r#"<|tool_call>call:f{a[b]:c,d:{e:f:<|"|>g<|"|>,h://i:1}}<tool_call|>"#, r#"f {"a[b]":"c","d":{"e:f":"g","h://i":1}}"#),
     // A value that is long enough to stream.
     (
         GLM_47,

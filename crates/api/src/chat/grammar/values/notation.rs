@@ -12,8 +12,11 @@ use crate::chat::schema::pattern::Language;
 
 pub(in crate::chat::grammar) const COMMA: &str = "/, ?/";
 const COLON: &str = "/: ?/";
-/// A key that Gemma's parser reads without quotes.
-const BARE_KEY: &str = r#"/[^\s,{}\[\]()<:="'\x00-\x1f](?:[^,{}\[\]()<:=\x00-\x1f]{0,126}[^\s,{}\[\]()<:="'\x00-\x1f])?/"#;
+/// An undeclared key that Gemma's parser reads without quotes. Its only colons are those of a URL's scheme, which no value can follow.
+const BARE_KEY: &str = r#"/[^\s,{}\])<:="'\x00-\x1f](?:(?:[^,{}<:=\x00-\x1f]|:\/\/){0,126}[^\s,{}<:="'\x00-\x1f])?/"#;
+/// What such a key may have after another colon, as in `dc:title`, with the next colon.
+const KEY_SEGMENT: &str = r"/[0-9A-Za-z_][0-9A-Za-z_.\/#-]{0,63}:/";
+const KEY_SEGMENTS: Count = Count { min: 0, max: Some(4) };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::chat::grammar) enum Notation {
@@ -113,14 +116,21 @@ impl<'s> Values<'_, 's> {
     /// A key that the schema names, with its colon.
     pub(in crate::chat::grammar) fn key(&mut self, key: &'s str) -> String {
         if matches!(self.notation, Notation::Gemma(_)) {
-            let written = gemma::key(key);
-            let is_bare = !written.starts_with(QUOTE);
-            return if is_bare { literal(&written) } else { format!(r#"{} ":""#, self.expression(&[Alternative::Choice(key)])) };
+            return self.gemma_key(key);
         }
 
         let has_one_spelling = self.notation == Notation::Json && Spelling::Json.text(key, self.rules) == literal(key);
         let quoted = if has_one_spelling { literal(&literal(key)) } else { self.expression(&[Alternative::Choice(key)]) };
         format!("{quoted} {COLON}")
+    }
+
+    /// The template writes every key without quotes. One with punctuation may have them too.
+    fn gemma_key(&mut self, key: &'s str) -> String {
+        if gemma::is_plain(key) {
+            return literal(&format!("{key}:"));
+        }
+        let quoted = format!(r#"{} ":""#, self.expression(&[Alternative::Choice(key)]));
+        if gemma::is_readable(key) { format!("({} | {quoted})", colon_lexemes(key)) } else { quoted }
     }
 
     /// One of `keys`, or else any key, with its colon.
@@ -134,11 +144,27 @@ impl<'s> Values<'_, 's> {
             let quoted = self.quoted(*spelling, &contents);
             if *spelling == Spelling::Raw {
                 each.push(format!(r#"{quoted} ":""#));
-                each.push(self.rules.terminal(&format!(r#"({BARE_KEY} & {contents}) ":""#)));
+                let bare = self.rules.terminal(&format!(r#"({BARE_KEY} & {contents}) ":""#));
+                // A language of keys cannot be checked across several lexemes.
+                let segments = if keys.is_none() { KEY_SEGMENTS.repeat(KEY_SEGMENT) } else { String::new() };
+                each.push(format!("{bare} {segments}"));
             } else {
                 each.push(format!("{quoted} {COLON}"));
             }
         }
         format!("({})", each.join(" | "))
     }
+}
+
+/// A key and its colon, with a lexeme for the text up to each colon. The lexer does not go back, so a single one for `a:title:` would
+/// take the `t` of `a:true`. A URL's scheme ends no lexeme, as in [`BARE_KEY`].
+fn colon_lexemes(key: &str) -> String {
+    let mut lexemes: Vec<String> = Vec::new();
+    for piece in format!("{key}:").split_inclusive(':') {
+        match lexemes.last_mut().filter(|_| piece.starts_with("//")) {
+            Some(scheme) => scheme.push_str(piece),
+            None => lexemes.push(piece.to_owned()),
+        }
+    }
+    lexemes.iter().map(|lexeme| literal(lexeme)).collect::<Vec<_>>().join(" ")
 }
