@@ -4,6 +4,7 @@ mod apis;
 mod formats;
 mod keys;
 mod property;
+mod schemas;
 mod streaming;
 mod values;
 

@@ -12,9 +12,9 @@ pub type Call = (String, Value);
 pub struct Format {
     pub name: &'static str,
     /// What a template has that chooses the format.
-    signs: &'static str,
+    pub signs: &'static str,
     /// The tokens that may be special.
-    special: &'static str,
+    pub special: &'static str,
     /// What stands before, between and after the calls.
     list: [&'static str; 3],
     /// With `NAME` and `ARGUMENTS`.
