@@ -19,9 +19,6 @@ use crate::message::FailKind;
 
 /// The longest that grammars delay a step.
 pub(super) const STEP_WAIT_MAX_US: u64 = 2_000;
-/// CPU time that a sequence's masks may take on one node: this much, and the next constant for each output token.
-const BUDGET_US: u64 = 2_000_000;
-const BUDGET_PER_TOKEN_US: u64 = 50_000;
 /// A job is slow if the one before it took this much CPU time,
 const SLOW_US: u64 = 10_000;
 /// or if it is the first, and has more grammar to compile or more tokens to replay than this.
@@ -72,14 +69,7 @@ impl Grammar {
         (self.state, self.masks, self.draft) = (job.state, job.masks?, job.draft);
         self.draft.truncate(self.masks.len().checked_sub(1).ok_or("the grammar gave no token mask")?);
         (self.is_slow, self.spent_us) = (job.cpu_us >= SLOW_US, self.spent_us.saturating_add(job.cpu_us));
-        if self.spent_us <= BUDGET_US + BUDGET_PER_TOKEN_US * u64::from(answered) {
-            return Ok(());
-        }
-        let [spent, budget, per_token] = [self.spent_us, BUDGET_US, BUDGET_PER_TOKEN_US].map(|us| us / 1000);
-        Err(format!(
-            "the grammar is too expensive: its token masks took {spent} ms of CPU time for {answered} tokens, and the limit is \
-             {budget} ms plus {per_token} ms per token. Ambiguous rules are the usual cause"
-        ))
+        MaskJob::check_budget(self.spent_us, answered.into())
     }
 }
 

@@ -17,10 +17,6 @@ use super::processors::Vocabulary;
 
 /// A draft is only a guess, so it gets masks only while its job has taken less than this.
 const DRAFT_TIME_MAX: Duration = Duration::from_millis(1);
-/// CPU time that a sequence's masks may take on one node: this much, and the next constant for each output token. The scheduler fails
-/// a request at the same limit, but cannot tell whether its grammar is optional, or name a tool.
-const BUDGET_US: u64 = 2_000_000;
-const BUDGET_PER_TOKEN_US: u64 = 50_000;
 
 pub(crate) struct Grammar {
     /// `None` once the output is unconstrained: past an end token with `ignore_eos`, or after an optional grammar has failed.
@@ -148,18 +144,10 @@ impl Grammar {
         state.as_mut().and_then(|state| state.downcast_mut()).ok_or("another engine's job")
     }
 
+    /// The scheduler has the same budget, but cannot tell whether a grammar is optional, or name a tool.
     fn charge(&mut self, cpu_us: u64) -> Result<(), String> {
         self.spent_us = self.spent_us.saturating_add(cpu_us);
-        if self.spent_us <= BUDGET_US + BUDGET_PER_TOKEN_US * self.output.len() as u64 {
-            return Ok(());
-        }
-
-        let [spent, budget, per_token] = [self.spent_us, BUDGET_US, BUDGET_PER_TOKEN_US].map(|us| us / 1000);
-        self.give_up(&format!(
-            "the grammar is too expensive: its token masks took {spent} ms of CPU time for {} tokens, and the limit is {budget} ms \
-             plus {per_token} ms per token. Ambiguous rules are the usual cause",
-            self.output.len()
-        ))
+        MaskJob::check_budget(self.spent_us, self.output.len() as u64).or_else(|cause| self.give_up(&cause))
     }
 
     /// Leaves the rest of the output unconstrained, if the grammar is optional here.

@@ -52,6 +52,24 @@ pub struct MaskJob {
 }
 
 impl MaskJob {
+    /// Whether the masks of a sequence with so many output tokens may have taken `spent_us` of CPU time on one node.
+    ///
+    /// # Errors
+    /// The message for the client.
+    #[doc(hidden)]
+    pub fn check_budget(spent_us: u64, output_tokens: u64) -> Result<(), String> {
+        const BUDGET_MS: u64 = 2_000;
+        const PER_TOKEN_MS: u64 = 50;
+        if spent_us <= 1_000 * (BUDGET_MS + PER_TOKEN_MS * output_tokens) {
+            return Ok(());
+        }
+        let spent_ms = spent_us / 1_000;
+        Err(alloc::format!(
+            "the grammar is too expensive: its token masks took {spent_ms} ms of CPU time for {output_tokens} tokens, and the limit \
+             is {BUDGET_MS} ms plus {PER_TOKEN_MS} ms per token. Ambiguous rules are the usual cause"
+        ))
+    }
+
     /// The first job of a sequence that has no output yet.
     #[must_use]
     pub fn new(attempt: AttemptId, owner: Owner, options: &Arc<Options>) -> Self {
