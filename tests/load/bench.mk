@@ -19,7 +19,7 @@ compare_engines = python3 -B tests/load/peers/install.py $(peers) $(if $(ENGINES
 # Other systems, for `make bench PEERS=1`; made last, so that it is there only when they are.
 peers_python := $(cache)/peers/bin/python-with-transfer-engines
 
-about.cache-curve = the predictions and the advice of `cache report`, beside runs that follow them (TRACES=folder)
+about.cache-curve = the predictions and the advice of the cache report, beside runs that follow them (TRACES=folder)
 run.cache-curve = $(call script,cache_curve,--traces $(traces))
 about.cached = GPT-2 with and without a KV cache, with a plot in cached.svg (fetches 550 MB once)
 run.cached = $(fetch) --models gpt2 && $(call example,cached,--model '$(or $(own_model),$(cache)/models/gpt2)' --svg cached.svg $(CACHED_ARGS))
