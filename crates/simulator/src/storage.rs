@@ -164,7 +164,8 @@ impl Simulator {
         if let Some(file) = written_file(&job) {
             storage.writes.insert((medium, file), done);
         }
-        if job.is_read() {
+        // Idle storage is checked too, which is no reading.
+        if job.is_read() && !matches!(job, Job::Check | Job::CloseFiles(_)) {
             stats.read_bytes += bytes;
             stats.read_us += takes_us;
         }
