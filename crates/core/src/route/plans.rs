@@ -2,6 +2,7 @@
 //! Roles, pins, pool sizes and zones are applied here, and each plan is predicted once.
 //!
 //! Roles follow compute. Once sessions crowd the caches of all decode nodes, a prefill node that is not pinned may keep one too.
+//! So may one whose history cannot leave it.
 
 use alloc::vec::Vec;
 
@@ -80,6 +81,7 @@ impl<'a> Plans<'a> {
         if policy == Policy::Auto && self.context.goal.is_session && decoders.iter().all(|at| nodes[*at].is_crowded()) {
             keepers.extend(self.matching(|node| node.candidate.lends && node.holds(needed)));
         }
+        keepers.extend(self.matching(|node| policy == Policy::Auto && node.holds(needed) && self.is_stranded(node, &decoders)));
         keepers.sort_unstable();
         keepers.dedup();
         keepers.retain(|at| self.may_prefill(&nodes[*at]));
@@ -127,6 +129,15 @@ impl<'a> Plans<'a> {
         let Context { ask, goal, .. } = self.context;
         let answer = goal.answer_tokens.map_or(ask.max_new, |mean| mean.min(ask.max_new));
         node.candidate.lends && goal.period_us.is_some() && node.takes() && answer <= SHORT_ANSWER_TOKENS
+    }
+
+    /// Whether a prefill node may keep the sequence, because it has the longest prefix and can send that to no decode node.
+    fn is_stranded(&self, node: &Terms, decoders: &[usize]) -> bool {
+        let is_of_no_use = |at: &usize| {
+            let decoder = &self.nodes[*at];
+            decoder.cached_blocks < node.cached_blocks && !(node.candidate.can_send && node.reaches(decoder))
+        };
+        node.candidate.lends && node.candidate.has_closed_path() && decoders.iter().all(is_of_no_use)
     }
 
     fn plan(&self, prefill: usize, decode: usize) -> Plan {

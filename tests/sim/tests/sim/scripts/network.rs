@@ -87,6 +87,19 @@ fn nodes_that_cannot_reach_each_other_keep_their_histories() {
 }
 
 #[test]
+fn a_prefill_node_that_reaches_no_other_keeps_its_history_also_once_the_gateways_know() {
+    let mut script = Script::new(&Setup::default());
+    let mut tokens = history(&mut script, 60_000);
+    script.ask_on(PREFILL, &tokens);
+    script.begin(Trouble::Cut(Cut::between(Side::Nodes, Side::Nodes)), 600.0);
+    for turn in 0..12 {
+        tokens.extend(script.text(704));
+        let answer = script.ask(&tokens);
+        assert!(answer.computed_tokens < 2_000, "turn {turn}: {answer:?}");
+    }
+}
+
+#[test]
 fn a_short_prompt_leaves_a_silent_holder_at_once() {
     let mut script = Script::new(&Setup::default());
     let tokens = history(&mut script, 1_600);
