@@ -124,7 +124,8 @@ async fn adapters_go_to_nodes_that_can_load_them_and_a_bad_one_fails_only_its_re
     let mut fleet = fleet(&model).await;
     let add = |name: &str, path: &str| format!("lora add {name} {path}");
     let wide = add("wide", data("lora/patterns").to_str().unwrap());
-    add_node(&mut fleet, 1, &model, &["--max-lora-rank=4"]).await;
+    // A node without room for copies reads an adapter from its directory, which is deleted below.
+    add_node(&mut fleet, 1, &model, &["--max-lora-rank=4", "--lora-cache-size=1KB"]).await;
     let refused = fleet.millctl(&wide).await;
     assert!(
         refused.code != Some(0) && refused.stderr.contains("has rank 8, and no node has a --max-lora-rank above 4"),

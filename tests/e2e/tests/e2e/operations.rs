@@ -109,10 +109,11 @@ async fn doctor_names_a_hung_engine_a_slow_one_and_an_slo_that_cannot_be_met() {
     });
     doctor_says(&cluster.dir(), &[&format!("the engine of {} has made no progress", node.name), "restart"]).await;
 
+    // The gap is shorter than a step, so that every step waits. `doctor` does not call a node slow whose fastest steps are as its peers'.
     let throttle = async {
         loop {
             std::fs::remove_file(&file).unwrap();
-            tokio::time::sleep(Duration::from_millis(15)).await;
+            tokio::time::sleep(Duration::from_millis(8)).await;
             std::fs::write(&file, "").unwrap();
             tokio::time::sleep(Duration::from_millis(300)).await;
         }

@@ -66,7 +66,7 @@ async fn cache_counts(cluster: &Cluster) {
 
 async fn refusals(cluster: &Cluster) {
     let (chat, input) = (json!({"messages": hello(), "max_tokens": 4}), json!({"input": "Hi"}));
-    let schema = |schema| json!({"response_format": {"type": "json_schema", "json_schema": {"name": "s", "schema": schema}}});
+    let strict = |schema| json!({"response_format": {"type": "json_schema", "json_schema": {"name": "s", "strict": true, "schema": schema}}});
     let deep = (0..60).fold(json!({}), |inner, _| json!({"type": "array", "items": {"anyOf": [inner]}}));
     let image = json!([{"role": "user", "content": [{"type": "input_image", "image_url": "data:,"}]}]);
     let cases = [
@@ -80,7 +80,7 @@ async fn refusals(cluster: &Cluster) {
         (CHAT, with(&chat, json!({"top_logprobs": 2})), "top_logprobs"),
         (CHAT, with(&chat, json!({"min_tokens": 5})), "min_tokens"),
         (CHAT, with(&chat, json!({"tool_choice": "required"})), "tool_choice"),
-        (CHAT, with(&chat, schema(json!({"type": "dragon"}))), "response_format"),
+        (CHAT, with(&chat, strict(json!({"type": "dragon"}))), "response_format"),
         (CHAT, with(&chat, json!({"structured_outputs": {"regex": "("}})), "structured_outputs"),
         (CHAT, with(&chat, json!({"structured_outputs": {"json": deep.to_string()}})), "structured_outputs"),
         (COMPLETIONS, json!({"prompt": "1234567890".repeat(838_000)}), "prompt"),
