@@ -193,7 +193,7 @@ def split_cluster(*flags):
 
 def store_load(case):
     Path("session.json").write_text(json.dumps(v4.SESSION))
-    run("millload", *"plan -o session.plan trace session.json --by-session --vocabulary 3..290".split())
+    run("millload", "plan", "-o", "session.plan", "trace", "session.json", "--by-session", "--vocabulary", "3..290")
     with split_cluster() as url:
         run("millload", "run", "session.plan", "--url", url, "--allow-lag", "-o", "ran")
     pack(case, "session.json", "session.plan", "ran/result.json", "ran/requests.jsonl", "ran/requests.csv")
