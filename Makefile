@@ -149,13 +149,14 @@ endif
 
 test: test-programs ## run the quick tests and a few real clusters
 	$(pool) '$(unittest) discover -s deploy -p test_fetch.py' '$(unittest) discover -s tests/sim' \
-		'$(unittest) discover -s tests -p test_run.py' '$(unittest) discover -s tests/harness' 'python3 -B docs/generate_cli.py --check'
+		'$(unittest) discover -s tests -p test_run.py' '$(unittest) discover -s tests/harness' '$(unittest) discover -s .ci' \
+		'python3 -B docs/generate_cli.py --check'
 
 # ALSO= takes further commands for the pool, each in single quotes.
 test-long: test-programs ## run the slow tests and the other clusters (SLICE=, TESTS=)
 	$(pool) --tier long $(selected) '$(unittest) discover -s tests/agents -p test_cases.py' $(ALSO)
 
-test-marked: test-programs #- run the part of test-long that CI runs: all without a cluster, one of each cluster module, and released files (TESTS=)
+test-marked: test-programs #- run the part of test-long that CI runs: most without a cluster, one of each cluster module, and released files (TESTS=)
 	$(pool) --tier marked $(selected) $(ALSO)
 
 test-affected: test-marked
@@ -226,10 +227,10 @@ test-vocabs: setup #- test GGUF tokenizers against llama.cpp's vocabularies (VOC
 # Only the newest release is mixed with this checkout in the tests of breakpoints.
 without_states = f7d2599 9a27f77 d5ab9fd 4dc7b19
 
-test-upgrade: build-tests #- roll a cluster from a release to this checkout (RELEASE=a name in tests/data/released, or PREVIOUS=its binaries)
+test-upgrade: build-tests #- roll a cluster from a release to this checkout (RELEASE=a name in tests/data/released, or PREVIOUS=its binaries; TESTS=)
 	$(if $(PREVIOUS)$(RELEASE),,$(error set RELEASE to one of $(notdir $(wildcard tests/data/released/*)), or PREVIOUS to a folder of binaries))
 	previous=$(if $(PREVIOUS),'$(abspath $(PREVIOUS))',$$(python3 -B tests/released/build_programs.py '$(RELEASE)' --repository '$(GIT_CLONE)')); \
-	MILLRACE_PREVIOUS_BIN="$$previous" $(e2e) previous_release --ignored $(if $(filter $(without_states),$(RELEASE)),--skip breakpoints::)
+	MILLRACE_PREVIOUS_BIN="$$previous" $(e2e) $(or $(TESTS),previous_release) --ignored $(if $(filter $(without_states),$(RELEASE)),--skip breakpoints::)
 
 test-openssl: build-tests #- test certificate chains, bundles and CA rotation with files made by OpenSSL 3
 	@command -v openssl >/dev/null || { echo "test-openssl: openssl is missing" >&2; exit 1; }
@@ -298,11 +299,15 @@ audit: #- check Cargo.lock against the RustSec advisories; exceptions are in .ca
 	@cargo audit --version >/dev/null 2>&1 || { echo "audit: cargo-audit is missing: cargo install --locked cargo-audit" >&2; exit 1; }
 	cargo audit $(AUDIT_ARGS)
 
+# The program gets a folder of its own, because tests may be running the one without bugs. The compiled dependencies are shared.
+with_planted_bugs = CARGO_BUILD_BUILD_DIR="$(target_dir)" CARGO_TARGET_DIR="$(target_dir)/planted" \
+	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/.cargo/rustc-planted$(1)'
+
 sim: ## run the deterministic simulator (SEED=, SEEDS=, STEPS=, CORRUPTIONS=; MINUTES= searches new seeds; MUTANTS=1, RECORD=1)
 	$(if $(and $(MINUTES),$(MUTANTS)$(SEEDS)$(CORRUPTIONS)),$(error MINUTES does not go with MUTANTS, SEEDS or CORRUPTIONS))
 	$(if $(RECORD),$(if $(MUTANTS),,$(error RECORD needs MUTANTS)))
 ifdef MUTANTS
-	RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/.cargo/rustc-planted' cargo run --profile $(PROFILE) --bin millrace-sim -- \
+	$(call with_planted_bugs,$(if $(UNOPTIMISED),-unoptimised)) cargo run --profile $(PROFILE) --bin millrace-sim -- \
 		--mutants '$(filter-out 1,$(MUTANTS))' --seed $(SEED) --steps $(STEPS) $(if $(SEEDS),--seeds $(SEEDS),--replay) \
 		$(if $(filter 1,$(RECORD)),--record) $(SIM_ARGS)
 else ifdef MINUTES
@@ -347,6 +352,7 @@ clean-cache: #- remove LibTorch, the model and everything else in ~/.cache/millr
 	rm -rf '$(cache)' .cargo/libtorch.toml
 
 include tests/load/bench.mk
+include .ci/steps.mk
 
 help-all: help ## list the other targets too
 	@echo; $(call list,$(other_mark))

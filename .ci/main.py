@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import signal
 import sys
 import time
@@ -11,7 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from suites import BUILD, HEAVY, INSTALL, LIBTORCH, ROOT, STAGES
+import budgets
+from suites import BACKGROUND, BUILD, HEAVY, INSTALL, LAST, LIBTORCH, MARKED, POOLED, QUICK, ROOT, STEPS
 
 sys.path.insert(0, str(ROOT / "tests"))
 
@@ -38,9 +40,26 @@ def run_ci(names: set[str]) -> list[run.Result]:
     if not results[1].has_passed:
         return results
 
-    for stage in STAGES:
-        results += run_steps([command for name, command in stage.items() if name in names], STEP_TIMEOUT_S)
-    return results
+    if QUICK in names:
+        results += run_steps(["make test"], STEP_TIMEOUT_S)
+
+    pooled = [f"{run.BACKGROUND}make ci-{name}" for name in BACKGROUND if name in names]
+    pooled += [f"make ci-{name}" for name in POOLED if name in names]
+    if MARKED in names:
+        command = ["make", "test-marked", f"ALSO={shlex.join(pooled)}"]
+        results.append(run.run(run.Job("make test-marked", command, timeout_s=STEP_TIMEOUT_S)))
+    else:
+        results += run_steps(pooled, STEP_TIMEOUT_S)
+
+    return results + run_steps([f"make ci-{name}" for name in LAST if name in names], STEP_TIMEOUT_S, 1)
+
+
+def check_budgets(times: Path) -> list[run.Result]:
+    """A failure for each job that has doubled its budget."""
+    lines = budgets.overruns(budgets.cpu_seconds(times), budgets.cpu_seconds(budgets.BUDGETS))
+    for line in lines:
+        print(f"ci: {line}; make it cheaper, or change .ci/budgets.tsv")
+    return [run.Result("budgets", False, 0, 0, "") for _ in lines]
 
 
 def run_heavy(names: set[str]) -> list[run.Result]:
@@ -54,7 +73,7 @@ def main() -> int:
     parser.add_argument("--skip", type=str.split, default=[], help="names to leave out, separated by spaces")
     args = parser.parse_intermixed_args()
 
-    known = [name for stage in STAGES for name in stage] if args.list == "ci" else list(HEAVY)
+    known = list(STEPS) if args.list == "ci" else list(HEAVY)
     if unknown := set(args.only).difference(known) | set(args.skip).difference(known, HEAVY):
         parser.error(f"no step {', '.join(sorted(unknown))}; choose from {', '.join(known)}")
     names = set(args.only or known).difference(args.skip)
@@ -64,6 +83,8 @@ def main() -> int:
     if times := os.environ.get("MILLRACE_TIMES"):
         # tests/run.py has written the rows of single tests.
         run.record_times([replace(result, output="") for result in results], Path(times))
+        if args.list == "ci":
+            results += check_budgets(Path(times))
     if left_out := [name for name in known if name not in names]:
         print(f"ci: left out on request: {' '.join(left_out)}")
     print(f"ci: {(time.monotonic() - started) / 60:.1f} minutes")

@@ -2,6 +2,7 @@
 
 Cargo runs one test executable at a time, so cores stand idle while clusters wait for elections and timeouts. Here the
 clusters run from the start, and the other jobs share the cores, longest first. Every job runs, whichever others fail.
+Further commands that begin with `nice` run one after the other beside all that, on the CPU time that it leaves.
 Each job's time is appended to the file that MILLRACE_TIMES names.
 """
 
@@ -44,11 +45,14 @@ LONGEST_FIRST = (
     "crates/core",
 )
 CLUSTERS = "clusters"
+BACKGROUND = "nice -n 19 "
 # In-process tests are quick outside modules named `slow`, and cluster tests only inside modules named `quick`.
 SLOW = "slow::"
 QUICK = "::quick::"
 CLUSTER_TEST = "e2e::"
-# CI runs every in-process test, and of the slow cluster tests those named `ci_*` and the releases'.
+# CI runs the in-process tests, except those that only add seeds or types to another.
+EXTENDED = "::extended_"
+# Of the slow cluster tests it runs those named `ci_*`, and the releases'.
 MARKED_CLUSTER_TEST = re.compile(r"::ci_|^e2e::upgrade::")
 # Prints a test executable's command, folder and environment as Cargo would run it.
 DESCRIBE = "import json, os, sys; print(json.dumps([sys.argv[1], os.getcwd(), dict(os.environ)]))"
@@ -104,7 +108,7 @@ def is_in_tier(tier: str, test: str) -> bool:
     is_quick = QUICK in test if is_cluster_test else SLOW not in test
     if is_quick:
         return tier == "quick"
-    is_marked = not is_cluster_test or bool(MARKED_CLUSTER_TEST.search(test))
+    is_marked = bool(MARKED_CLUSTER_TEST.search(test)) if is_cluster_test else EXTENDED not in test
     return tier == "long" or tier == "marked" and is_marked
 
 
@@ -181,12 +185,15 @@ def run(job: Job) -> Result:
 
 def run_pool(jobs: list[Job]) -> list[Result]:
     """Holds a shared lock until only the clusters remain. A cluster test that needs a quiet machine waits for it."""
+    background = [job for job in jobs if job.name.startswith(BACKGROUND)]
+    others = [job for job in jobs if job.name != CLUSTERS and job not in background]
     with tempfile.NamedTemporaryFile() as lock, ThreadPoolExecutor(1) as apart:
         fcntl.flock(lock, fcntl.LOCK_SH)
         variables = {"MILLRACE_TEST_LOCK": lock.name}
         clusters = apart.map(run, [replace(job, env={**job.env, **variables}) for job in jobs if job.name == CLUSTERS])
-        with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-            results = list(pool.map(run, sorted((job for job in jobs if job.name != CLUSTERS), key=position)))
+        with ThreadPoolExecutor(1) as idle_time, ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+            in_background = idle_time.map(run, background)
+            results = [*pool.map(run, sorted(others, key=position)), *in_background]
         fcntl.flock(lock, fcntl.LOCK_UN)
         return [*results, *clusters]
 
@@ -248,7 +255,7 @@ def main() -> int:
 
     results = run_pool(jobs)
     if times := os.environ.get("MILLRACE_TIMES"):
-        record_times(results, Path(times))
+        record_times([replace(result, name=f"{args.tier}: {result.name}") for result in results], Path(times))
     print(costs(results))
     print(summary(results))
     return 0 if all(result.has_passed for result in results) else 1

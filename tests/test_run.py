@@ -2,8 +2,10 @@
 
 import contextlib
 import io
+import os
 import tempfile
 import unittest
+from dataclasses import replace
 from pathlib import Path
 
 import run
@@ -34,6 +36,15 @@ class Pool(unittest.TestCase):
             job = shell("job", f"until [ -e {folder}/tried ]; do sleep 0.01; done; touch {folder}/ended")
             self.assertEqual(self.summary([job], beside), ["2 passed, 0 failed"])
 
+    def test_a_background_job_takes_no_core_from_the_others(self):
+        with tempfile.TemporaryDirectory() as folder:
+            # Each job ends only once all have begun.
+            cores = len(os.sched_getaffinity(0))
+            script = f"mktemp -p {folder}; until [ $(ls {folder} | wc -l) = {cores + 1} ]; do sleep 0.01; done"
+            jobs = [replace(shell("job", script), timeout_s=60)] * cores
+            background = replace(jobs[0], name=f"{run.BACKGROUND}job")
+            self.assertEqual(self.summary(jobs, background), [f"{cores + 1} passed, 0 failed"])
+
     def test_a_job_that_outlasts_the_timeout_fails_with_that_reason(self):
         result = run.execute(Job("endless", ["sleep", "600"], timeout_s=0.05))
         self.assertFalse(result.has_passed)
@@ -47,6 +58,7 @@ class Pool(unittest.TestCase):
             ("route::a", ["quick"]),
             ("route::slow::a", ["marked", "long"]),
             ("slow::a", ["marked", "long"]),
+            ("slow::extended_a", ["long"]),
             ("e2e::upgrade::quick::a", ["quick"]),
             ("e2e::upgrade::a", ["marked", "long"]),
             ("e2e::lora::ci_a", ["marked", "long"]),

@@ -1,6 +1,7 @@
 """KV transfers through the shared memory of two real nodes, with faults in the middle of the copy."""
 
 import contextlib
+import itertools
 import os
 import random
 import signal
@@ -87,25 +88,32 @@ class SharedMemory(ClusterTest):
         self.assertEqual(self.transport(), "quic")
         self.assertNotIn("shared memory", self.cluster.millctl("doctor", (0, 3)))
 
-    def test_either_side_is_killed_or_stopped_in_mid_copy(self):
+    def test_the_sender_is_killed_in_mid_copy(self):
         self.start()
-        for name in ("decode-1", "prefill-1"):
-            for stop_s in (0.5, 3, None):
+        self.recovers_from("prefill-1", None)
 
-                def fault(pid, name=name, stop_s=stop_s):
-                    if stop_s:
-                        return pressure.stall([pid], stop_s)
-                    os.kill(pid, signal.SIGKILL)
-                    self.cluster.stop(name)
-                    self.cluster.restart_stopped()
+    def test_the_receiver_is_killed_or_either_side_stopped_in_mid_copy(self):
+        self.start()
+        for name, stop_s in [*itertools.product(("decode-1", "prefill-1"), (0.5, 3)), ("decode-1", None)]:
+            with self.subTest(name=name, stop_s=stop_s):
+                self.recovers_from(name, stop_s)
 
-                with self.subTest(name=name, stop_s=stop_s):
-                    self.ask_with(name, fault)
-                    self.cluster.wait_until_ready()
-                    self.cluster.wait("a KV transfer again", self.is_disaggregated)
-                    self.evict()
-                    self.assertEqual(self.transport(), "shared_memory")
-                    self.evict()
+    def recovers_from(self, name, stop_s):
+        """Stops a node for so long, or kills it. The answer is right, and later KV transfers take the ring again."""
+
+        def fault(pid):
+            if stop_s:
+                return pressure.stall([pid], stop_s)
+            os.kill(pid, signal.SIGKILL)
+            self.cluster.stop(name)
+            self.cluster.restart_stopped()
+
+        self.ask_with(name, fault)
+        self.cluster.wait_until_ready()
+        self.cluster.wait("a KV transfer again", self.is_disaggregated)
+        self.evict()
+        self.assertEqual(self.transport(), "shared_memory")
+        self.evict()
 
     def is_disaggregated(self):
         [*_, last] = self.attempts(self.ask())

@@ -188,7 +188,7 @@ async fn the_real_engine_computes_a_gap_and_keeps_its_tokens() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_into_the_pool_that_hangs_overwrites_no_other_prompt() {
+async fn ci_a_read_into_the_pool_that_hangs_overwrites_no_other_prompt() {
     const TOKENS: usize = 4096;
     let mut rig = Rig::new(Setup { model: "tiny-llama-mqa", dtype: "f32", route: "auto", block_size: "64" }).await;
     rig.add(HOLDER, "--checksum-engine 200 --kv-blocks 300 --kv-write-delay 30 --kv-disk store").await;

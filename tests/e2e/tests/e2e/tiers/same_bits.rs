@@ -101,7 +101,7 @@ async fn migration(miss: &Answer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_has_the_same_bits_after_a_miss_a_hit_a_transfer_and_a_migration() {
+async fn ci_an_answer_has_the_same_bits_after_a_miss_a_hit_a_transfer_and_a_migration() {
     let miss = hits_in_memory_and_on_disk().await;
     hit_in_shared_storage(&miss).await;
     for transport in [("quic", "quic"), ("auto", "shared_memory")] {
