@@ -25,7 +25,7 @@ from cluster import BIN, DATA, Cluster, Process
 from null_device import CUDA
 
 ROOT = Path(__file__).resolve().parents[2]
-SLICES = 8
+SLICES = 22
 # A startup check on emulated kernels can take minutes of CPU time. The node's --startup-timeout ends one that hangs.
 START_MAX_S = 30 * 60
 LOGPROB_TOLERANCE = 2e-3

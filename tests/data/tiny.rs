@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 /// The models that are no representatives are divided into this many slices. `tests/cuda/mock_driver.py` does the same.
-const SLICES: usize = 8;
+const SLICES: usize = 22;
 
 /// Every tiny model.
 pub fn all() -> Vec<PathBuf> {

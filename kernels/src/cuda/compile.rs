@@ -155,6 +155,15 @@ mod tests {
 
         #[test]
         fn nvrtc_spills_at_most_a_few_registers() {
+            check_spills(&[90]);
+        }
+
+        #[test]
+        fn extended_nvrtc_spills_as_few_on_other_cards() {
+            check_spills(&[80, 100, 120]);
+        }
+
+        fn check_spills(capabilities: &[u32]) {
             let fetched = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache/millrace/nvrtc-13.0/lib");
             let directory = std::env::var_os("MILLRACE_NVRTC").filter(|path| !path.is_empty()).map_or_else(fetched, PathBuf::from);
             for name in ["libnvrtc-builtins.so.13.0", "libnvrtc.so.13"] {
@@ -177,7 +186,7 @@ mod tests {
             let latent = DecodeShape { heads: 16, kv_heads: 1, head_dim: 576, latent: Some(512), ..shape };
             let latent = [false, true].map(|is_fp8| CellShape::new(latent, is_fp8).text().unwrap());
             for text in [attention, ops_text(element).unwrap(), delta, kimi].into_iter().chain(sparse).chain(latent) {
-                for number in [80, 90, 100, 120] {
+                for number in capabilities {
                     let architecture = CString::new(format!("--gpu-architecture=sm_{number}")).unwrap();
                     found.extend(spills(&text, &architecture, &[]).iter().map(|line| format!("{architecture:?}: {line}")));
                 }

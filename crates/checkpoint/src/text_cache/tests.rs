@@ -127,7 +127,7 @@ fn check_pipelines(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn pieces_add_up_to_the_whole_text_for_every_kind_of_tokenizer() {
-    check_pipelines(0..5);
+    check_pipelines(0..2);
 }
 
 #[test]
@@ -161,8 +161,8 @@ mod slow {
     use super::*;
 
     #[test]
-    fn pieces_add_up_with_further_seeds() {
-        check_pipelines(5..17);
+    fn extended_pieces_add_up_with_further_seeds() {
+        check_pipelines(2..17);
     }
 
     #[test]

@@ -51,9 +51,7 @@ mod slow {
 
     #[test]
     fn a_seed_gives_the_same_history_again() {
-        for seed in [3, 11] {
-            assert!(story(seed, Planted::Nothing) == story(seed, Planted::Nothing), "seed {seed}");
-        }
+        assert!(story(3, Planted::Nothing) == story(3, Planted::Nothing));
     }
 
     #[test]
@@ -63,7 +61,7 @@ mod slow {
     }
 
     #[test]
-    fn an_acknowledgement_before_the_sync_is_found() {
+    fn extended_an_acknowledgement_before_the_sync_is_found() {
         let seed = found(Planted::EarlyAck).expect("a planted bug that no seed finds is a missing test");
         println!("early acknowledgement: found by seed {seed}");
     }

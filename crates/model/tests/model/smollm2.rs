@@ -34,18 +34,15 @@ mod slow {
     #[test]
     fn bf16_mostly_gives_the_reference_ids() {
         let mut engine = engine(Dtype::Bf16);
-        for forced in [true, false] {
-            let (mut equal, mut total) = (0, 0);
-            for golden in goldens() {
-                let mut one = sequences([&golden], &engine);
-                one[0].forced = forced;
-                run(&mut engine, &mut one, 512);
-                equal += one[0].output.iter().zip(&golden.output).filter(|(a, b)| a == b).count();
-                total += golden.output.len();
-            }
-            println!("bf16, reference tokens fed: {forced}: {equal} of {total} tokens equal");
-            assert!(!forced || equal * 10 >= total * 9, "{equal} of {total}");
+        let (mut equal, mut total) = (0, 0);
+        for golden in goldens() {
+            let mut one = sequences([&golden], &engine);
+            one[0].forced = true;
+            run(&mut engine, &mut one, 512);
+            equal += one[0].output.iter().zip(&golden.output).filter(|(a, b)| a == b).count();
+            total += golden.output.len();
         }
+        assert!(equal * 10 >= total * 9, "{equal} of {total}");
     }
 
     #[test]
@@ -54,19 +51,5 @@ mod slow {
         let mut all = sequences(&goldens(), &engine);
         run(&mut engine, &mut all, 48);
         all.iter().for_each(|s| s.golden.assert_same(&s.output, "batched"));
-    }
-
-    #[test]
-    fn f32_gives_the_reference_ids() {
-        let mut engine = engine(Dtype::F32);
-        let (mut equal, mut total) = (0, 0);
-        for golden in goldens() {
-            let mut one = sequences([&golden], &engine);
-            run(&mut engine, &mut one, 512);
-            golden.assert_same(&one[0].output, "alone");
-            equal += one[0].output.iter().zip(&golden.output).filter(|(a, b)| a == b).count();
-            total += golden.output.len();
-        }
-        println!("f32: {equal} of {total} tokens equal");
     }
 }

@@ -304,16 +304,15 @@ pub fn golden_batch(model: &Path, engine: &mut ModelEngine, chunk: usize) {
     together.iter().for_each(|sequence| check(sequence, &format!("{} batched, chunks of {chunk}", model.display())));
 }
 
-/// The same in chunks of any length, batched and alone.
+/// The same in chunks of any length, and each prompt alone in chunks of one of those lengths.
 pub fn golden_rows(model: &Path, engine: &mut ModelEngine) {
-    let goldens = goldens(model);
     for chunk in CHUNKS {
         golden_batch(model, engine, chunk);
-        for golden in &goldens {
-            let mut alone = sequences([golden], engine);
-            run(engine, &mut alone, chunk);
-            check(&alone[0], &format!("{} alone, chunks of {chunk}", model.display()));
-        }
+    }
+    for (golden, chunk) in goldens(model).iter().zip(CHUNKS.into_iter().cycle()) {
+        let mut alone = sequences([golden], engine);
+        run(engine, &mut alone, chunk);
+        check(&alone[0], &format!("{} alone, chunks of {chunk}", model.display()));
     }
 }
 

@@ -299,7 +299,7 @@ fn a_fast_long_path_is_not_held_to_the_first_windows() {
 
 mod slow {
     #[test]
-    fn a_cubic_flow_keeps_its_share_of_a_bottleneck() {
+    fn extended_a_cubic_flow_keeps_its_share_of_a_bottleneck() {
         super::share_a_bottleneck_with_cubic(1..=7);
     }
 }

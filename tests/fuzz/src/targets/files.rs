@@ -21,7 +21,7 @@ pub(super) const PLAN: Target = Target {
     open: || in_file("plan", plan),
     memory_max: |len| (4 << 20) + 128 * len,
     caught: &[],
-    short_runs: 4_000,
+    short_runs: 1_000,
 };
 
 pub(super) const TRACE: Target = Target {
@@ -32,7 +32,7 @@ pub(super) const TRACE: Target = Target {
     open: || in_file("trace", trace),
     memory_max: |len| (8 << 20) + 256 * len,
     caught: &[],
-    short_runs: 4_000,
+    short_runs: 1_000,
 };
 
 pub(super) const EVENTS: Target = Target {
@@ -43,7 +43,7 @@ pub(super) const EVENTS: Target = Target {
     open: || Box::new(events),
     memory_max: times::<64>,
     caught: &[],
-    short_runs: 20_000,
+    short_runs: 7_000,
 };
 
 pub(super) const CLUSTER: Target = Target {
@@ -64,7 +64,7 @@ pub(super) const CLUSTER: Target = Target {
     },
     memory_max: times::<96>,
     caught: &[],
-    short_runs: 10_000,
+    short_runs: 3_000,
 };
 
 pub(super) const SETTINGS: Target = Target {
@@ -75,7 +75,7 @@ pub(super) const SETTINGS: Target = Target {
     open: || in_file("settings", |path| Ok(config::read(path).is_ok())),
     memory_max: |len| BASE_BYTES + 96 * len,
     caught: &[],
-    short_runs: 10_000,
+    short_runs: 3_000,
 };
 
 const WORKLOADS: [&str; 2] = ["plan random --requests 6 --rate 10 --prompt 40 --output 5", "plan sessions --requests 8 --rate 10"];

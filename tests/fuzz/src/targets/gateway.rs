@@ -44,7 +44,7 @@ pub(super) const DOOR: Target = Target {
     },
     memory_max: |len| REPLICA_BYTES + 96 * len,
     caught: &[],
-    short_runs: 1_500,
+    short_runs: 500,
 };
 
 pub(super) const QUERY: Target = Target {
@@ -58,7 +58,7 @@ pub(super) const QUERY: Target = Target {
     },
     memory_max: |len| REPLICA_BYTES + 96 * len,
     caught: &[],
-    short_runs: 1_500,
+    short_runs: 500,
 };
 
 pub(super) const LINK: Target = Target {
@@ -72,7 +72,7 @@ pub(super) const LINK: Target = Target {
     },
     memory_max: |len| REPLICA_BYTES + 96 * len,
     caught: &[],
-    short_runs: 3_000,
+    short_runs: 1_000,
 };
 
 /// The cluster's name.

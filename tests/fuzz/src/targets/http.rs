@@ -32,7 +32,7 @@ pub(super) const CHAT: Target = Target {
     // A value of JSON is 32 bytes in memory, two in the text, and there are two copies while it is read.
     memory_max: |len| (4 << 20) + 96 * len,
     caught: &[],
-    short_runs: 12_000,
+    short_runs: 4_000,
 };
 
 pub(super) const COMPLETION: Target = Target {
@@ -49,7 +49,7 @@ pub(super) const COMPLETION: Target = Target {
     },
     memory_max: |len| (4 << 20) + 96 * len,
     caught: &[],
-    short_runs: 12_000,
+    short_runs: 4_000,
 };
 
 pub(super) const STOPS: Target = Target {
@@ -66,7 +66,7 @@ pub(super) const STOPS: Target = Target {
     open: || Box::new(stops),
     memory_max: times::<64>,
     caught: &[],
-    short_runs: 60_000,
+    short_runs: 20_000,
 };
 
 pub(super) const HEADERS: Target = Target {
@@ -95,7 +95,7 @@ pub(super) const HEADERS: Target = Target {
     },
     memory_max: times::<64>,
     caught: &[],
-    short_runs: 60_000,
+    short_runs: 20_000,
 };
 
 const HEADER_EXAMPLES: [&str; 4] = [

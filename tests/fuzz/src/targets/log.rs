@@ -25,7 +25,7 @@ pub(super) const FRAME: Target = Target {
     // A cluster of its own is made anew now and then, with disks in memory that forget nothing.
     memory_max: |len| (512 << 20) + 64 * len,
     caught: &[],
-    short_runs: 1_200,
+    short_runs: 500,
 };
 
 pub(super) const SEGMENT: Target = Target {

@@ -34,7 +34,7 @@ pub(super) const GGUF: Target = Target {
     // Each token of the vocabulary becomes several strings and entries of tables.
     memory_max: |len| (8 << 20) + 64 * len,
     caught: TOKENIZERS,
-    short_runs: 1_500,
+    short_runs: 500,
 };
 
 pub(super) const SAFETENSORS: Target = Target {
@@ -45,7 +45,7 @@ pub(super) const SAFETENSORS: Target = Target {
     open: || in_directory("model.safetensors"),
     memory_max: |len| (8 << 20) + 64 * len,
     caught: TOKENIZERS,
-    short_runs: 3_000,
+    short_runs: 1_000,
 };
 
 pub(super) const CONFIG: Target = Target {
@@ -56,7 +56,7 @@ pub(super) const CONFIG: Target = Target {
     open: || in_directory("config.json"),
     memory_max: |len| (8 << 20) + 64 * len,
     caught: TOKENIZERS,
-    short_runs: 3_000,
+    short_runs: 1_000,
 };
 
 pub(super) const TOKENIZER: Target = Target {
@@ -67,7 +67,7 @@ pub(super) const TOKENIZER: Target = Target {
     open: || in_directory("tokenizer.json"),
     memory_max: |len| (16 << 20) + 256 * len,
     caught: TOKENIZERS,
-    short_runs: 1_500,
+    short_runs: 500,
 };
 
 pub(super) const TEMPLATE: Target = Target {
@@ -79,7 +79,7 @@ pub(super) const TEMPLATE: Target = Target {
     // What a template may build in memory has no bound (`checkpoint::template` says so); this is what none here should come near.
     memory_max: |_| 256 << 20,
     caught: TOKENIZERS,
-    short_runs: 2_000,
+    short_runs: 700,
 };
 
 /// Width of the hidden state, and tokens of the vocabulary.

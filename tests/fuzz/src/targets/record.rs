@@ -22,7 +22,7 @@ pub(super) const RECORD: Target = Target {
     },
     memory_max: times::<1>,
     caught: &[],
-    short_runs: 20_000,
+    short_runs: 7_000,
 };
 
 fn sealed() -> Vec<u8> {

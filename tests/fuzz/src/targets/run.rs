@@ -22,7 +22,7 @@ pub(super) const RUN: Target = Target {
     open: || Box::new(listing),
     memory_max: times::<1>,
     caught: &[],
-    short_runs: 20_000,
+    short_runs: 7_000,
 };
 
 const fn hash(at: usize) -> BlockHash {

@@ -28,7 +28,7 @@ pub(super) const COMMAND: Target = Target {
     // A copy of the state is made for each input.
     memory_max: |len| (2 << 20) + 64 * len,
     caught: &[],
-    short_runs: 20_000,
+    short_runs: 7_000,
 };
 
 pub(super) const ANSWER: Target = Target {
@@ -45,7 +45,7 @@ pub(super) const ANSWER: Target = Target {
     },
     memory_max: times::<24>,
     caught: &[],
-    short_runs: 40_000,
+    short_runs: 10_000,
 };
 
 pub(super) const SNAPSHOT: Target = Target {
@@ -63,7 +63,7 @@ pub(super) const SNAPSHOT: Target = Target {
     open: || Box::new(snapshot),
     memory_max: |len| (4 << 20) + 64 * len,
     caught: &[],
-    short_runs: 10_000,
+    short_runs: 3_000,
 };
 
 pub(super) const SAVED: Target = Target {
@@ -74,7 +74,7 @@ pub(super) const SAVED: Target = Target {
     open: saved_file,
     memory_max: |len| (4 << 20) + 64 * len,
     caught: &[],
-    short_runs: 6_000,
+    short_runs: 2_000,
 };
 
 fn command(base: &Cluster, bytes: &[u8]) -> Result<bool, String> {

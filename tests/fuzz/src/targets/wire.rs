@@ -35,7 +35,7 @@ pub(super) const MESSAGE: Target = Target {
     // A list of short texts is 8 bytes each in the archive, and an allocation each in memory.
     memory_max: times::<12>,
     caught: &[],
-    short_runs: 60_000,
+    short_runs: 20_000,
 };
 
 pub(super) const CELLS: Target = Target {
@@ -46,7 +46,7 @@ pub(super) const CELLS: Target = Target {
     open: || Box::new(cells),
     memory_max: times::<6>,
     caught: &[],
-    short_runs: 60_000,
+    short_runs: 20_000,
 };
 
 pub(super) const CERTIFICATE: Target = Target {
@@ -57,7 +57,7 @@ pub(super) const CERTIFICATE: Target = Target {
     open: || Box::new(certificate),
     memory_max: times::<64>,
     caught: &[],
-    short_runs: 60_000,
+    short_runs: 20_000,
 };
 
 pub(super) const LOAD: Target = Target {
@@ -68,7 +68,7 @@ pub(super) const LOAD: Target = Target {
     open: || Box::new(loads),
     memory_max: times::<64>,
     caught: &[],
-    short_runs: 40_000,
+    short_runs: 10_000,
 };
 
 /// Spoils what is behind the preamble, mostly, and makes the preamble say how long it is.

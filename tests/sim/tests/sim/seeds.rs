@@ -108,7 +108,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn further_seeds_are_one_history_in_every_process() {
+    fn extended_further_seeds_are_one_history_in_every_process() {
         check_repeats(17);
         check_repeats(41);
     }

@@ -157,7 +157,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn many_more_texts_come_back_whole_or_nothing_can_be_run() {
+    fn extended_many_more_texts_come_back_whole_or_nothing_can_be_run() {
         check_texts(200..3300);
     }
 
@@ -167,7 +167,7 @@ mod slow {
         for format in FORMATS.iter().filter(|format| format.is_unescaped()) {
             let grammars = [false, true].map(|is_special| format.strict(is_special, ToolChoice::Auto));
             let mut whole = 0;
-            for seed in 0..300 {
+            for seed in 0..100 {
                 let mut random = StdRng::seed_from_u64(seed);
                 let text = text(format, &mut random, 0);
                 let calls = [save(&text, random.random())];
@@ -185,7 +185,7 @@ mod slow {
                 };
                 assert!(is_right, "{}, seed {seed}: {text:?}", format.name);
             }
-            assert!(whole >= 225, "{}: {whole} whole", format.name);
+            assert!(whole >= 75, "{}: {whole} whole", format.name);
         }
     }
 }

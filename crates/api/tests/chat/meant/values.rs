@@ -177,12 +177,12 @@ mod slow {
     use super::*;
 
     #[test]
-    fn many_answers() {
+    fn extended_many_answers() {
         check_answers(20..400);
     }
 
     #[test]
-    fn many_calls() {
+    fn extended_many_calls() {
         check_calls(2..40);
     }
 }

@@ -74,9 +74,30 @@ mod slow {
     }
 
     #[test]
-    fn faults_of_attention_norms_and_experts_are_caught_in_every_dtype() {
+    fn faults_of_attention_norms_and_experts_are_caught() {
+        faults_of_attention_norms_and_experts(&DTYPES[..1]);
+    }
+
+    #[test]
+    fn faults_of_windows_sinks_and_each_expert_path_are_caught_with_quantised_weights() {
+        faults_of_windows_sinks_and_each_expert_path(&DTYPES[2..]);
+    }
+
+    #[test]
+    fn a_fault_of_each_sparse_kernel_is_caught() {
+        faults_of_sparse_kernels(&DTYPES[1..2]);
+    }
+
+    #[test]
+    fn extended_those_faults_are_caught_in_the_other_dtypes() {
+        faults_of_attention_norms_and_experts(&DTYPES[1..]);
+        faults_of_windows_sinks_and_each_expert_path(&DTYPES[..2]);
+        faults_of_sparse_kernels(&[DTYPES[0], DTYPES[2]]);
+    }
+
+    fn faults_of_attention_norms_and_experts(dtypes: &[(Dtype, bool)]) {
         let _lock = mocks::ops();
-        for dtype in DTYPES {
+        for &dtype in dtypes {
             let mut case = Case::new("tiny-qwen3-moe", dtype);
             case.spec.max_positions = 10_000;
             case.catches(&[
@@ -96,10 +117,9 @@ mod slow {
         }
     }
 
-    #[test]
-    fn faults_of_windows_sinks_and_each_expert_path_are_caught_with_quantised_weights() {
+    fn faults_of_windows_sinks_and_each_expert_path(dtypes: &[(Dtype, bool)]) {
         let _lock = mocks::ops();
-        for dtype in DTYPES {
+        for &dtype in dtypes {
             Case::new("quantized/mxfp4-gpt-oss", dtype).catches(&[
                 ("newest-token", "attention"),
                 ("softmax-scale", "attention"),
@@ -111,10 +131,9 @@ mod slow {
         }
     }
 
-    #[test]
-    fn a_fault_of_each_sparse_kernel_is_caught_in_every_dtype() {
+    fn faults_of_sparse_kernels(dtypes: &[(Dtype, bool)]) {
         let _lock = mocks::ops();
-        for dtype in DTYPES {
+        for &dtype in dtypes {
             Case::new("tiny-deepseek-v4", dtype).catches(&[
                 ("other-stream-eps", "the mixing of residual streams"),
                 ("one-index-head-less", "the indexer's choice"),
