@@ -124,8 +124,9 @@ async fn adapters_go_to_nodes_that_can_load_them_and_a_bad_one_fails_only_its_re
     let mut fleet = fleet(&model).await;
     let add = |name: &str, path: &str| format!("lora add {name} {path}");
     let wide = add("wide", data("lora/patterns").to_str().unwrap());
-    // A node without room for copies reads an adapter from its directory, which is deleted below.
-    add_node(&mut fleet, 1, &model, &["--max-lora-rank=4", "--lora-cache-size=1KB"]).await;
+    // This node has no copies and no room for any, so it reads an adapter from its directory, which is deleted below.
+    let no_copies = format!("--lora-cache-dir={}", fleet.bed.path("copies").display());
+    add_node(&mut fleet, 1, &model, &["--max-lora-rank=4", &no_copies, "--lora-cache-size=1KB"]).await;
     let refused = fleet.millctl(&wide).await;
     assert!(
         refused.code != Some(0) && refused.stderr.contains("has rank 8, and no node has a --max-lora-rank above 4"),
