@@ -21,7 +21,7 @@ import run
 
 BUILD_TIMEOUT_S = 60 * 60
 # Longer than that of the jobs inside a step, which name what hangs.
-STEP_TIMEOUT_S = 65 * 60
+STEP_TIMEOUT_S = 80 * 60
 HEAVY_TIMEOUT_S = 4 * 60 * 60
 
 

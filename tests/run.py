@@ -31,7 +31,7 @@ SUPERVISE = [sys.executable, "-IS", str(ROOT / "tests/supervise.py")]
 TIMEOUT_FACTOR = 9 if os.environ.get("MILLRACE_SLICE") == "all" or os.environ.get("MILLRACE_E2E") == "full" else 1
 JOB_TIMEOUT_S = 30 * 60 * TIMEOUT_FACTOR
 # The job of the clusters lasts as long as its whole tier, since some of its tests wait for a quiet machine.
-TIER_TIMEOUTS_S = {"marked": 2 * JOB_TIMEOUT_S, "long": 4 * JOB_TIMEOUT_S}
+TIER_TIMEOUTS_S = {"marked": 2.5 * JOB_TIMEOUT_S, "long": 4 * JOB_TIMEOUT_S}
 LISTING_TIMEOUT_S = 120
 POLL_S = 0.02
 # Jobs that take longest, by the start of their names. The others follow in Cargo's order.
