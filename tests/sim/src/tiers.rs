@@ -32,6 +32,10 @@ use crate::plan::Plan;
 use crate::random::Random;
 use crate::storage::{Access, Storage, Task};
 
+/// Released in 0.8.0, where worlds read in batches from this seed on. Now all of them do.
+#[doc(hidden)]
+pub const BATCHED_SEEDS: u64 = 1_017;
+
 const HOSTS: [(&str, Role); 3] = [("prefill", Role::Prefill), ("decode-1", Role::Decode), ("decode-2", Role::Decode)];
 /// Time for the world to come to rest: more than a request's budget, a hang and the longest wait to reopen a tier.
 const REST_US: u64 = 400_000_000;
