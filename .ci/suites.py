@@ -20,9 +20,9 @@ QUICK = "quick"
 MARKED = "marked"
 # These join the pool of MARKED. The first three compile, and get the CPU time that the tests leave.
 BACKGROUND = ("rust", "planted", "release")
-POOLED = ("pressure", "clients", "fine-tunes", "packages", "python", "docs", "chart")
-# These run after the pool: one needs the programs of `release`, and the other a quiet machine.
-LAST = ("upgrade", "hosts")
+POOLED = ("clients", "fine-tunes", "packages", "python", "docs", "chart")
+# These run after the pool: `upgrade` needs the programs of `release`, and the others set the load on the machine themselves.
+LAST = ("pressure", "upgrade", "hosts")
 STEPS = (QUICK, MARKED, *BACKGROUND, *POOLED, *LAST)
 
 INSTALL_IP = "(command -v ip || { apt-get update -qq && apt-get install -qqy iproute2; })"
