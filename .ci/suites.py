@@ -21,7 +21,7 @@ MARKED = "marked"
 # These join the pool of MARKED. The first three compile, and get the CPU time that the tests leave.
 BACKGROUND = ("rust", "planted", "release")
 POOLED = ("clients", "fine-tunes", "packages", "python", "docs", "chart")
-# These run after the pool: `upgrade` needs the programs of `release`, and the others set the load on the machine themselves.
+# These run after the pool: `upgrade` needs the programs of `release`, and the others set their own load.
 LAST = ("pressure", "upgrade", "hosts")
 STEPS = (QUICK, MARKED, *BACKGROUND, *POOLED, *LAST)
 
