@@ -80,12 +80,17 @@ class Decode(unittest.TestCase):
         with broken, self.assertRaisesRegex(RuntimeError, cause), cluster("L4", LLAMA, flags):
             pass
 
-    def test_ranks_capture_and_replay_a_new_size_together_after_the_warm_up(self) -> None:
-        """Rank 0 warms up on another thread than it serves on, and that launches the longest context only once."""
+    def sparse_model(self) -> Path:
+        """A model that has a graph for each range of context lengths."""
         model = Path(self.enterContext(tempfile.TemporaryDirectory()), "model")
         shutil.copytree(DATA / "tiny-deepseek-v32", model)
         config = json.loads((model / "config.json").read_text())
         (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 8192}))
+        return model
+
+    def test_ranks_capture_and_replay_a_new_size_together_after_the_warm_up(self) -> None:
+        """Rank 0 warms up on another thread than it serves on, and that launches the longest context only once."""
+        model = self.sparse_model()
         flags = "--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=512 --max-num-seqs=1 --tensor-parallel-size=2"
         # With vLLM's top k, the graphs of the warm-up would serve every context.
         with cluster("L4", model, f"{flags} --speculative-tokens=0 --disable-fast-paths=sparse-top-k") as running:
@@ -105,14 +110,15 @@ class Decode(unittest.TestCase):
             self.assertEqual(calls[-2 * len(HOST_CALLS) :], 2 * HOST_CALLS)
 
     def test_doctor_shows_a_capture_that_fails_while_the_node_serves(self) -> None:
-        # The warm-up captures one row. Scoring a prompt takes a row for each token, and the second time is captured.
-        flags = "--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=64 --max-num-seqs=1"
-        with mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="0,1"), cluster("L4", LLAMA, flags) as running:
-            self.assertEqual(running.gpu_check()["verdict"], "ok")
-            for first in (5, 6):
-                usage = running.complete([first, 6, 7, 8, 9], 2, echo=True, logprobs=1)
-                self.assertEqual(usage["completion_tokens"], 2)
-            self.assertRegex(running.gpu_warning(), "`graphs` has failed.*the capture for 4 rows")
+        # The warm-up captures a short context. A long one is captured when it first comes.
+        model = self.sparse_model()
+        flags = "--prefill=0 --decode=1 --device=cuda:0 --kv-blocks=512 --max-num-seqs=1"
+        flags += " --speculative-tokens=0 --disable-fast-paths=sparse-top-k"
+        with mock.patch.dict(os.environ, NULL_DEVICE_BREAKS_CAPTURES="0,1"), cluster("L4", model, flags) as running:
+            self.assertNotIn("`graphs` has failed", running.gpu_check()["detail"])
+            self.assertEqual(running.complete([5] * 5000, 5)["completion_tokens"], 5)
+            running.wait("the warning", lambda: "`graphs` has failed" in running.gpu_check()["detail"])
+            self.assertRegex(running.gpu_warning(), "`graphs` has failed.*the capture for 1 rows")
 
 
 class Binding(unittest.TestCase):

@@ -67,6 +67,7 @@ KERNELS = {
     "load_layer": DENSE,
     "load_layer_runs": ("tiny-gpt-oss", "", "kernels"),
     "attend": DENSE,
+    "attend_latent": LATENT,
     "merge": DENSE,
 }
 
