@@ -19,6 +19,7 @@ mod revoke;
 mod roles;
 mod route;
 mod sessions;
+mod shares;
 mod snapshot;
 mod tenants;
 mod trace;

@@ -23,6 +23,7 @@ use millrace_control::place::Route;
 use millrace_control::types::SessionHold;
 use millrace_core::ids::{AttemptId, RequestId};
 use millrace_core::message::{HandoverStats, PrefillStats};
+use millrace_core::route::Slo;
 use millrace_net::telemetry::trace::{Context, unix_ms};
 use millrace_net::telemetry::vllm::Vllm;
 use parking_lot::Mutex;
@@ -31,6 +32,7 @@ use serde_json::{Value, json};
 use self::cache::{CacheLog, Prompt};
 pub(crate) use self::call::Call;
 use self::history::History;
+pub(crate) use self::history::Recent;
 use crate::tenant::TenantId;
 
 /// Records that are kept. At the bound the oldest finished one is forgotten; running requests have their own bounds.
@@ -114,6 +116,7 @@ struct Asked {
     max_tokens: u32,
     temperature: f32,
     top_p: f32,
+    slo: Option<Slo>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -212,6 +215,11 @@ impl Journal {
         sums.values().map(|bucket| json!(bucket)).collect()
     }
 
+    /// The requests of each tenant that have ended in about the last minute.
+    pub(crate) fn last_minute(&self) -> BTreeMap<String, Recent> {
+        self.history.lock().last_minute(unix_ms(Instant::now()))
+    }
+
     pub(crate) fn transfer_totals(&self) -> TransferTotals {
         *self.transfers.lock()
     }
@@ -273,6 +281,20 @@ impl Record {
     /// Whether its client left while it waited for session admission.
     pub(crate) fn was_abandoned(&self) -> bool {
         self.outcome() == "cancelled" && self.hold.as_ref().is_some_and(SessionHold::is_held)
+    }
+
+    /// Its choices that run on no node now.
+    pub(crate) fn unplaced(&self) -> impl Iterator<Item = RequestId> {
+        self.choices.iter().filter(|choice| choice.attempt.is_none() && !choice.over).map(|choice| choice.id)
+    }
+
+    /// Whether it has met its SLO. `None` if it has none, or its client left while it still could.
+    fn has_met_slo(&self) -> Option<bool> {
+        let slo = self.asked?.slo?;
+        let ttft_us = self.first_token.map_or_else(|| self.total_us(), |at| self.offset_us(at));
+        let tpot_us = self.totals.gaps_us.checked_div(self.totals.gaps.into()).unwrap_or(0);
+        let is_on_time = self.error.is_none() && ttft_us <= slo.ttft_us && tpot_us <= slo.tpot_us;
+        (!is_on_time || self.first_token.is_some()).then_some(is_on_time)
     }
 
     /// When it waited for session admission.

@@ -75,6 +75,7 @@ impl Admin {
         let raft = self.proposer.raft.status();
         let models = self.models_view();
         let auth_required = self.proposer.cluster.read().config().auth_required();
+        let (tenants, waits) = self.own_shares();
         json!({
             "version": env!("CARGO_PKG_VERSION"),
             "protocol": negotiate::version_max().ok().map(negotiate::alpn),
@@ -87,6 +88,8 @@ impl Admin {
             "requests": self.dispatcher.running(),
             "needed": self.needed(),
             "sessions": self.own_sessions(),
+            "tenants": tenants,
+            "waits": waits,
             "traffic": self.dispatcher.traffic().figures(),
             "kv_transfers": self.dispatcher.journal().transfer_totals(),
             "refusals": self.refusals.view(Instant::now()),

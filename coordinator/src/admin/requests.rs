@@ -103,7 +103,9 @@ impl Admin {
         let name =
             |node: NodeId| names.iter().find(|(id, _)| *id == node).map_or_else(|| node.to_string(), |(_, name)| name.clone());
         let view = |record: &Record| {
-            let summary = with(record.summary(), json!({"gateway": self.config.flags.name}));
+            let wait = record.unplaced().find_map(|request| self.dispatcher.gateway().waits_for(request));
+            let waiting_for = wait.map(|(reason, node)| json!({"reason": reason.as_str(), "node": node.map(name)}));
+            let summary = with(record.summary(), json!({"gateway": self.config.flags.name, "waiting_for": waiting_for}));
             let details = id.map(|_| {
 let attempts = record.attempts(|route| decided(&route.decision, route.fallback, &name));
 json!({"phases": record.phases(), "attempts": attempts, "cache_miss": record.miss.as_ref().map(|own| miss::view(own, &name))})

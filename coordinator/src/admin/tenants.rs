@@ -26,6 +26,8 @@ pub(super) enum TenantQuery {
     Show {
         name: String,
     },
+    // Release 0.8 would ignore an SLO, so `millctl` then uses these aliases, which it refuses.
+    #[serde(alias = "create_with_slo")]
     Create {
         name: String,
         /// Digest of its first API key, hexadecimal.
@@ -33,6 +35,7 @@ pub(super) enum TenantQuery {
         #[serde(flatten)]
         limits: Wanted,
     },
+    #[serde(alias = "set_with_slo")]
     Set {
         name: String,
         #[serde(flatten)]
@@ -67,6 +70,9 @@ pub(super) struct Wanted {
     /// See [`TenantSetting::WEIGHT`].
     weight: Option<u64>,
     service_tier: Option<ServiceTier>,
+    /// 0 is the cluster's.
+    slo_ttft_ms: Option<u64>,
+    slo_tpot_ms: Option<u64>,
 }
 
 /// See [`TenantSetting::FLEX`].
@@ -176,11 +182,18 @@ impl Admin {
             let entry = Entry::SetTenantSettings { tenant: name.to_owned(), values: vec![(TenantSetting::FLEX, is_flex.into())] };
             ("a service tier, for which every coordinator must be reachable", entry)
         });
+        let slo = slo_settings(wanted)?;
+        let slo = slo.iter().any(|(_, ms)| *ms > 0 || has_settings).then(|| {
+            (
+                "an SLO, for which every coordinator must be reachable",
+                Entry::SetTenantSettings { tenant: name.to_owned(), values: slo },
+            )
+        });
         let checked = |(what, entry): (&str, Entry)| match self.proposer.encode(&entry) {
             Ok(_) => Ok(entry),
             Err(error) => Err(format!("conflict: {what}: {error}")),
         };
-        quota.into_iter().chain(grant).chain(weight).chain(tier).map(checked).collect()
+        quota.into_iter().chain(grant).chain(weight).chain(tier).chain(slo).map(checked).collect()
     }
 
     /// Commits `entries`, and shows the tenant. This replica may not have applied them yet, so `wanted` counts over its state.
@@ -195,6 +208,22 @@ impl Admin {
         let tenant = self.proposer.cluster.read().policy().tenant(name).cloned();
         tenant.ok_or_else(|| format!("not found: tenant {name:?}"))
     }
+}
+
+/// The SLO limits that are given. They have the bounds of the cluster's settings.
+fn slo_settings(wanted: &Wanted) -> Result<Vec<(TenantSetting, u64)>, String> {
+    let limits = [
+        ("ttft", TenantSetting::SLO_TTFT_MS, wanted.slo_ttft_ms, 600_000),
+        ("tpot", TenantSetting::SLO_TPOT_MS, wanted.slo_tpot_ms, 60_000),
+    ];
+    let mut settings = Vec::new();
+    for (name, setting, ms, ms_max) in limits {
+        if ms.is_some_and(|ms| ms > ms_max) {
+            return Err(format!("usage: slo: {name} may be {} s at most", ms_max / 1000));
+        }
+        settings.extend(ms.map(|ms| (setting, ms)));
+    }
+    Ok(settings)
 }
 
 fn tenant_json(cluster: &Cluster, name: &str, tenant: &Tenant, wanted: &Wanted) -> Value {
@@ -212,6 +241,8 @@ fn tenant_json(cluster: &Cluster, name: &str, tenant: &Tenant, wanted: &Wanted) 
         "priority_grant": wanted.priority_grant.unwrap_or(cluster.tenant_setting(name, TenantSetting::PRIORITY_GRANT)),
         "weight": wanted.weight.unwrap_or(cluster.tenant_weight(name).into()),
         "service_tier": if is_flex { "flex" } else { "default" },
+        "slo_ttft_ms": wanted.slo_ttft_ms.unwrap_or(cluster.tenant_setting(name, TenantSetting::SLO_TTFT_MS)),
+        "slo_tpot_ms": wanted.slo_tpot_ms.unwrap_or(cluster.tenant_setting(name, TenantSetting::SLO_TPOT_MS)),
     })
 }
 

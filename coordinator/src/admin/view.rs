@@ -129,6 +129,7 @@ impl Admin {
             "quorum": quorum,
             "stale": !quorum || behind,
             "sessions": super::sessions::of_cluster(&members),
+            "tenants": super::shares::of_cluster(&members),
             "members": members,
             "nodes": nodes,
             "zone_links": super::zones::links(self.dispatcher.gateway(), now),

@@ -117,7 +117,12 @@ impl Call {
         let (record, spec) = (&mut *self.record.lock(), request.spec());
         if record.choices.is_empty() {
             let sampling = &spec.sampling;
-            record.asked = Some(Asked { max_tokens: sampling.max_new, temperature: sampling.temperature, top_p: sampling.top_p });
+            record.asked = Some(Asked {
+                max_tokens: sampling.max_new,
+                temperature: sampling.temperature,
+                top_p: sampling.top_p,
+                slo: request.slo(),
+            });
             record.id = request.answer_id();
             record.hold.clone_from(&spec.session_hold);
             record.adapter = spec.options.adapter.as_ref().map(|adapter| adapter.name.clone());

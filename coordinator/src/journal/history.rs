@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use millrace_net::telemetry::trace::unix_ms;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::Record;
 use crate::tenant::TenantId;
@@ -42,6 +42,46 @@ pub(super) struct Bucket {
     /// Lower bounds of TTFT: how long the `waiting` have waited, and how long those waited that ended without a token.
     waiting_us: BTreeMap<u64, u64>,
     unanswered_us: BTreeMap<u64, u64>,
+    #[serde(skip)]
+    ended: Recent,
+}
+
+/// Sums over one tenant's requests that have ended, for `millctl top`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Recent {
+    /// Those that got a first token, with the sums of their TTFT and their prompts.
+    first_tokens: u64,
+    first_token_us: u64,
+    prompt_tokens: u64,
+    cached_tokens: u64,
+    /// Those that had an SLO, and those that met it.
+    with_slo: u64,
+    met_slo: u64,
+}
+
+impl Recent {
+    fn of(record: &Record) -> Self {
+        let has_met_slo = record.has_met_slo();
+        let mut own =
+            Self { with_slo: has_met_slo.is_some().into(), met_slo: (has_met_slo == Some(true)).into(), ..Self::default() };
+        if let Some(at) = record.first_token {
+            own.first_tokens = 1;
+            own.first_token_us = record.offset_us(at);
+            own.prompt_tokens = record.totals.prompt_tokens.into();
+            own.cached_tokens = record.totals.cached_tokens.into();
+        }
+        own
+    }
+
+    pub(crate) const fn add(&mut self, other: &Self) {
+        self.first_tokens += other.first_tokens;
+        self.first_token_us += other.first_token_us;
+        self.prompt_tokens += other.prompt_tokens;
+        self.cached_tokens += other.cached_tokens;
+        self.with_slo += other.with_slo;
+        self.met_slo += other.met_slo;
+    }
 }
 
 impl History {
@@ -86,6 +126,15 @@ impl History {
         self.0.entry((at_ms - at_ms % BUCKET_MS, tenant.to_owned())).or_default()
     }
 
+    /// The sums of the last minute's buckets, by the tenant's name.
+    pub(super) fn last_minute(&self, now_ms: u64) -> BTreeMap<String, Recent> {
+        let mut sums: BTreeMap<String, Recent> = BTreeMap::new();
+        for ((_, tenant), bucket) in self.0.iter().rev().take_while(|((at_ms, _), _)| at_ms + 60_000 >= now_ms) {
+            sums.entry(tenant.name.clone()).or_default().add(&bucket.ended);
+        }
+        sums
+    }
+
     /// Adds the buckets of one tenant, or of all, to `sums`, which is by time.
     pub(super) fn sum_into(&self, now_ms: u64, tenant: Option<&TenantId>, sums: &mut BTreeMap<u64, Bucket>) {
         let wanted =
@@ -111,6 +160,7 @@ impl Bucket {
             }
             (Some(_), first_token) => {
                 self.requests += 1;
+                self.ended.add(&Recent::of(record));
                 self.errors += u64::from(record.error.is_some());
                 self.kv_bytes += totals.kv_bytes;
                 if first_token.is_none() && totals.choices > 0 {

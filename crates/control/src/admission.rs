@@ -73,6 +73,12 @@ impl Gateway {
         }
     }
 
+    /// Tells a request the SLO by which it is judged.
+    pub(crate) fn note_slo(&self, request: &mut RequestState) {
+        let slo = crate::place::objective(&self.cluster.read(), request.spec());
+        request.set_slo(slo.filter(|_| !request.spec().is_flex));
+    }
+
     /// Tells a request without a place whether its nodes are only late or busy. It then waits for them without a timeout. O(nodes).
     pub(crate) fn note_prospects(&self, now: Instant, request: &mut RequestState) {
         let is_recovering = self.is_recovering(now);

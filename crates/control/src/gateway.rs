@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use millrace_core::identity::Fingerprint;
-use millrace_core::ids::{AttemptId, NodeId, ReplicaId, RequestId};
+use millrace_core::ids::{NodeId, ReplicaId, RequestId};
 use millrace_core::message::{FailKind, ModelIdentity};
 
 use crate::SharedCluster;
@@ -65,12 +65,6 @@ impl Gateway {
             _ => {}
         }
         matches!(event, NodeEvent::Transferred(_))
-    }
-
-    /// A node has reported its work, which includes the KV transfers of `expected`. Requests that wait may fit now.
-    pub(crate) fn heard_work(&self, now: Instant, expected: &[AttemptId]) {
-        self.registry.note_expected(expected);
-        self.routing.queues.retry(now);
     }
 
     /// Removes a request that has ended or was refused.

@@ -87,6 +87,7 @@ pub(crate) struct Look<'a> {
     pub role: Option<RoleReport>,
     /// With its age.
     pub work: Option<(&'a Work, Duration)>,
+    pub work_parts: Option<millrace_core::message::WorkParts>,
     pub cache: Option<millrace_core::message::CacheLoad>,
     pub traffic: Option<millrace_core::message::NodeTraffic>,
     pub group: Option<u64>,
@@ -127,6 +128,7 @@ struct Process {
     details: NodeDetails,
     role: Option<RoleReport>,
     work: Option<work::Reported>,
+    work_parts: Option<millrace_core::message::WorkParts>,
     /// Without its sessions and storage faults.
     cache: Option<millrace_core::message::CacheUse>,
     storage_faults: Vec<millrace_core::message::StorageFault>,
@@ -242,6 +244,7 @@ impl Nodes {
                     details: NodeDetails::default(),
                     role: None,
                     work: None,
+                    work_parts: None,
                     cache: None,
                     storage_faults: Vec::new(),
                     rejoins: Vec::new(),
@@ -315,6 +318,7 @@ impl Nodes {
                     tiers: process.tiers.as_ref(),
                     role: process.role,
                     work,
+                    work_parts: process.work_parts,
                     cache: process.cache.as_ref().map(|cache| cache.load),
                     traffic: process.cache.as_ref().and_then(|cache| cache.traffic),
                     group,

@@ -31,7 +31,6 @@ pub use attempt::Running;
 #[allow(deprecated)]
 pub use compat::{Effect, Request};
 pub(crate) use deaths::Death;
-pub(crate) use queued::Room;
 pub use report::REPORT_WAIT_MAX;
 
 /// An attempt whose first token takes longer is broken, unless it was predicted to take more than a quarter of that: a long prompt may queue,
@@ -146,6 +145,8 @@ pub struct RequestState {
     /// Of the last attempt that computed the prompt.
     pub(crate) load_waits: millrace_core::message::LoadWaits,
     speculation: SpeculationStats,
+    /// Set when its answer is complete.
+    pub(crate) engine_us: u64,
     /// Of the newest attempt.
     pub(crate) fallback: Option<Fallback>,
     /// What was predicted of the running attempt.
@@ -192,6 +193,7 @@ impl RequestState {
             hits: None,
             load_waits: Default::default(),
             speculation: SpeculationStats::default(),
+            engine_us: 0,
             fallback: None,
             expected: Expected::default(),
             cached_before,
@@ -508,7 +510,8 @@ impl RequestState {
         let mut usage = self.usage.clone();
         usage.completion_tokens = self.delivered();
         usage.timings.total_us = self.elapsed_us(now);
-        RequestStats { usage, hits: self.hits.unwrap_or_default(), fallback: self.fallback, speculation: self.speculation }
+        let hits = self.hits.unwrap_or_default();
+        RequestStats { usage, hits, fallback: self.fallback, speculation: self.speculation, engine_us: self.engine_us }
     }
 
     /// The running attempt has computed its prompt.

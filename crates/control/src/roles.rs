@@ -14,9 +14,9 @@ use std::time::Instant;
 use millrace_core::cluster::{Cluster, Config, Node};
 use millrace_core::message::{Assignment, Peer, Role, RoleReport};
 use millrace_core::planted::{RoleBug, planted_role};
-use millrace_core::route::Candidate;
 use millrace_core::route::policy::Policy;
 use millrace_core::route::split::Split;
+use millrace_core::route::{Candidate, Slo};
 
 #[allow(deprecated)]
 pub use compat::Balancer;
@@ -93,7 +93,7 @@ impl Gateway {
         let cluster = self.cluster.read();
         let (nodes, members): (Vec<&Node>, Vec<Member>) = self.members(now, &cluster).unzip();
         let prefill_nodes = nodes.iter().filter(|node| self.role_of(node) == Role::Prefill).count();
-        let mut demand = Demand::of(&members, tpot_slo_us(cluster.config()));
+        let mut demand = Demand::of(&members, tpot_slo_us(cluster.config().slo()));
         if !FLEX_SCALING.is_on(&cluster) {
             let running: u64 = queue.tenants.values().map(|tenant| tenant.running).sum();
             demand = demand.share(running - queue.flex.running, running);
@@ -149,7 +149,7 @@ impl Gateway {
         }
         let layout = &self.model.layout;
         let block = [layout.block_tokens.into(), layout.block_bytes() as u64];
-        self.served.splitter.lock().assign(self.routing.time(now), nodes, tpot_slo_us(config), block)
+        self.served.splitter.lock().assign(self.routing.time(now), nodes, tpot_slo_us(config.slo()), block)
     }
 
     /// Whether other requests run. A heartbeat may still show the one sequence that has just ended, so that one does not count.
@@ -163,16 +163,22 @@ impl Gateway {
         let decode = assignment.ticket.decode.as_ref().and_then(|peer| cluster.node(peer.node));
         assignment.decodes_on_prefill_node =
             decode.is_some_and(|node| node.role == Role::Prefill) && !planted_role(RoleBug::DialedByCurrentRole);
+        assignment.waited_us = request.elapsed_us(now);
         if self.routing.policy() != Policy::Auto {
             return;
         }
-        match tpot_slo_us(cluster.config()) {
-            Some(slo_us) => (assignment.tpot_slo_us, assignment.short_answer_tokens) = (slo_us, self.served.answers.short_tokens()),
-            None => assignment.step_target_us = split.and_then(|split| split.period_us).unwrap_or(0),
+        if tpot_slo_us(cluster.config().slo()).is_none() {
+            assignment.step_target_us = split.and_then(|split| split.period_us).unwrap_or(0);
         }
+
         // Not the request's own SLO, by which a tenant could pass all others on the nodes.
-        if let Some(slo) = cluster.config().slo().filter(|slo| slo.ttft_us < u64::MAX) {
-            (assignment.ttft_slo_us, assignment.waited_us) = (slo.ttft_us, request.elapsed_us(now));
+        let slo = cluster.tenant_slo(&request.spec().tenant);
+        if let Some(slo_us) = tpot_slo_us(slo) {
+            assignment.tpot_slo_us = slo_us;
+            assignment.short_answer_tokens = self.served.answers.short_tokens();
+        }
+        if let Some(slo) = slo.filter(|slo| slo.ttft_us < u64::MAX) {
+            assignment.ttft_slo_us = slo.ttft_us;
         }
     }
 
@@ -187,7 +193,8 @@ impl Gateway {
         }
         let (cluster, tokens) = (self.cluster.read(), spec.tokens.len() + delivered as usize);
         let Some(own) = cluster.current(peer.node, peer.epoch) else { return false };
-        let (own_us, slo_us) = (self.nodes.work(own).map_or(0, |work| work.token_us(0, 0)), tpot_slo_us(cluster.config()));
+        let (own_us, slo_us) =
+            (self.nodes.work(own).map_or(0, |work| work.token_us(0, 0)), tpot_slo_us(cluster.tenant_slo(&spec.tenant)));
         let is_slow = own_us > slo_us.unwrap_or(SLOW_STEP_US);
         let better_us = slo_us.map_or(own_us / SLOW_FACTOR, |slo_us| slo_us / 100 * RELIEF_PERCENT);
         let usable = || self.pool(&cluster).filter(|node| node.node != own.node && self.nodes.is_usable(now, node));
@@ -201,6 +208,6 @@ impl Gateway {
     }
 }
 
-fn tpot_slo_us(config: &Config) -> Option<u64> {
-    config.slo().map(|slo| slo.tpot_us).filter(|tpot_us| *tpot_us < u64::MAX)
+fn tpot_slo_us(slo: Option<Slo>) -> Option<u64> {
+    slo.map(|slo| slo.tpot_us).filter(|tpot_us| *tpot_us < u64::MAX)
 }

@@ -347,6 +347,8 @@ pub struct RequestStats {
     pub fallback: Option<Fallback>,
     /// The drafts behind the tokens that this gateway has delivered, from all attempts.
     pub speculation: millrace_core::speculate::SpeculationStats,
+    /// The engine time that this gateway has charged its tenant, in microseconds.
+    pub engine_us: u64,
 }
 
 /// Why a request that was accepted has no whole answer.

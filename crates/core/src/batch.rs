@@ -32,6 +32,7 @@ mod results;
 mod rows;
 mod schedule;
 mod sequence;
+mod shares;
 mod speculate;
 mod trials;
 mod twins;
@@ -165,6 +166,7 @@ pub struct Batch {
     /// Tokens of the last full step of prompts alone, and microseconds that it took. Small steps are slower for each token, and decoding ones too.
     speed: (u64, u64),
     pace: pace::Pace,
+    weights: crate::weights::Weights,
     /// How much longer prompts have gone by rank than by what they have left, microseconds: at most a step.
     by_rank_us: i64,
     arrivals: u64,
@@ -223,6 +225,7 @@ impl Batch {
             overtook: false,
             speed: (0, 1),
             pace: pace::Pace::default(),
+            weights: crate::weights::Weights::default(),
             by_rank_us: 0,
             arrivals: 0,
             blocked: None,
@@ -330,6 +333,11 @@ impl Batch {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.sequences.is_empty() && self.flight.is_empty()
+    }
+
+    /// The sequences in any phase.
+    pub(crate) fn sequence_count(&self) -> usize {
+        self.sequences.len()
     }
 
     /// How full the pool is.

@@ -21,6 +21,7 @@ pub mod speculate;
 pub mod tier;
 pub mod transfer;
 pub mod watchdog;
+mod weights;
 
 pub use millrace_types::{device, engine, identity, ids, kinds, layout, message, planted, sampling, top, version};
 

@@ -36,6 +36,7 @@ mod roles;
 mod serving;
 mod sessions;
 mod setup;
+mod sharing;
 mod startup;
 mod storage;
 mod stores;
@@ -152,6 +153,7 @@ pub struct Node {
     rates: Rates,
     roles: Option<roles::Roles>,
     reports: work::WorkReports,
+    sharing: sharing::Sharing,
     sessions: sessions::Sessions,
     cache_use: cache_use::CacheUseReports,
     watchdog: Watchdog,
@@ -347,6 +349,7 @@ impl Node {
             Some(replica) => {
                 self.uplinks.down(replica);
                 self.reports.forget(replica);
+                self.sharing.forget(replica);
                 self.cache_use.forget(replica);
                 self.cancel_all_of(replica);
             }
@@ -376,6 +379,7 @@ impl Node {
             (Frame::ReportCacheUse, Some(replica)) => self.on_cache_use_asked(replica, link),
             (Frame::Standby(is_standby), Some(_)) => self.on_standby(is_standby),
             (Frame::QueuedTurns(turns), Some(_)) => self.relay_turns(turns),
+            (Frame::QueueReport(report), Some(replica)) => self.on_queue_report(replica, link, report),
             (Frame::FirstToken(attempt), Some(_)) => self.batch.feed(self.now, SchedulerInput::FirstToken(attempt)),
             (Frame::SameHead(id), None) if from_node => self.on_same_head(link, id),
             (Frame::Migration(attempt, step), Some(replica)) if self.gateways.get(&attempt) == Some(&replica) => {

@@ -53,7 +53,8 @@ pub const ALTERNATIVES_MAX: usize = 4;
 pub const TIE_PERCENT: u64 = 3;
 
 /// The share of the TPOT SLO that the mean time between tokens aims at.
-pub(crate) const TPOT_AIM: f64 = 0.98;
+#[doc(hidden)]
+pub const TPOT_AIM: f64 = 0.98;
 /// A prompt with an SLO leaves its gateway when a node can start it within this time.
 const HOLD_US: u64 = 300_000;
 /// The factor on predicted link times.
@@ -147,6 +148,15 @@ pub struct Candidate {
     /// How full it is, under every policy.
     #[doc(hidden)]
     pub occupancy: Option<room::Occupancy>,
+    /// `None` from release 0.8 and older.
+    #[doc(hidden)]
+    pub work_parts: Option<crate::message::WorkParts>,
+    /// This gateway's prompts there fill its window.
+    #[doc(hidden)]
+    pub is_window_full: bool,
+    /// Another request of the same tenant has reserved space there, and this one would be behind it.
+    #[doc(hidden)]
+    pub is_reserved_by_own_tenant: bool,
 }
 
 impl Candidate {
@@ -166,6 +176,9 @@ impl Candidate {
             receives_prompt: false,
             traffic: None,
             occupancy: None,
+            work_parts: None,
+            is_window_full: false,
+            is_reserved_by_own_tenant: false,
             tiers: None,
             reach: None,
             report: None,

@@ -14,6 +14,7 @@ mod resources;
 mod sessions;
 mod troubles;
 mod views;
+mod waits;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -189,6 +190,7 @@ fn engines(Findings { replicas, probes, .. }: &Findings) -> Vec<Check> {
         quarantine::checks(members),
         troubles::checks(members, probes),
         sessions::checks(status),
+        waits::checks(members),
         resources::checks(members, &living),
         delays::checks(members),
     ];

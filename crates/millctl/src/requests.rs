@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::output::{Ask, Change, seconds};
 use super::prompt::OfModel;
 use super::route::{PLANS, clock, ms};
-use super::table::{Cell, Column, Page, cell, column, list, text, warning, wide, word};
+use super::table::{Cell, Column, Page, Tone, cell, column, list, text, warning, wide, word};
 
 /// Characters of a waterfall's time axis.
 const AXIS_CHARS: u64 = 40;
@@ -89,7 +89,7 @@ const REQUESTS: &[Column] = &[
     ms("TOTAL MS", "total_us"),
     column("KV MOVED", "kv_bytes").by(size),
     column("RETRIES", "retries").by(warning),
-    column("OUTCOME", "outcome").by(outcome),
+    column("OUTCOME", "").by(outcome),
     wide("TRACE", "trace_id"),
 ];
 
@@ -103,8 +103,25 @@ const PHASES: &[Column] = &[
     column("", "bar"),
 ];
 
-fn outcome(value: &Value) -> Cell {
-    word(text(value), value == "ok" || value == "running")
+/// How a request has ended, or what it waits for.
+fn outcome(request: &Value) -> Cell {
+    let (value, wait) = (&request["outcome"], &request["waiting_for"]);
+    let Some(reason) = wait["reason"].as_str() else { return word(text(value), value == "ok" || value == "running") };
+    let node = wait["node"].as_str().map(|node| format!(" ({node})")).unwrap_or_default();
+    cell(format_args!("waits for {}{node}", wait_in_words(reason))).tone(Tone::Warn)
+}
+
+/// What a request with this `reason` waits for.
+pub(crate) fn wait_in_words(reason: &str) -> &str {
+    match reason {
+        "session_admission" => "session admission",
+        "kv_blocks" => "KV blocks",
+        "batch_slot" => "a batch slot",
+        "tpot_slo" => "step time within the TPOT SLO",
+        "prefill" => "prefill time",
+        "history_node" => "the node that has the history",
+        other => other,
+    }
 }
 
 /// The nodes of a request's last attempt.
@@ -145,7 +162,7 @@ fn request(page: Page, request: &Value) -> Page {
     let resumed = if request["resumed"] == true { " (resumed from another gateway)" } else { "" };
     let phases: Vec<Value> = list(&request["phases"]).iter().map(|phase| with_bar(phase, &request["total_us"])).collect();
     let page = page
-        .cells([cell(id), outcome(&request["outcome"]), cell(format_args!("trace {trace}"))])
+        .cells([cell(id), outcome(request), cell(format_args!("trace {trace}"))])
         .line(format_args!("tenant {tenant}, model {model}{adapter}, gateway {gateway}{resumed}"))
         .line(format_args!("{prompt} prompt tokens ({cached} cached), {output} output tokens, {} retries", request["retries"]));
     let page = match &request["admission_wait_us"] {

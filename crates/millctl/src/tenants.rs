@@ -128,16 +128,59 @@ pub struct Limits {
     /// With flex, all its requests yield to other work, and no SLO refuses them
     #[arg(long, value_name = "TIER", value_parser = ["default", "flex"])]
     service_tier: Option<String>,
+    /// Its own SLO, such as ttft=1s,tpot=40ms. A limit that is left out is the cluster's; `default` leaves out both
+    #[arg(long, value_parser = parse_slo)]
+    slo: Option<OwnSlo>,
+}
+
+/// In milliseconds; 0 for the cluster's limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct OwnSlo {
+    ttft_ms: u64,
+    tpot_ms: u64,
+}
+
+fn parse_slo(text: &str) -> Result<OwnSlo, String> {
+    let mut slo = OwnSlo::default();
+    for part in text.split(',').filter(|_| text != "default") {
+        let (limit_ms, time) = match part.trim().split_once('=') {
+            Some(("ttft", time)) => (&mut slo.ttft_ms, time),
+            Some(("tpot", time)) => (&mut slo.tpot_ms, time),
+            _ => return Err(format!("{part:?}: expected ttft=TIME or tpot=TIME")),
+        };
+        if *limit_ms != 0 {
+            return Err(format!("{part:?}: that limit is given twice"));
+        }
+
+        let (number, unit_ms) = match time.strip_suffix("ms") {
+            Some(number) => (Some(number), 1.0),
+            None => (time.strip_suffix('s'), 1000.0),
+        };
+        let ms = number.and_then(|number| number.parse::<f64>().ok()).map(|number| number * unit_ms);
+        let ms = ms.filter(|ms| ms.is_finite() && *ms >= 1.0);
+        *limit_ms = ms.ok_or_else(|| format!("{part:?}: expected a time of at least 1ms, such as 40ms or 1.5s"))?.round() as u64;
+    }
+    Ok(slo)
 }
 
 pub async fn run(command: Tenants) -> Result<()> {
     let limited = |op: &str, name: &str, limits: Limits| {
-        let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max, kv_quota, priority_grant, weight, service_tier } =
-            limits;
+        let Limits {
+            running_max,
+            prompt_tokens_per_minute,
+            answer_tokens_max,
+            kv_quota,
+            priority_grant,
+            weight,
+            service_tier,
+            slo,
+        } = limits;
+        // A coordinator of release 0.8 refuses these operations, where it would ignore the fields.
+        let op = if slo.is_some() { format!("{op}_with_slo") } else { op.to_owned() };
         json!({"q": "tenants", "op": op, "name": name, "running_max": running_max,
             "prompt_tokens_per_minute": prompt_tokens_per_minute, "answer_tokens_max": answer_tokens_max,
             "kv_quota_bytes": kv_quota.map(|size| size.as_u64()), "priority_grant": priority_grant, "weight": weight,
-            "service_tier": service_tier})
+            "service_tier": service_tier, "slo_ttft_ms": slo.map(|slo| slo.ttft_ms), "slo_tpot_ms": slo.map(|slo| slo.tpot_ms)})
     };
     match command {
         Tenants::List(ask) => ask.show(json!({"q": "tenants", "op": "list"}), tenants).await,
@@ -202,7 +245,14 @@ const COLUMNS: &[Column] = &[
     column("PRIORITY GRANT", "priority_grant").by(limit),
     column("WEIGHT", "weight"),
     column("TIER", "service_tier"),
+    column("SLO", "").by(own_slo),
 ];
+
+fn own_slo(tenant: &Value) -> Cell {
+    let limit = |name: &str| tenant[format!("slo_{name}_ms")].as_u64().filter(|ms| *ms > 0).map(|ms| format!("{name}={ms}ms"));
+    let limits = Vec::from_iter(["ttft", "tpot"].into_iter().filter_map(limit));
+    if limits.is_empty() { cell("-") } else { cell(limits.join(",")) }
+}
 
 fn limit(value: &Value) -> Cell {
     if *value == 0 { cell("-") } else { cell(text(value)) }
@@ -251,6 +301,16 @@ fn deleted(answer: &Value) -> Page {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_slo_needs_known_limits_with_units() {
+        assert_eq!(parse_slo("ttft=1.5s, tpot=40ms"), Ok(OwnSlo { ttft_ms: 1500, tpot_ms: 40 }));
+        assert_eq!(parse_slo("tpot=1s"), Ok(OwnSlo { ttft_ms: 0, tpot_ms: 1000 }));
+        assert_eq!(parse_slo("default"), Ok(OwnSlo::default()));
+        for wrong in ["", "ttft", "ttft=5", "ttft=0s", "ttft=-1s", "ttft=NaNs", "ttft=infs", "e2e=1s", "ttft=1s,ttft=2s"] {
+            assert!(parse_slo(wrong).is_err(), "{wrong:?}");
+        }
+    }
 
     #[test]
     fn keys_are_long_and_never_the_same() {

@@ -2,6 +2,7 @@
 //!
 //! Rates are differences of counters that only grow, between two looks; here they become lines. [`terminal`] is the screen.
 
+mod tenants;
 mod terminal;
 
 use std::io::IsTerminal;
@@ -218,7 +219,8 @@ fn page(before: &Look, now: &Look) -> Page {
         .line(format_args!("cache hit {hit} now, {hit_ever} ever   first token {ttft_ms} ms"));
     let page = transfers(before, now, seconds).into_iter().fold(page, Page::line);
     let page = super::sessions::add_lines(page, status);
-    unknown(page, status).table(GATEWAYS, &gateways).table(NODES, list(&status["nodes"]))
+    let page = unknown(page, status).table(GATEWAYS, &gateways);
+    tenants::add_table(page, status).table(NODES, list(&status["nodes"]))
 }
 
 #[cfg(test)]

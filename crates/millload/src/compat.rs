@@ -38,7 +38,14 @@ pub fn run(
     stop: &watch::Receiver<Stop>,
     started: &Arc<OnceLock<Instant>>,
 ) -> Result<Ran> {
-    replay(plan, options, &crate::run::Client { tls: None, behavior: Behavior::RELEASED }, live, stop, started)
+    replay(
+        plan,
+        options,
+        &crate::run::Client { tls: None, behavior: Behavior::RELEASED, tenants: Arc::default() },
+        live,
+        stop,
+        started,
+    )
 }
 
 impl Retries {
@@ -55,14 +62,14 @@ impl Results {
     /// # Errors
     /// What the system says.
     pub fn save(&self, dir: &Path) -> Result<()> {
-        Report { results: self, served: None, sessions: None, transfers: None }.save(dir)
+        Report { results: self, served: None, sessions: None, transfers: None, tenants: None }.save(dir)
     }
 }
 
 /// The page of a run, without the figures that need the plan.
 #[must_use]
 pub fn page(results: &Results) -> String {
-    html::render(&Report { results, served: None, sessions: None, transfers: None })
+    html::render(&Report { results, served: None, sessions: None, transfers: None, tenants: None })
 }
 
 /// The first model that a server names.

@@ -65,7 +65,7 @@ pub(crate) fn parse(name: &str) -> Option<(&str, Kind)> {
 #[must_use]
 pub fn class_and_kind(plan: &Plan, class: u16) -> (&str, Kind) {
     let name = plan.header.classes[usize::from(class)].name.as_str();
-    parse(name).filter(|_| plan.header.millload_plan == VERSION).unwrap_or((name, Kind::Plain))
+    parse(name).filter(|_| plan.header.millload_plan >= VERSION).unwrap_or((name, Kind::Plain))
 }
 
 /// Whether a request is its session's first turn. A coding agent's first turn follows the request for its title.

@@ -31,6 +31,8 @@ pub mod kind;
 pub mod lengths;
 pub mod live;
 pub mod local;
+#[doc(hidden)]
+pub mod mix;
 pub mod network;
 pub mod plan;
 pub mod record;
@@ -45,6 +47,8 @@ pub mod served;
 pub mod server;
 pub mod sessions;
 pub mod summary;
+#[doc(hidden)]
+pub mod tenants;
 mod time_unit;
 pub mod trace;
 mod transfers;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::kind;
 use super::rng::{mix, prf};
 
-/// The version of the file's shape. Version 2 adds a kind of request to each class's name, and any other is refused.
+/// The version of the file's shape. Version 2 adds a kind of request to each class's name, and version 3 tenants. Any other is refused.
 pub const VERSION: u32 = 1;
 /// Requests of one plan; a generator refuses to make more, and a reader to read more.
 pub const REQUESTS_MAX: usize = 5_000_000;
@@ -234,12 +234,12 @@ impl Plan {
         let (header, (low, high)) = (&self.header, self.header.vocabulary);
         match header.millload_plan {
             VERSION => {}
-            kind::VERSION => {
+            kind::VERSION | crate::mix::VERSION => {
                 for Class { name, .. } in &header.classes {
                     ensure!(kind::parse(name).is_some(), "class {name:?} does not end in a kind of request, as all/turn does");
                 }
             }
-            other => bail!("plan version {other}, this millload knows {VERSION} and {}", kind::VERSION),
+            other => bail!("plan version {other}, this millload knows {VERSION} to {}", crate::mix::VERSION),
         }
         ensure!(header.requests == self.requests.len(), "{} requests announced, {} found", header.requests, self.requests.len());
         ensure!(self.requests.len() <= REQUESTS_MAX, "{} requests, the limit is {REQUESTS_MAX}", self.requests.len());

@@ -21,10 +21,12 @@ use super::client::pool::Pool;
 use super::client::tls::Tls;
 use super::client::{Answer, Ended, Listening, attempt};
 use super::clock::{SPIN, until};
-use super::kind::{History, Kind};
+use super::kind::{History, Kind, class_and_kind};
 use super::live::Live;
+use super::mix::Queued;
 use super::plan::{Plan, Planned};
 use super::record::{Outcome, Record};
+use super::tenants::EngineTimes;
 
 #[allow(deprecated)]
 pub use crate::compat::run;
@@ -75,6 +77,15 @@ pub struct Options {
 pub(crate) struct Client {
     pub tls: Option<Tls>,
     pub behavior: Behavior,
+    pub tenants: Arc<TenantClients>,
+}
+
+/// What a run with tenants sends and learns beyond its records.
+#[derive(Default)]
+pub(crate) struct TenantClients {
+    /// The `authorization` header of each tenant that has a key of its own.
+    pub authorizations: BTreeMap<String, HeaderValue>,
+    pub engine_times: Mutex<EngineTimes>,
 }
 
 struct Shared {
@@ -86,6 +97,7 @@ struct Shared {
     keep_gaps: bool,
     pool: Pool,
     behavior: Behavior,
+    tenants: Arc<TenantClients>,
     /// For each kind of failed request, the server's first message.
     messages: Arc<Mutex<BTreeMap<Outcome, String>>>,
 }
@@ -130,6 +142,7 @@ pub(crate) fn replay(
                 keep_gaps: output <= GAPS_MAX,
                 pool: Pool::new(&options.writer.target, options.idle_max).with_tls(client.tls.as_ref()),
                 behavior: client.behavior,
+                tenants: client.tenants.clone(),
                 messages: messages.clone(),
             };
             let barrier = barrier.clone();
@@ -150,15 +163,16 @@ pub(crate) fn replay(
 }
 
 /// `users` are those of this thread, in a closed loop.
-fn thread(shared: Arc<Shared>, units: Vec<Vec<u32>>, users: Option<u32>, barrier: &Barrier) -> Result<Vec<Record>> {
+fn thread(shared: Arc<Shared>, mut units: Vec<Vec<u32>>, users: Option<u32>, barrier: &Barrier) -> Result<Vec<Record>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let (queued, at_once) = Queued::take(&shared.plan, &mut units);
     let prepared = Prepared::new(&shared, &units);
     barrier.wait();
     let runtime = runtime?;
     let begin = shared.options.begin.unwrap_or_else(|| Instant::now() + 2 * SPIN);
     shared.started.get_or_init(|| begin);
     Ok(match users {
-        None => runtime.block_on(shared.open(units, prepared)),
+        None => runtime.block_on(shared.open(units, prepared, queued, at_once)),
         Some(users) => runtime.block_on(shared.closed(units, users)),
     })
 }
@@ -234,8 +248,21 @@ impl Shared {
         }
     }
 
-    async fn open(self: Arc<Self>, units: Vec<Vec<u32>>, mut prepared: Prepared) -> Vec<Record> {
+    async fn open(
+        self: Arc<Self>,
+        units: Vec<Vec<u32>>,
+        mut prepared: Prepared,
+        queued: Queued,
+        at_once: Vec<Vec<u32>>,
+    ) -> Vec<Record> {
         let (mut running, mut records) = (JoinSet::new(), Vec::with_capacity(units.len()));
+        let queued = Arc::new(Mutex::new(queued));
+        if !at_once.is_empty() && self.wait_until(0).await {
+            for unit in at_once {
+                let body = self.body(unit[0], &[]);
+                running.spawn(self.clone().user(unit, self.now_ns(), body, queued.clone()));
+            }
+        }
         for (at, unit) in units.iter().enumerate() {
             let due_ns = (self.request(unit[0]).due_ns as f64 / self.options.speed) as u64;
             let body = prepared.take(&self, &units, at);
@@ -248,9 +275,21 @@ impl Shared {
             while let Some(done) = running.try_join_next() {
                 records.extend(done.expect("a request does not panic"));
             }
-            running.spawn(self.clone().unit(unit.clone(), due_ns, body));
+            running.spawn(self.clone().user(unit.clone(), due_ns, body, queued.clone()));
         }
         records.extend(running.join_all().await.into_iter().flatten());
+        records
+    }
+
+    /// A session, and after it those that its tenant's closed loop gives to the same user.
+    async fn user(self: Arc<Self>, unit: Vec<u32>, due_ns: u64, body: Bytes, queued: Arc<Mutex<Queued>>) -> Vec<Record> {
+        let first = self.request(unit[0]);
+        let mut records = self.clone().unit(unit, due_ns, body).await;
+        while !self.stopped() {
+            let Some(unit) = queued.lock().unwrap_or_else(PoisonError::into_inner).next(&self.plan, first) else { break };
+            let body = self.body(unit[0], &[]);
+            records.extend(self.clone().unit(unit, self.now_ns(), body).await);
+        }
         records
     }
 
@@ -326,7 +365,10 @@ impl Shared {
     async fn retried(&self, request: &Planned, body: Bytes, record: &mut Record, answer: &mut Answer) -> Outcome {
         let mut retries = 0;
         loop {
-            let Ended { outcome, refusal, message } = self.answered(request, body.clone(), record, answer).await;
+            let Ended { outcome, refusal, message, engine_us } = self.answered(request, body.clone(), record, answer).await;
+            if let Some(engine_us) = engine_us {
+                self.tenants.engine_times.lock().unwrap_or_else(PoisonError::into_inner).insert(request.i, engine_us);
+            }
             match refusal.and_then(|refusal| self.behavior.retries.wait_after(request, refusal, retries)) {
                 Some(wait) if self.wait_until(self.now_ns() + wait.as_nanos() as u64).await => retries += 1,
                 _ => {
@@ -353,6 +395,9 @@ impl Shared {
     /// A session's id includes the plan's digest, so that the sessions of two plans on one cluster stay apart. `--header` overrides it.
     fn http_request(&self, request: &Planned, body: Bytes) -> Result<Request<Full<Bytes>>> {
         let mut http = self.options.writer.request(body, &self.plan.digest, request.i.into())?;
+        if let Some(authorization) = self.tenants.authorizations.get(class_and_kind(&self.plan, request.class).0) {
+            http.headers_mut().insert(hyper::header::AUTHORIZATION, authorization.clone());
+        }
         if let Some(Ids { session, subagent }) = self.behavior.ids(&self.plan, request) {
             let id = HeaderValue::try_from(format!("{}-{session}", self.plan.digest))?;
             let header = if Kind::of(&self.plan, request) == Kind::Plain { SESSION_HEADER } else { AGENT_SESSION_HEADER };

@@ -65,6 +65,9 @@ fn configure(leader: &InMemory, setup: &Setup) -> Result<(), SetupError> {
     for (tenant, weight) in setup.tenants.iter().cloned() {
         leader.commit(&Entry::SetTenantSettings { tenant, values: vec![(TenantSetting::WEIGHT, weight.into())] });
     }
+    for (tenant, setting, value) in setup.tenant_settings.iter().cloned() {
+        leader.commit(&Entry::SetTenantSettings { tenant, values: vec![(setting, value)] });
+    }
     setup.settings.iter().try_for_each(|(key, value)| set(leader, key, value))
 }
 

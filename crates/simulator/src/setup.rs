@@ -91,6 +91,9 @@ pub struct Setup {
     pub settings: Vec<(String, String)>,
     /// Tenants beside the default one, with their weights.
     pub tenants: Vec<(String, u32)>,
+    /// Their other settings.
+    #[doc(hidden)]
+    pub tenant_settings: Vec<(String, millrace_core::cluster::TenantSetting, u64)>,
     /// `--max-num-seqs` on [`Self::device`]. Other kinds of GPU take it from [`Self::size_steps`].
     pub sequences_max: u32,
     /// The flags that state a limit of the steps. A node may lower the others.
@@ -142,6 +145,7 @@ impl Setup {
             has_dual_path: true,
             settings: Vec::new(),
             tenants: Vec::new(),
+            tenant_settings: Vec::new(),
             sequences_max: step.sequences,
             step_flags: StepFlags::default(),
             gpu_memory_utilization: defaults::GPU_MEMORY_UTILIZATION,

@@ -27,6 +27,7 @@ mod probe;
 mod request;
 mod roles;
 mod sessions;
+mod sharing;
 mod tagged;
 mod tags;
 #[cfg(test)]
@@ -56,6 +57,8 @@ pub use probe::*;
 pub use request::*;
 pub use roles::*;
 pub use sessions::*;
+#[doc(hidden)]
+pub use sharing::*;
 pub use tiers::*;
 pub use trial::*;
 pub use upkeep::*;

@@ -247,7 +247,7 @@ bugs! {
     IdleEarnsCredit,
     /// A light tenant queues behind a heavy one on the nodes.
     LightWaits,
-    /// A request that ends before it decodes keeps its place in the window.
+    /// Prompts still fill their gateway's window after their clients have left.
     WindowLeaks,
     /// A long prompt waits for as long as shorter ones come.
     LongPromptStarves,
@@ -263,6 +263,22 @@ bugs! {
     ReserveUnbounded,
     /// A request is prefilled again and again while the decode pool is full.
     FullPoolRetried,
+    /// A request waits for its best node, however long another one is free.
+    WaitCostsNothing,
+    /// Smaller requests pass a waiting one without end.
+    ReservationIgnored,
+    /// A gateway leaves space only to its own waiting requests.
+    ReservationsLocal,
+    /// A waiting request keeps others from blocks that are of no use to it yet.
+    ReservedTooEarly,
+    /// A gateway counts only its own flex work as free capacity.
+    FlexLocal,
+    /// Gateways do not hear what the others have charged.
+    ChargesLocal,
+    /// A tenant's prompts take as much of a step as they can.
+    StepsUnshared,
+    /// A node forgets a history while its next turn waits at a gateway.
+    WaitingTurnUnheard,
 }
 
 bugs! {

@@ -206,31 +206,33 @@ pub fn current_frames() -> Vec<Frame> {
     let report = millrace_core::message::RoleReport::new(Role::Prefill, 64);
     let roles = [Frame::RoleReport(report), Frame::RoleChange(millrace_core::message::RoleChange::new(Role::Decode, &report))];
     let others = [Frame::Indexing, Frame::Indexed(Epoch(3), 9), Frame::NodeDetails(details)];
-    tagged
-        .into_iter()
-        .chain(roles)
-        .chain(others)
-        .chain(image_frames(Assignment::new(ticket.clone())))
-        .chain(fault_frames(ticket))
-        .chain(weights_frames())
-        .chain([zone_frame()])
-        .chain([drafted(token)])
-        .chain([data_parallel()])
-        .chain(deadline_frames(ticket))
-        .chain(head_frames(ticket))
-        .chain(migration_frames(ticket))
-        .chain(session_frames(ticket))
-        .chain(rank_frames(ticket))
-        .chain(drain_frames(ticket))
-        .chain(loss_frames(ticket, token))
-        .chain(breakpoint_frames(ticket, token))
-        .chain(probe_frames())
-        .chain([memory_limits_frame()])
-        .chain(fetch_frames(ticket, token))
-        .chain(adapter_copy_frames())
-        .chain(standby_frames())
-        .chain([shared_memory_frame()])
-        .collect()
+
+    // A chain of so many arrays overflows the stack of an unoptimised build.
+    let mut all = Vec::from(tagged);
+    all.extend(roles);
+    all.extend(others);
+    all.extend(image_frames(Assignment::new(ticket.clone())));
+    all.extend(fault_frames(ticket));
+    all.extend(weights_frames());
+    all.extend([zone_frame()]);
+    all.extend([drafted(token)]);
+    all.extend([data_parallel()]);
+    all.extend(deadline_frames(ticket));
+    all.extend(head_frames(ticket));
+    all.extend(migration_frames(ticket));
+    all.extend(session_frames(ticket));
+    all.extend(rank_frames(ticket));
+    all.extend(drain_frames(ticket));
+    all.extend(loss_frames(ticket, token));
+    all.extend(breakpoint_frames(ticket, token));
+    all.extend(probe_frames());
+    all.extend([memory_limits_frame()]);
+    all.extend(fetch_frames(ticket, token));
+    all.extend(adapter_copy_frames());
+    all.extend(standby_frames());
+    all.extend([shared_memory_frame()]);
+    all.extend(sharing_frames(ticket));
+    all
 }
 
 fn weights_frames() -> [Frame; 5] {
@@ -271,6 +273,41 @@ fn drain_frames(ticket: &Ticket) -> [Frame; 6] {
         Frame::HistoryOffer(Offer::new(owner, vec![last], 6), Some(session)),
         Frame::HistoryTaken(last, true),
     ]
+}
+
+fn sharing_frames(ticket: &Ticket) -> [Frame; 3] {
+    use millrace_core::message::{NodeReservation, QueueReport, Reservation, TenantUse, WorkDetails};
+    let owner = ticket.tenant_key.owner();
+    let mut reservation = Reservation::default();
+    reservation.request = ticket.attempt.request;
+    reservation.owner = owner;
+    reservation.priority = -1;
+    reservation.blocks = 2;
+    reservation.needs_step_time = true;
+    let mut used = TenantUse::default();
+    used.owner = owner;
+    used.charged_us = -3;
+    used.is_waiting = true;
+    used.one_shot_tokens = 4;
+
+    let mut details = NodeDetails::default();
+    details.takes_queue_reports = true;
+    let mut report = QueueReport::default();
+    report.reservations = Some(vec![(reservation, 5)]);
+    report.tenants = vec![used];
+    report.waiting_sessions = vec![(owner, 6)];
+    report.weights = Some(vec![(owner, 7)]);
+
+    let mut on_node = NodeReservation::default();
+    on_node.gateway = ticket.gateway;
+    on_node.reservation = reservation;
+    on_node.passed_permille = 8;
+    let mut work = WorkDetails::default();
+    work.parts.flex_blocks = 9;
+    work.parts.tpot_slo_us = 10;
+    work.reservations = vec![on_node];
+    work.tenants = vec![(ticket.gateway, used)];
+    [Frame::NodeDetails(details), Frame::QueueReport(report), Frame::WorkDetails(work)]
 }
 
 fn rank_frames(ticket: &Ticket) -> [Frame; 3] {

@@ -6,11 +6,13 @@
 
 pub mod deadlines;
 mod fleet;
+#[doc(hidden)]
+pub mod mixed;
 
 use millrace_core::ids::Time;
 
 use crate::random::Random;
-use fleet::{BLOCK_TOKENS, Client, Fleet, Record, SECOND_US, Shape};
+use fleet::{BLOCK_TOKENS, Client, Fleet, Record, SECOND_US, STEP_US, Shape};
 
 /// A kind of overload. Each checks its invariant, and says what it measured.
 pub type Scenario = fn(u64) -> String;
@@ -30,7 +32,17 @@ pub const SCENARIOS: [(&str, Scenario); 6] = [
 pub const IDLE_NODES: (&str, Scenario) = ("idle nodes", idle_nodes);
 
 fn shape(weights: &[u64]) -> Shape {
-    Shape { gateways: 1, nodes: 1, rows: 8, blocks: 4096, weights: weights.into(), has_queue: true, has_sessions: true, slo: None }
+    Shape {
+        gateways: 1,
+        nodes: 1,
+        rows: 8,
+        blocks: 4096,
+        weights: weights.into(),
+        has_queue: true,
+        has_sessions: true,
+        slo: None,
+        own_slo: None,
+    }
 }
 
 fn simulate(seed: u64, shape: &Shape, clients: &[Client], seconds: u64) -> Vec<Record> {
@@ -45,14 +57,19 @@ fn crowd(client: Client, count: usize, shape: &Shape) -> Vec<Client> {
     (0..count).map(|number| Client { gateway: number % shape.gateways, ..client }).collect()
 }
 
-/// What a tenant got from then on: its uncached prompt tokens, and its output tokens twice.
-fn service(records: &[Record], tenant: usize, from_s: u64) -> f64 {
-    let counts = |time: &&Time| time.0 >= from_s * SECOND_US;
-    let of = |record: &Record| {
-        let prompt = record.tokens.first().filter(counts).map_or(0, |_| record.prompt_tokens - record.cached_tokens);
-        f64::from(prompt) + 2.0 * record.tokens.iter().filter(counts).count() as f64
-    };
-    records.iter().filter(|record| record.tenant == tenant).map(of).sum()
+/// The engine time that a tenant got from then on. A sequence also counts with its part of a step's fixed time.
+fn engine_us(records: &[Record], shape: &Shape, tenant: usize, from_s: u64) -> f64 {
+    let (fixed_us, token_us) = (STEP_US.0 as f64, STEP_US.1 as f64);
+    let pool_tokens = f64::from(shape.blocks) * f64::from(BLOCK_TOKENS);
+    let mut sum_us = 0.0;
+    for record in records.iter().filter(|record| record.tenant == tenant) {
+        for (index, _) in (0..).zip(&record.tokens).filter(|(_, time)| time.0 >= from_s * SECOND_US) {
+            let node_share = (f64::from(record.prompt_tokens + index) / pool_tokens).max(1.0 / f64::from(shape.rows));
+            let prompt_tokens = if index == 0 { record.prompt_tokens - record.cached_tokens } else { 0 };
+            sum_us += f64::from(prompt_tokens + 1) * token_us + node_share * fixed_us;
+        }
+    }
+    sum_us
 }
 
 /// The longest time to a first token among some requests, seconds. One that has none counts until `end_s`.
@@ -76,10 +93,10 @@ pub fn weights(seed: u64) -> String {
     let count = 24 * shape.nodes * shape.gateways;
     let clients = [crowd(client(0, 0), count, &shape), crowd(client(1, 20), count, &shape)].concat();
     let records = simulate(seed, &shape, &clients, 150);
-    let [first, second] = [0, 1].map(|tenant| service(&records, tenant, 30) / weights[tenant] as f64);
+    let [first, second] = [0, 1].map(|tenant| engine_us(&records, &shape, tenant, 30) / weights[tenant] as f64);
     let ratio = first / second;
     assert!((0.9..=1.1).contains(&ratio), "I14: service per weight is {first:.0} to {second:.0} in {shape:?}");
-    let alone = |has_queue| service(&simulate(seed, &Shape { has_queue, ..shape.clone() }, &clients[..count], 20), 0, 0);
+    let alone = |has_queue| engine_us(&simulate(seed, &Shape { has_queue, ..shape.clone() }, &clients[..count], 20), &shape, 0, 0);
     let throughput = alone(true) / alone(false);
     assert!(throughput >= 0.95, "I14: the queue leaves {throughput:.2} of the throughput in {shape:?}");
     format!("weights {weights:?}: service per weight {ratio:.3} to 1, throughput {throughput:.3} of that without a queue")
@@ -148,8 +165,8 @@ fn agent_shape(weights: &[u64]) -> Shape {
 /// Over twice the sessions that fit.
 pub fn sessions(seed: u64) -> String {
     let clients = [Client { pause_us: 4 * SECOND_US, ..agent(seed, 24) }; 40];
-    let run = |has_sessions| {
-        let records = simulate(seed, &Shape { has_sessions, ..agent_shape(&[1]) }, &clients, 200);
+    let run = |has_queue, has_sessions| {
+        let records = simulate(seed, &Shape { has_queue, has_sessions, ..agent_shape(&[1]) }, &clients, 200);
         let ended = || records.iter().filter(|record| record.ended.is_some());
         let share = |of: fn(&Record) -> u32| ended().map(|record| f64::from(of(record))).sum::<f64>();
         (
@@ -158,9 +175,12 @@ pub fn sessions(seed: u64) -> String {
             ttft_max_s(records.iter(), 200),
         )
     };
-    let (with, without) = (run(true), run(false));
-    let report = format!("turns, hit rate and longest TTFT: {with:.2?} with sessions, {without:.2?} without");
-    assert!(with.0 as f64 >= 1.2 * without.0 as f64, "I15: {report}");
+
+    // The queue alone already lets cached turns go first.
+    let (with, queued, plain) = (run(true, true), run(true, false), run(false, false));
+    let report =
+        format!("turns, hit rate and longest TTFT: {with:.2?} with sessions, {queued:.2?} without, {plain:.2?} without a queue");
+    assert!(with.0 as f64 >= 1.2 * plain.0 as f64 && with.0 as f64 >= 1.05 * queued.0 as f64, "I15: {report}");
     report
 }
 

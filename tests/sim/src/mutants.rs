@@ -14,7 +14,7 @@ use millrace_core::planted::{
     plant_tier,
 };
 
-use crate::fairness::deadlines;
+use crate::fairness::{deadlines, mixed};
 use crate::{Options, fairness, operations, run};
 
 /// Seeds for a bug of the queue. Their scenarios are long, and the first few cover every variant.
@@ -191,6 +191,11 @@ impl Mutant {
             Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
             Self::Queue(QueueBug::HeldBesideIdleNodes | QueueBug::ReserveUnbounded) => &["I24"],
             Self::Queue(QueueBug::FullPoolRetried) => &["I25"],
+            Self::Queue(QueueBug::WaitCostsNothing) => &["I30"],
+            Self::Queue(QueueBug::ReservationIgnored | QueueBug::ReservationsLocal) => &["I31"],
+            Self::Queue(QueueBug::ReservedTooEarly | QueueBug::WaitingTurnUnheard) => &["I31"],
+            Self::Queue(QueueBug::FlexLocal) => &["I32"],
+            Self::Queue(QueueBug::WindowLeaks) => &["I14", "I30"],
             Self::Queue(_) => &["I14"],
             Self::Schedule(ScheduleBug::StoppedWithoutTarget) => &["I21"],
             Self::Schedule(_) => &["I19"],
@@ -218,6 +223,15 @@ impl Mutant {
             Self::Queue(QueueBug::HeldBesideIdleNodes) => ("idle nodes", Some(fairness::idle_nodes)),
             Self::Queue(QueueBug::ReserveUnbounded) => ("large tool results", Some(fairness::large_tool_results)),
             Self::Queue(QueueBug::FullPoolRetried) => ("full decode pools", Some(crate::tiers::histories::full_pools::burst)),
+            Self::Queue(QueueBug::WaitCostsNothing) => ("a full node beside a free one", Some(mixed::full_beside_free)),
+            Self::Queue(QueueBug::ReservationIgnored | QueueBug::ReservationsLocal) => {
+                ("a large prompt among small ones", Some(mixed::large_among_small))
+            }
+            Self::Queue(QueueBug::ReservedTooEarly) => ("small prompts beside large ones", Some(mixed::small_beside_large)),
+            Self::Queue(QueueBug::WaitingTurnUnheard) => ("a turn that waits", Some(mixed::waiting_turn)),
+            Self::Queue(QueueBug::FlexLocal) => ("flex work at another gateway", Some(mixed::flex_elsewhere)),
+            Self::Queue(QueueBug::ChargesLocal) => ("tenants at different gateways", Some(mixed::tenants_apart)),
+            Self::Queue(QueueBug::StepsUnshared) => ("shared steps", Some(mixed::shared_steps)),
             Self::Queue(_) => ("weights", Some(fairness::weights)),
             Self::Schedule(ScheduleBug::NobodyYields) => ("yielding", Some(deadlines::yielding)),
             Self::Schedule(ScheduleBug::RefusalForgotten) => ("long prompts", Some(deadlines::long_prompts)),

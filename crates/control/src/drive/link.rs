@@ -109,6 +109,7 @@ pub struct NodeLink {
     told: Told,
     /// The node can report its sessions.
     reports_cache_use: bool,
+    takes_queue_reports: bool,
     /// The node knows [`Frame::Standby`].
     takes_standby: bool,
     shared_memory_peers: Vec<String>,
@@ -127,6 +128,7 @@ pub struct NodeLink {
 struct Told {
     wants_work: bool,
     wants_cache_use: bool,
+    weights: Option<Vec<(millrace_core::identity::Owner, u32)>>,
     tenants: bool,
     is_wanted: bool,
     /// Log index of the storage policy.
@@ -165,6 +167,7 @@ impl NodeLinks {
             joining: None,
             told: Told::default(),
             reports_cache_use: false,
+            takes_queue_reports: false,
             takes_standby: false,
             shared_memory_peers: Vec::new(),
             indexed: None,
@@ -223,6 +226,7 @@ impl NodeLink {
                 if self.speaks_for_itself(node) {
                     self.shared.gateway.nodes.heartbeat(now, &self.who.name, self.id, (node, epoch), load);
                     self.ask_for_cache_use(node);
+                    self.tell_weights();
                 }
             }
             Frame::Message(message) => self.on_message(now, message),
@@ -237,6 +241,7 @@ impl NodeLink {
                 self.shared.gateway.hear_zone(now, &mut details);
                 self.reports_cache_use = details.reports_cache_use;
                 self.takes_standby = details.takes_standby;
+                self.takes_queue_reports = details.takes_queue_reports;
                 self.shared_memory_peers.clone_from(&details.shared_memory_peers);
                 nodes.reported_details(name, self.id, details);
             }
@@ -246,7 +251,13 @@ impl NodeLink {
             }
             Frame::Work(work, expected) => {
                 nodes.reported_work(now, name, self.id, work);
-                self.shared.gateway.heard_work(now, &expected);
+                self.shared.gateway.heard_work(now, self.member().map(|(node, _)| node), &work, &expected);
+            }
+            Frame::WorkDetails(details) => {
+                nodes.reported_work_parts(name, self.id, details.parts);
+                if let Some((node, _)) = self.member() {
+                    self.shared.gateway.hear_work_details(now, node, details);
+                }
             }
             Frame::CacheUse(mut cache) => {
                 let sessions = crate::queue::Reports::take_from(&mut cache);
@@ -280,6 +291,21 @@ impl NodeLink {
     fn ask_for_cache_use(&mut self, node: NodeId) {
         if self.reports_cache_use && !self.told.wants_cache_use && self.shared.gateway.cluster.read().node(node).is_some() {
             self.told.wants_cache_use = self.send(Frame::ReportCacheUse);
+        }
+    }
+
+    /// The first report also asks the node for its [`Frame::WorkDetails`].
+    fn tell_weights(&mut self) {
+        if !self.takes_queue_reports {
+            return;
+        }
+        let weights = Some(self.shared.gateway.cluster.read().tenant_weights());
+        if weights != self.told.weights {
+            let mut report = millrace_core::message::QueueReport::default();
+            report.weights.clone_from(&weights);
+            if self.send(Frame::QueueReport(report)) {
+                self.told.weights = weights;
+            }
         }
     }
 

@@ -115,6 +115,7 @@ impl Request {
         gateway.apply_tier(&mut spec);
         gateway.validate(&spec)?;
         let mut state = RequestState::new(now, id, spec);
+        gateway.note_slo(&mut state);
         gateway.check_quarantine(now, &mut state)?;
         gateway.check_capabilities(&state)?;
         gateway.registry.open(id)?;
@@ -238,10 +239,14 @@ impl Request {
         sent.inspect_err(|_| observer.unsent(&self.state, attempt))
     }
 
-    fn deliver(&mut self, now: Instant, output: Output) {
-        match &output {
+    fn deliver(&mut self, now: Instant, mut output: Output) {
+        match &mut output {
             Output::Token { index, .. } => self.gateway.tell_first_token(&self.state, *index),
-            Output::Finished { stats, .. } => self.gateway.note_finished(now, &self.state, stats),
+            Output::Finished { stats, .. } => {
+                self.state.engine_us = self.gateway.routing.queues.engine_us(self.state.id(), self.state.delivered());
+                stats.engine_us = self.state.engine_us;
+                self.gateway.note_finished(now, &self.state, stats);
+            }
             _ => {}
         }
         // A client that leaves is no fault of the cluster.

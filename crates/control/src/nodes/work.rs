@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use millrace_core::cluster::Node;
-use millrace_core::message::{CacheUse, StorageFault, Work};
+use millrace_core::message::{CacheUse, StorageFault, Work, WorkParts};
 
 use super::{LinkId, Nodes};
 
@@ -24,6 +24,24 @@ impl Nodes {
     /// The process on this link reported its work.
     pub fn reported_work(&self, now: Instant, name: &str, link: LinkId, work: Work) {
         self.with_link(name, link, |process| process.work = Some(Reported { work, at: now, is_relieved: false }));
+    }
+
+    /// The same for the rest of its work.
+    pub(crate) fn reported_work_parts(&self, name: &str, link: LinkId, parts: WorkParts) {
+        self.with_link(name, link, |process| process.work_parts = Some(parts));
+    }
+
+    pub(crate) fn takes_queue_reports(&self, node: &Node) -> bool {
+        self.table.read().process(&node.name, node.epoch).is_some_and(|process| process.details.takes_queue_reports)
+    }
+
+    /// The blocks that a member has for new requests beside `work`. The flex tier's count as free.
+    pub(crate) fn free_blocks(&self, now: Instant, node: &Node, work: &Work) -> Option<u32> {
+        let table = self.table.read();
+        let process = table.process(&node.name, node.epoch)?;
+        let parts = process.work_parts.unwrap_or_default();
+        let used_blocks = work.used_blocks.saturating_add(parts.awaited_blocks).saturating_sub(parts.flex_blocks);
+        Some(process.seen(now).load.total_blocks.saturating_sub(used_blocks))
     }
 
     /// What a member last reported of its work. Nodes of release 0.2 and older report none.

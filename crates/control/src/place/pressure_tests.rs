@@ -43,7 +43,7 @@ impl World {
 #[test]
 fn a_queue_waits_while_its_nodes_hold_leases() {
     let mut world = World::with_queue();
-    let mut requests: Vec<Request> = (0..20).map(|number| world.submit_new(number).unwrap()).collect();
+    let mut requests: Vec<Request> = (0..200).map(|number| world.submit_new(number).unwrap()).collect();
     requests.retain(|request| request.state().is_queued());
     assert!(requests.len() > 10);
 

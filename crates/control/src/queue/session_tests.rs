@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use millrace_core::ids::{AttemptId, BlockHash, NodeId, RequestId};
 use millrace_core::message::{CacheUse, PrefillStats, QueuedTurn, SessionReport, TokenOut};
 
+use super::Capacity;
 use super::fair::{Arrival, FairQueue, Limit, Reports};
 use super::tests::arrival;
-use super::window::Capacity;
 use crate::sessions::SessionStats;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -139,7 +139,17 @@ impl Cluster {
             ..arrival(ask.tenant)
         };
         self.gateways[ask.gateway].arrive(self.now, arrival);
+        self.accept_offers();
         (ask.gateway, RequestId(self.requests))
+    }
+
+    /// The node has space for every request that session admission lets through.
+    fn accept_offers(&mut self) {
+        for gateway in &mut self.gateways {
+            while let Some(id) = gateway.open_offer() {
+                gateway.accept(self.now, id);
+            }
+        }
     }
 
     fn is_admitted(&self, (gateway, id): Sent) -> bool {
@@ -159,6 +169,7 @@ impl Cluster {
         for gateway in &mut self.gateways {
             gateway.hear_sessions(self.now, NodeId(1), Reports::take_from(&mut cache.clone()));
         }
+        self.accept_offers();
     }
 
     /// The request's node tells every gateway of it.

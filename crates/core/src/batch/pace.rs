@@ -5,6 +5,8 @@
 //! due(token n + 1) = time of the first token + n * AIM * TPOT SLO
 //! ```
 //!
+//! Each sequence has its tenant's SLO, so a step is only as short as the sequences in it need.
+//!
 //! A sequence may make up for the wait before its second token over a short answer. Otherwise each KV transfer that arrives would stop
 //! all prompts until its own sequence had caught up.
 //!
@@ -36,22 +38,29 @@ const UNPROMISED_TOKENS: usize = 512;
 /// A new prompt waits for the step in progress, so a large step takes at most this share of the TTFT SLO.
 const TTFT_SHARE: f64 = 0.125;
 
-/// The limits of the newest assignment, and what the node has measured.
+/// The limits of the next step, and what the node has measured.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pace {
+    /// The tightest SLOs of the sequences; 0 for none.
     tpot_slo_us: u64,
-    step_target_us: u64,
     ttft_slo_us: u64,
+    /// That of the newest assignment.
+    step_target_us: u64,
     /// `None` before the first prompt.
     pub(super) curve: Option<StepCurve>,
+    /// Whether a step without prompts has been timed. Until then, the curve has no fixed time.
+    pub(super) knows_decode: bool,
     tokens_per_step: f64,
     other_ranks: RoundLoad,
 }
 
 impl Pace {
     pub(super) const fn follow(&mut self, assignment: &Assignment) {
-        (self.tpot_slo_us, self.step_target_us) = (assignment.tpot_slo_us, assignment.step_target_us);
-        self.ttft_slo_us = assignment.ttft_slo_us;
+        self.step_target_us = assignment.step_target_us;
+    }
+
+    pub(super) const fn tpot_slo_us(&self) -> u64 {
+        self.tpot_slo_us
     }
 
     /// The mean time between two tokens that it aims at.
@@ -78,8 +87,9 @@ pub(super) struct ChunkBudget {
 }
 
 impl Batch {
-    pub(crate) const fn set_step_times(&mut self, curve: Option<StepCurve>, tokens_per_step: f64) {
+    pub(crate) const fn set_step_times(&mut self, curve: Option<StepCurve>, knows_decode: bool, tokens_per_step: f64) {
         (self.pace.curve, self.pace.tokens_per_step) = (curve, tokens_per_step);
+        self.pace.knows_decode = knows_decode;
     }
 
     pub(crate) const fn set_other_ranks(&mut self, load: RoundLoad) {
@@ -99,12 +109,30 @@ impl Batch {
         }
     }
 
+    /// Takes the SLOs of the sequences that the next step concerns.
+    pub(super) fn follow_slos(&mut self) {
+        let tighter = |least_us: u64, us: u64| if least_us == 0 || (1..least_us).contains(&us) { us } else { least_us };
+        let (mut decoding_us, mut any_us, mut ttft_us, mut decodes) = (0, 0, 0, false);
+        for sequence in self.sequences.values().filter(|s| !s.is_background) {
+            any_us = tighter(any_us, sequence.tpot_slo_us);
+            ttft_us = tighter(ttft_us, sequence.ttft_slo_us);
+            if sequence.phase == Phase::Receiving || sequence.phase == Phase::Running && sequence.pending() == 1 {
+                decoding_us = tighter(decoding_us, sequence.tpot_slo_us);
+                decodes = true;
+            }
+        }
+
+        // The SLOs on other data-parallel ranks are not known here, so those of this rank's prompts stand in for them.
+        self.pace.tpot_slo_us = if decodes && !self.other_ranks_decode() { decoding_us } else { any_us };
+        self.pace.ttft_slo_us = ttft_us;
+    }
+
     /// Gives new deadlines to the sequences that cannot catch up with theirs.
     pub(super) fn forgive_delays(&mut self) {
-        let (now, token_us) = (self.now, self.pace.token_us());
-        for sequence in self.sequences.values_mut().filter(|s| token_us > 0.0 && s.phase == Phase::Running) {
+        let now = self.now;
+        for sequence in self.sequences.values_mut().filter(|s| s.phase == Phase::Running) {
             let left = f64::from(sequence.sampling.max_new.saturating_sub(sequence.answered()));
-            if sequence.slack_us(now, token_us).is_some_and(|slack_us| -slack_us > token_us * left.min(BEHIND_TOKENS_MAX)) {
+            if sequence.slack_us(now).is_some_and(|slack_us| -slack_us > sequence.token_us() * left.min(BEHIND_TOKENS_MAX)) {
                 sequence.clock = Clock { started: Some(now), ..Clock::new(sequence.answered().saturating_sub(1), 0) };
             }
         }
@@ -112,7 +140,7 @@ impl Batch {
 
     /// The time until a sequence's next token is due. `None` without a TPOT SLO, and before its first.
     pub(super) fn token_slack_us(&self, sequence: &Sequence) -> Option<f64> {
-        sequence.slack_us(self.now, self.pace.token_us()).filter(|_| self.pace.tpot_slo_us > 0)
+        sequence.slack_us(self.now)
     }
 
     pub(super) fn decoding_shape(&self, decoding: &[(Rank, usize)]) -> StepShape {
@@ -184,7 +212,7 @@ impl Batch {
             return;
         }
         let decode_us = budget.curve.step_us(budget.shape);
-        let slacks = decoding.iter().filter_map(|(rank, _)| self.sequences[rank].slack_us(self.now, token_us));
+        let slacks = decoding.iter().filter_map(|(rank, _)| self.sequences[rank].slack_us(self.now));
         let slack_us = slacks.fold(f64::MAX, f64::min);
         if decode_us > token_us * self.pace.tokens_per_step {
             budget.limit_us = OVERRUN * decode_us;
@@ -257,8 +285,14 @@ impl Clock {
 }
 
 impl Sequence {
-    /// The time until its next token is due; `None` before its first.
-    fn slack_us(&self, now: Time, token_us: f64) -> Option<f64> {
+    /// The mean time between two of its tokens that the node aims at.
+    fn token_us(&self) -> f64 {
+        TPOT_AIM * self.tpot_slo_us as f64
+    }
+
+    /// The time until its next token is due; `None` without a TPOT SLO, and before its first token.
+    fn slack_us(&self, now: Time) -> Option<f64> {
+        let token_us = Some(self.token_us()).filter(|token_us| *token_us > 0.0)?;
         let Clock { started, first, second_us, short_answer_tokens } = self.clock;
         let (tokens, passed_us) = (f64::from(self.answered().saturating_sub(first)), now.since(started?) as f64);
         let delay_us = second_us.map_or(passed_us + token_us, |second_us| (second_us as f64).max(token_us));

@@ -37,6 +37,7 @@ impl Batch {
         self.preempt_for_adapter();
         self.advance_trials();
         self.share_device();
+        self.follow_slos();
         self.forgive_delays();
         let mut runnable = self.runnable();
         self.hold_back_streamed(&mut runnable);
@@ -229,6 +230,7 @@ impl Batch {
         if let Some(&check) = self.ranks.get(&ENGINE_CHECK).filter(|rank| plan.contains(&(**rank, 1))) {
             return Vec::from_iter((!self.sequences[&check].in_flight).then_some((check, 1)));
         }
+        self.shed_flex(&mut plan, &prompts);
         plan.truncate(self.config.rows_max as usize);
         prompts.truncate(self.config.rows_max as usize - plan.len());
         if prompts.is_empty() {
@@ -253,6 +255,7 @@ impl Batch {
         // However many decode, a prompt has room for a block in each step.
         let step_tokens = budget.as_ref().map_or(self.config.step_tokens_max as usize, |budget| budget.tokens_max);
         let mut left = step_tokens.saturating_sub(plan.len()).max(block_tokens);
+        let mut share = self.prompt_share(&plan);
         for (rank, pending) in prompts {
             let most = match core::mem::take(&mut alone) {
                 // What would be left is less than a step: its last tokens would wait for one more.
@@ -260,12 +263,19 @@ impl Batch {
                 alone => left.max(alone),
             };
             let prompt = &self.sequences[&rank];
+            let most = share.as_ref().map_or(most, |share| share.tokens_max(prompt, most, &self.weights));
+            if most == 0 {
+                continue;
+            }
             let tokens = match &mut budget {
                 Some(budget) => budget.take(self.now, prompt, most, block_tokens),
                 None => chunk(prompt.computed, pending, most, block_tokens),
             };
             if tokens > 0 {
                 left = left.saturating_sub(tokens);
+                if let Some(share) = &mut share {
+                    share.add(prompt, tokens);
+                }
                 plan.push((rank, tokens));
             }
         }

@@ -44,6 +44,9 @@ pub(super) struct Sequence {
     /// When its gateway got it, and when its first token is due by the TTFT SLO.
     pub requested: Time,
     pub first_due: Option<Time>,
+    /// Its tenant's SLO; 0 for none. The flex tier has no TPOT SLO.
+    pub ttft_slo_us: u64,
+    pub tpot_slo_us: u64,
     pub clock: Clock,
     pub priority: Priority,
     /// See [`Assignment::light`].
@@ -100,7 +103,7 @@ pub(super) struct Sequence {
     /// Leading full blocks that were offered to the cache.
     published: usize,
     pub block_tokens: usize,
-    arrived: Time,
+    pub arrived: Time,
     /// When one that is to be received began to wait for blocks.
     pub room_asked: Time,
     pub first_step: Option<Time>,
@@ -125,6 +128,7 @@ impl Sequence {
             light,
             suspicion,
             ttft_slo_us,
+            tpot_slo_us,
             waited_us,
             short_answer_tokens,
             is_background,
@@ -139,6 +143,8 @@ impl Sequence {
             deadline: now.after(ticket.budget_us),
             requested: Time(now.0.saturating_sub(waited_us)),
             first_due: (ttft_slo_us > 0).then(|| now.after(ttft_slo_us.saturating_sub(waited_us))),
+            ttft_slo_us,
+            tpot_slo_us: if granted_priority > 0 { 0 } else { tpot_slo_us },
             clock: Clock::new(
                 ticket.delivered(),
                 short_answer_tokens.min(ticket.sampling.max_new.saturating_sub(ticket.delivered())),

@@ -9,6 +9,8 @@ use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{Answer, Cluster, PolicyAnswer, PolicyError};
+use crate::identity::Owner;
+use crate::route::Slo;
 use crate::version::Version;
 
 /// The number of a tenant setting. It is never reused.
@@ -34,6 +36,12 @@ impl TenantSetting {
     /// Of the default tenant alone, for the whole cluster: 1 leaves the flex tier out of the recommended pool sizes.
     #[doc(hidden)]
     pub const NO_FLEX_SCALING: Self = Self(7);
+    /// Its own TTFT SLO in milliseconds; 0 for the cluster's.
+    #[doc(hidden)]
+    pub const SLO_TTFT_MS: Self = Self(8);
+    /// Its own TPOT SLO in milliseconds; 0 for the cluster's.
+    #[doc(hidden)]
+    pub const SLO_TPOT_MS: Self = Self(9);
     /// The greatest weight.
     pub const WEIGHT_MAX: u32 = 1000;
 }
@@ -81,6 +89,30 @@ impl Cluster {
     #[must_use]
     pub fn tenant_weight(&self, tenant: &str) -> u32 {
         self.tenant_setting(tenant, TenantSetting::WEIGHT).clamp(1, TenantSetting::WEIGHT_MAX.into()) as u32
+    }
+
+    /// The weights that are not 1, in the order of the tenants' names.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tenant_weights(&self) -> Vec<(Owner, u32)> {
+        let weighted = self.settings.0.keys().filter(|tenant| self.tenant_weight(tenant) != 1);
+        weighted.filter_map(|tenant| Some((self.tenant(tenant)?.owner(), self.tenant_weight(tenant)))).collect()
+    }
+
+    /// A tenant's SLO. Each limit that the tenant lacks is the cluster's.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tenant_slo(&self, tenant: &str) -> Option<Slo> {
+        let unlimited = Slo { ttft_us: u64::MAX, tpot_us: u64::MAX };
+        let default = self.config().slo().unwrap_or(unlimited);
+        let limit_us = |setting, default_us| match self.tenant_setting(tenant, setting) {
+            0 => default_us,
+            own_ms => own_ms.saturating_mul(1000),
+        };
+
+        let ttft_us = limit_us(TenantSetting::SLO_TTFT_MS, default.ttft_us);
+        let tpot_us = limit_us(TenantSetting::SLO_TPOT_MS, default.tpot_us);
+        Some(Slo { ttft_us, tpot_us }).filter(|slo| *slo != unlimited)
     }
 
     /// The part of a request's `priority` that counts against other tenants; never positive. The only tenant of a cluster has a full

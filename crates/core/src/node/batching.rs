@@ -83,7 +83,8 @@ impl Node {
     pub(super) fn begin_step(&mut self) {
         self.step_due = false;
         let meter = &self.rates.meter;
-        self.batch.set_step_times((meter.fit.knows()[1]).then(|| meter.fit.curve()), meter.tokens_per_step());
+        let [knows_decode, knows_prefill] = meter.fit.knows();
+        self.batch.set_step_times(knows_prefill.then(|| meter.fit.curve()), knows_decode, meter.tokens_per_step());
         self.batch.admit_background(self.now, |hash| self.sessions.recent(self.now, hash));
         self.drain_batch();
         if self.schedule() {

@@ -11,6 +11,7 @@ pub(super) fn of_setup(setup: &NodeSetup) -> NodeDetails {
     capabilities.max_model_len = setup.batch.context_max;
     details.capabilities = Some(capabilities);
     details.reports_cache_use = true;
+    details.takes_queue_reports = true;
     details.takes_background = true;
     details.keeps_states = setup.windows.is_some();
     details.zone.clone_from(&setup.zone);

@@ -190,6 +190,7 @@ impl Node {
             rates: Rates::default(),
             roles,
             reports: WorkReports::default(),
+            sharing: Default::default(),
             sessions: super::sessions::Sessions::default(),
             cache_use: super::cache_use::CacheUseReports::default(),
             watchdog: Watchdog::new(step_timeout_us),

@@ -174,6 +174,12 @@ impl Stores {
         cx.batch.set_unwritten(changed.iter().map(|hash| (*hash, self.iter().any(|store| store.guards(hash)))))
     }
 
+    pub fn set_weights(&mut self, weights: &crate::weights::Weights) {
+        for store in &mut self.tiers {
+            store.set_weights(weights);
+        }
+    }
+
     /// Lets the tiers do what is due. The scheduler must have been drained. `open_gates` are those of the loads, in order.
     pub fn turn(&mut self, cx: &mut Context, open_gates: &[AttemptId]) {
         self.renew_ended(cx);

@@ -16,6 +16,8 @@ pub(super) struct WorkReports {
     links: BTreeMap<ReplicaId, LinkNo>,
     sent: Time,
     has_changed: bool,
+    /// The scheduler's sequences after the last turn.
+    sequences: usize,
 }
 
 impl WorkReports {
@@ -48,10 +50,16 @@ impl Node {
 
     /// O(sequences and their blocks), if a report is due.
     pub(super) fn report_work(&mut self) {
+        // Requests wait at the gateways for the space that a sequence leaves.
+        let sequences = self.batch.sequence_count();
+        self.reports.has_changed |= sequences < self.reports.sequences;
+        self.reports.sequences = sequences;
+
         if self.reports.deadline().is_none_or(|due| self.now < due) {
             return;
         }
         (self.reports.sent, self.reports.has_changed) = (self.now, false);
+        self.report_work_details();
         let work = self.work();
         for (replica, link) in &self.reports.links {
             let is_its = |attempt: &&AttemptId| self.gateways.get(attempt) == Some(replica);

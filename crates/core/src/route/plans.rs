@@ -8,9 +8,11 @@ use alloc::vec::Vec;
 
 use super::policy::Policy;
 use super::predict::{Context, Spread, Terms, predict};
+use super::room::{Lack, Obstacle};
 use super::{Breakdown, Query, SIDE_MAX};
 use crate::ids::NodeId;
 use crate::message::Role;
+use crate::planted::{QueueBug, planted_queue};
 use crate::sampling::mix;
 
 /// Nodes of each phase that [`Policy::Auto`] tries in pairs.
@@ -31,6 +33,8 @@ pub(super) struct Plan {
     pub fits_but_for_blocks: bool,
     /// Its KV goes to another zone.
     pub crosses: bool,
+    /// Why it cannot start now.
+    pub obstacle: Option<Obstacle>,
 }
 
 impl Plan {
@@ -142,10 +146,35 @@ impl<'a> Plans<'a> {
 
     fn plan(&self, prefill: usize, decode: usize) -> Plan {
         let (from, to) = (&self.nodes[prefill], &self.nodes[decode]);
-        let (cost, keeps_tpot) = self.predict(from, to);
+        let (mut cost, keeps_tpot) = self.predict(from, to);
+        let obstacle = self.obstacle(from, to, keeps_tpot);
+        // Nobody knows when answers end. So a wait is expected to last as long again, and a request moves once moving costs less.
+        if obstacle.is_some() && !planted_queue(QueueBug::WaitCostsNothing) {
+            let goal = self.context.goal;
+            let owed_us = if to.candidate.is_reserved_by_own_tenant { goal.owed_us } else { 0 };
+            cost.wait_us = cost.wait_us.max(super::speed::term(goal.waited_us.max(owed_us)));
+        }
+
         let is_over = self.context.ask.max_new <= 1;
         let fits_but_for_blocks = is_over || to.has_row_and_time && keeps_tpot;
         let (fits, crosses) = (fits_but_for_blocks && (is_over || to.has_blocks), from.zone().link_to(to.zone()).is_some());
-        Plan { prefill, decode, cost, fits, fits_but_for_blocks, crosses }
+        Plan { prefill, decode, cost, fits, fits_but_for_blocks, crosses, obstacle }
+    }
+
+    fn obstacle(&self, prefill: &Terms, decode: &Terms, keeps_tpot: bool) -> Option<Obstacle> {
+        for node in [decode, prefill] {
+            if let Some(lack) = node.space_lack {
+                return Some(node.obstacle(lack));
+            }
+        }
+
+        // A wait for shorter steps is of no use on an idle node, or to a sequence that is too slow even alone.
+        let Context { ask, goal, period_us, .. } = self.context;
+        let is_hopeless = goal.serves_late && decode.steps.lone_step_us as f64 > *period_us;
+        let can_improve = ask.max_new > 1 && decode.steps.sequences > 0 && !is_hopeless;
+        if can_improve && !(decode.is_fast && keeps_tpot) {
+            return Some(decode.obstacle(Lack::StepTime));
+        }
+        prefill.is_busy.then(|| prefill.obstacle(Lack::PrefillTime))
     }
 }

@@ -117,16 +117,27 @@ impl Fallback {
 }
 
 impl Policy {
-    /// Leaves the plans that it allows. `turn` counts placements.
-    pub(super) fn keep(self, plans: &mut Vec<Plan>, nodes: &[Terms], turn: u64) {
-        let load = |at: usize| busy(&nodes[at].candidate.view);
+    /// Leaves the plans that it allows.
+    pub(super) fn keep_allowed(self, plans: &mut Vec<Plan>, nodes: &[Terms]) {
         if matches!(self, Self::Split | Self::LeastLoaded | Self::RoundRobin) && !plans.iter().all(Plan::is_aggregated) {
             plans.retain(|plan| !plan.is_aggregated());
         }
         match self {
-            Self::Auto => {}
             Self::Whole => plans.retain(Plan::is_aggregated),
             Self::Split => plans.retain(|plan| nodes[plan.prefill].role == Role::Prefill),
+            _ => {}
+        }
+    }
+
+    /// Leaves those of them that it prefers, whatever they cost. `turn` counts placements. With `must_start`, it chooses among the
+    /// plans that can start now.
+    pub(super) fn keep_preferred(self, plans: &mut Vec<Plan>, nodes: &[Terms], turn: u64, must_start: bool) {
+        let load = |at: usize| busy(&nodes[at].candidate.view);
+        if must_start && matches!(self, Self::Cache | Self::LeastLoaded | Self::RoundRobin) {
+            plans.retain(|plan| plan.obstacle.is_none());
+        }
+        match self {
+            Self::Auto | Self::Whole | Self::Split => {}
             Self::Cache => best(plans, |plan| Reverse(nodes[plan.prefill].cached_blocks)),
             Self::LeastLoaded => best(plans, |plan| (load(plan.prefill), load(plan.decode))),
             Self::RoundRobin => {

@@ -1,5 +1,6 @@
 //! Which records a tier holds, and which go first. As in the pool, blocks form trees: a record is kept only while its parent is, and
-//! eviction takes the least recently used leaf. Retained leaves go last. The records of a [run](super::run) share one last use.
+//! eviction takes the least recently used leaf of the tenants above their share. Retained leaves go last. The records of a
+//! [run](super::run) share one last use.
 //!
 //! A removal of any size is only noted at first, and [`Index::reap`] carries it out a little at a time.
 
@@ -220,22 +221,45 @@ impl Index {
         loop {
             let own = self.tenants.get(&key.owner);
             let over_quota = own.map_or(0, |own| own.bytes) + bytes > self.quotas.of(key.owner);
-            let share = if over_quota && !planted_tier(TierBug::QuotaIgnored) {
-                own
+            let victim = if over_quota && !planted_tier(TierBug::QuotaIgnored) {
+                own.and_then(|own| self.first_leaf(own, key))
             } else if self.bytes() + bytes > self.bytes_max {
                 if self.displace_stray() {
                     continue;
                 }
-                Some(&self.all)
+                self.first_leaf_above_share(key).or_else(|| self.first_leaf(&self.all, key))
             } else {
                 return true;
             };
-            let is_other = |(.., id): &&Rank| ![key.parent, Some(key.name)].contains(&self.runs[*id].names.last().copied());
-            match share.and_then(|share| share.leaves.iter().find(is_other)) {
-                Some(&(is_retained, _, victim)) if retained || !is_retained => self.displace(victim),
+            match victim {
+                Some((is_retained, _, victim)) if retained || !is_retained => self.displace(victim),
                 _ => return false,
             }
         }
+    }
+
+    /// The leaf that goes first, apart from the chain that `key` continues.
+    fn first_leaf(&self, share: &Share, key: Key) -> Option<Rank> {
+        let is_other = |(.., id): &Rank| ![key.parent, Some(key.name)].contains(&self.runs[*id].names.last().copied());
+        share.leaves.iter().copied().find(is_other)
+    }
+
+    /// The same among the tenants that hold more than their weighted share of the tier, unless it is retained. O(tenants).
+    fn first_leaf_above_share(&self, key: Key) -> Option<Rank> {
+        let weights = self.quotas.weights();
+        let total_weight: u64 = self.tenants.keys().map(|owner| weights.of(*owner)).sum();
+
+        // Shares are of what the tier holds now. The writer is about to hold more, so some tenant is always above its share.
+        let is_above = |owner: Owner, share: &Share| {
+            let bytes = share.bytes + u64::from(owner == key.owner);
+            u128::from(bytes) * u128::from(total_weight) > u128::from(self.all.bytes) * u128::from(weights.of(owner))
+        };
+        let above = self.tenants.iter().filter(|(owner, share)| is_above(**owner, share));
+        above.filter_map(|(_, share)| self.first_leaf(share, key)).min().filter(|(is_retained, ..)| !is_retained)
+    }
+
+    pub(crate) fn set_weights(&mut self, weights: &crate::weights::Weights) {
+        self.quotas = self.quotas.clone().with_weights(weights.clone());
     }
 
     /// Notes that what exceeds the new size is to be removed.

@@ -506,7 +506,7 @@ impl Store {
 
     /// Until the first call no quota applies, because the default could cut a tenant that has a larger one.
     pub fn set_quotas(&mut self, now: Time, own: &[(Owner, u64)]) {
-        let quotas = Quotas::new(own, self.base.limits.tenant_bytes);
+        let quotas = Quotas::new(own, self.base.limits.tenant_bytes).with_weights(self.base.quotas.weights().clone());
         if quotas == self.base.quotas {
             return;
         }
@@ -515,6 +515,14 @@ impl Store {
         match &mut self.kind {
             Kind::Disk(disk) => disk.apply_quotas(&mut self.base, now),
             Kind::Shared(shared) => shared.sweep_at(now),
+        }
+    }
+
+    /// A full disk is shared by these weights.
+    pub fn set_weights(&mut self, weights: &crate::weights::Weights) {
+        self.base.quotas = self.base.quotas.clone().with_weights(weights.clone());
+        if let Kind::Disk(disk) = &mut self.kind {
+            disk.index.set_weights(weights);
         }
     }
 

@@ -110,6 +110,21 @@ fn a_flood_takes_neither_retained_records_nor_more_than_the_quota() {
 }
 
 #[test]
+fn a_full_tier_is_shared_by_weight_without_any_quota() {
+    for (weight, kept) in [(1, 6), (3, 8)] {
+        let mut index = index(12, Quotas::default());
+        index.set_weights(&crate::weights::Weights::new(&[(Owner(1), weight)]));
+        let paused = [1, 2].map(|first| chain(first, 4));
+        for history in &paused {
+            admit(&mut index, 1, history, false);
+        }
+
+        assert!((3..30).all(|first| admit(&mut index, 2, &chain(first, 2), false) == 2), "the flood is stored too");
+        assert_eq!(index.prefix(&paused[0]) + index.prefix(&paused[1]), kept, "at weight {weight}");
+    }
+}
+
+#[test]
 fn evicting_a_prompt_takes_its_continuations_and_spares_what_others_share() {
     let (mut index, long) = (index(99, Quotas::default()), chain(1, 6));
     let branch = [&long[..2], &chain(2, 2)].concat();

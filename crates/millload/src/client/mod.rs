@@ -42,11 +42,13 @@ pub(crate) struct Ended {
     pub refusal: Option<Refusal>,
     /// What the server said with an error status.
     pub message: Option<String>,
+    /// The engine time that the server has charged.
+    pub engine_us: Option<u64>,
 }
 
 impl From<Outcome> for Ended {
     fn from(outcome: Outcome) -> Self {
-        Self { outcome, refusal: None, message: None }
+        Self { outcome, refusal: None, message: None, engine_us: None }
     }
 }
 
@@ -145,16 +147,18 @@ pub(crate) async fn attempt(
         let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS;
         let refusal = if is_refused { Refusal::of_headers(response.headers()) } else { None };
         let outcome = Outcome::Status(response.status().as_u16());
-        return Ended { outcome, refusal, message: error_message(response).await };
+        return Ended { outcome, refusal, message: error_message(response).await, engine_us: None };
     }
-    let mut listener = Listener { how, record, answer, digest: Digest::default(), error: None, done: false, counted: 0 };
+    let mut listener =
+        Listener { how, record, answer, digest: Digest::default(), error: None, done: false, counted: 0, engine_us: None };
     let result = listener.listen(response).await;
+    let engine_us = listener.engine_us;
     let outcome = listener.conclude(result);
     if outcome != Outcome::Closed {
         pool.give(sender);
     }
     let refusal = if record.chunks == 0 { Refusal::of_stream(&outcome) } else { None };
-    Ended { outcome, refusal, message: None }
+    Ended { outcome, refusal, message: None, engine_us }
 }
 
 struct Listener<'a> {
@@ -165,6 +169,7 @@ struct Listener<'a> {
     error: Option<String>,
     done: bool,
     counted: u32,
+    engine_us: Option<u64>,
 }
 
 impl Listener<'_> {
@@ -189,6 +194,7 @@ impl Listener<'_> {
         if let Some(times) = chunk.times() {
             self.record.server = Some(times);
         }
+        self.engine_us = chunk.millrace.as_ref().and_then(|said| said["engine_us"].as_u64()).or(self.engine_us);
         if let Some(error) = chunk.error {
             self.error = Some(error.code.as_str().map_or_else(|| error.code.to_string(), str::to_owned));
         }

@@ -129,6 +129,17 @@ pub(crate) fn run_plan(
     cacert: Option<&Path>,
     behavior: Behavior,
 ) -> Result<Results> {
+    run_tenants(plan, send, once, cacert, Client { tls: None, behavior, tenants: Arc::default() })
+}
+
+/// The same for a `client` that has its tenants. Its TLS settings are made here.
+pub(crate) fn run_tenants(
+    plan: &Arc<Plan>,
+    send: &SendArgs,
+    once: &Once,
+    cacert: Option<&Path>,
+    client: Client,
+) -> Result<Results> {
     ensure!(once.speed.is_finite() && once.speed > 0.0, "--speed must be above 0");
     ensure!(once.faults.is_empty() || once.site.is_some(), "faults need --cluster DIR");
     let golden = once.golden.as_deref().map(Results::load).transpose()?;
@@ -136,7 +147,7 @@ pub(crate) fn run_plan(
         ensure!(golden.summary.about.plan == plan.digest, "the golden run is of another plan ({})", golden.summary.about.plan);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(watched(plan, send, once, golden.as_ref(), cacert, behavior))
+    runtime.block_on(watched(plan, send, once, golden.as_ref(), cacert, client))
 }
 
 async fn watched(
@@ -145,7 +156,7 @@ async fn watched(
     once: &Once,
     golden: Option<&Results>,
     cacert: Option<&Path>,
-    behavior: Behavior,
+    client: Client,
 ) -> Result<Results> {
     let mut url = if send.url == local_server::AUTO { local_server::URLS[0] } else { &send.url };
     let (target, tls) = tls::resolve(url, cacert)?;
@@ -181,7 +192,7 @@ async fn watched(
         idle_max: if send.fresh_connections { 0 } else { IDLE_MAX },
         begin: once.begin_unix_s.map(instant_of).transpose()?,
     };
-    let (ran, performed, partial) = generate(plan, options, Client { tls, behavior }, send, once).await?;
+    let (ran, performed, partial) = generate(plan, options, Client { tls, ..client }, send, once).await?;
     let about = About {
         plan: plan.digest.clone(),
         workload: plan.header.workload.clone(),

@@ -10,6 +10,7 @@ use millrace_files::escape::terminal;
 use super::Verdict;
 use crate::cache::reuse;
 use crate::generate::Generated;
+use crate::mix::{MixArgs, QUEUED_NS};
 use crate::plan::Plan;
 use crate::trace::{self, Scaling};
 use crate::verify::verify;
@@ -61,6 +62,8 @@ enum What {
     Make(Workload),
     #[command(flatten)]
     Generate(Generated),
+    /// Several tenants, each with one of the other workloads
+    Mix(MixArgs),
 }
 
 #[derive(Args, Debug)]
@@ -88,6 +91,7 @@ pub fn main(args: &PlanArgs) -> Result<Verdict> {
         What::Make(Workload::Trace(trace)) => trace::plan_scaled(trace.clone(), args.scaling)?,
         What::Make(workload) => workload.plan()?,
         What::Generate(workload) => workload.plan()?,
+        What::Mix(tenants) => tenants.plan()?,
     };
     plan.save(&args.out)?;
     describe(&plan);
@@ -97,7 +101,7 @@ pub fn main(args: &PlanArgs) -> Result<Verdict> {
 
 fn describe(plan: &Plan) {
     let requests = &plan.requests;
-    let span_s = requests.last().map_or(0.0, |last| last.due_ns as f64 / 1e9);
+    let span_s = requests.iter().rfind(|request| request.due_ns != QUEUED_NS).map_or(0.0, |last| last.due_ns as f64 / 1e9);
     let prompt: u64 = requests.iter().map(super::super::plan::Planned::prompt_tokens).sum();
     let output: u64 = requests.iter().map(|request| u64::from(request.out)).sum();
     let n = requests.len().max(1) as f64;

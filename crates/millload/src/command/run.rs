@@ -1,19 +1,22 @@
 //! `millload run` and `millload report`.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use clap::builder::ArgPredicate;
 
 use super::Verdict;
-use super::execute::{Once, SendArgs, run_plan};
+use super::execute::{Once, SendArgs, run_tenants};
 use crate::behavior::Behavior;
 use crate::faults::{self, Site, Step};
 use crate::golden::Compared;
+use crate::kind::class_and_kind;
 use crate::plan::{Plan, Slo};
 use crate::report::{Report, Results};
+use crate::run::{Client, TenantClients};
 use crate::summary::{Summary, Validity, summarise};
 
 /// The default of `--url` beside `--cluster`.
@@ -65,6 +68,31 @@ pub struct RunArgs {
     /// CA certificates (PEM) to trust for an https:// URL, instead of the system's
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
+    /// A file with a line TENANT=KEY for each tenant of a mixed plan, or for each class of another plan
+    #[arg(long, value_name = "FILE")]
+    tenant_keys: Option<PathBuf>,
+}
+
+/// The API key of each of the plan's tenants. Errors never quote a line, which holds a secret.
+fn tenant_keys(path: &Path, plan: &Plan) -> Result<BTreeMap<String, String>> {
+    let tenants = BTreeSet::from_iter((0..plan.header.classes.len()).map(|class| class_and_kind(plan, class as u16).0));
+    let mut keys = BTreeMap::new();
+    for (number, line) in (1..).zip(millrace_files::text::read(path)?.lines()) {
+        if line.trim().is_empty() || line.trim_start().starts_with('#') {
+            continue;
+        }
+        let place = format!("{}: line {number}", path.display());
+        let (name, key) = line.split_once('=').with_context(|| format!("{place}: expected TENANT=KEY"))?;
+        let (name, key) = (name.trim(), key.trim());
+        ensure!(tenants.contains(name), "{place}: the plan has no such tenant; it has {tenants:?}");
+        ensure!(!key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic()), "{place}: that is no API key");
+        ensure!(keys.insert(name.to_owned(), key.to_owned()).is_none(), "{place}: {name} already has a key");
+    }
+
+    if let Some(name) = tenants.iter().find(|name| !keys.contains_key(**name)) {
+        anyhow::bail!("{}: no key for the tenant {name}", path.display());
+    }
+    Ok(keys)
 }
 
 fn parse_part(text: &str) -> Result<(u32, u32), String> {
@@ -112,8 +140,26 @@ pub fn main(args: &RunArgs) -> Result<Verdict> {
     if let Some(site) = once.site.as_ref().filter(|_| send.url == URL_OF_CLUSTER) {
         send.url = format!("{}://{}", if args.cacert.is_some() { "https" } else { "http" }, site.address()?);
     }
-    let results = run_plan(&plan, &send, &once, args.cacert.as_deref(), args.behavior)?;
-    let report = Report::new(&results, &plan);
+
+    let is_mixed = plan.header.millload_plan == crate::mix::VERSION;
+    let mut tenants = TenantClients::default();
+    if let Some(path) = &args.tenant_keys {
+        for (name, key) in tenant_keys(path, &plan)? {
+            tenants.authorizations.insert(name, format!("Bearer {key}").try_into()?);
+            // The model's name is asked for with this one.
+            send.key.get_or_insert(key);
+        }
+    } else if is_mixed {
+        eprintln!("warning: without --tenant-keys, the server takes all of the plan's tenants for one");
+    }
+    let tenants = Arc::new(tenants);
+    let client = Client { tls: None, behavior: args.behavior, tenants: tenants.clone() };
+
+    let results = run_tenants(&plan, &send, &once, args.cacert.as_deref(), client)?;
+    let mut report = Report::new(&results, &plan);
+    if is_mixed || args.tenant_keys.is_some() {
+        report = report.with_tenants(&plan, &tenants.engine_times.lock().unwrap_or_else(PoisonError::into_inner));
+    }
     report.save(&args.out)?;
     print!("{}", report.text());
     println!("\nwritten {}", args.out.join("report.html").display());

@@ -120,7 +120,7 @@ pub fn sweep(args: &SweepArgs) -> Result<Verdict> {
 
 fn open_plan(common: &Common) -> Result<Plan> {
     let plan = Plan::load(&common.plan)?;
-    ensure!(plan.header.users.is_none(), "a closed loop has no rate");
+    ensure!(plan.header.users.is_none() && !crate::mix::has_closed_loop(&plan), "a closed loop has no rate");
     ensure!(own_rate(&plan).is_some(), "a plan needs two arrival times to have a rate");
     println!(
         "{:>10}{:>8}{:>10}{:>20}{:>12}{:>12}{:>12}",

@@ -78,7 +78,12 @@ impl AgentArgs {
         if self.sessions.is_some() && !is_plan(&workload)? {
             workload.max_concurrency = Some(1);
         }
-        workload.plan()
+        let plan = workload.plan()?;
+        ensure!(
+            !millload::mix::has_closed_loop(&plan),
+            "a tenant of this plan is a closed loop, which only `simulate` and `run` take"
+        );
+        Ok(plan)
     }
 
     /// `None` if the search is for a request rate. The users of a closed loop count as `--sessions`.

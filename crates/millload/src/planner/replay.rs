@@ -6,9 +6,11 @@ use std::ops::ControlFlow;
 
 use millload::behavior::{Behavior, Ids};
 use millload::kind::{History, class_and_kind};
+use millload::mix::Queued;
 use millload::plan::Plan;
 use millload::record::{Digest, Outcome, Record, ServerTimes};
 use millload::retry::Refusal;
+use millload::tenants::EngineTimes;
 use millrace_control::failure::FailureReason;
 use millrace_control::pause::Answered;
 use millrace_control::types::{
@@ -43,6 +45,8 @@ pub struct Options {
     /// Turns are sent as plain token ids, in which a gateway finds no breakpoints.
     pub no_breakpoints: bool,
     pub behavior: Behavior,
+    /// Nothing is sent from this microsecond on.
+    pub stop_us: Option<u64>,
 }
 
 pub struct Replay<'a> {
@@ -53,6 +57,9 @@ pub struct Replay<'a> {
     due: BinaryHeap<Reverse<(u64, u32)>>,
     /// The first requests of the sessions that no user of a closed loop has begun, last first.
     unstarted: Vec<u32>,
+    /// The same for the tenants of a mixed plan.
+    queued: Queued,
+    engine_times: EngineTimes,
     /// By request: the next turn of its session, the answers of the turns before it, and its own tokens.
     next_turns: Vec<Option<u32>>,
     histories: Vec<History<Vec<u32>>>,
@@ -67,15 +74,17 @@ pub struct Replay<'a> {
 
 impl<'a> Replay<'a> {
     pub fn new(simulator: &'a mut Simulator, plan: &'a Plan, options: &'a Options) -> Self {
-        let (units, count) = (plan.units(), plan.requests.len());
+        let (mut units, count) = (plan.units(), plan.requests.len());
         let mut next_turns = vec![None; count];
         units.iter().flat_map(|unit| unit.windows(2)).for_each(|turns| next_turns[turns[0] as usize] = Some(turns[1]));
+        let (queued, at_once) = Queued::take(plan, &mut units);
         let mut unstarted: Vec<u32> = units.iter().rev().map(|unit| unit[0]).collect();
         let due_us = |i: u32| (plan.requests[i as usize].due_ns as f64 / 1e3 / options.speed) as u64;
-        let due = match plan.header.users {
+        let mut due: BinaryHeap<_> = match plan.header.users {
             Some(users) => (0..users).map_while(|_| unstarted.pop()).map(|i| Reverse((0, i))).collect(),
             None => unstarted.drain(..).map(|i| Reverse((due_us(i), i))).collect(),
         };
+        due.extend(at_once.iter().map(|unit| Reverse((0, unit[0]))));
         let records =
             plan.requests.iter().map(|request| Record { i: request.i, class: request.class, ..Record::default() }).collect();
         Self {
@@ -84,6 +93,8 @@ impl<'a> Replay<'a> {
             simulator,
             due,
             unstarted,
+            queued,
+            engine_times: EngineTimes::new(),
             next_turns,
             histories: vec![History::default(); count],
             answers: vec![Vec::new(); count],
@@ -104,10 +115,15 @@ impl<'a> Replay<'a> {
     }
 
     /// Runs to the plan's end, or until `on_end`, which sees each request as it ends, breaks. Returns all records, by number.
-    pub fn run(mut self, mut on_end: impl FnMut(&Record) -> ControlFlow<()>) -> Vec<Record> {
+    pub fn run(self, on_end: impl FnMut(&Record) -> ControlFlow<()>) -> Vec<Record> {
+        self.run_with_engine_times(on_end).0
+    }
+
+    /// The same, with what the gateways have charged for each request.
+    pub fn run_with_engine_times(mut self, mut on_end: impl FnMut(&Record) -> ControlFlow<()>) -> (Vec<Record>, EngineTimes) {
         let mut faults = self.options.faults.iter().peekable();
-        while self.in_flight > 0 || !self.due.is_empty() {
-            let next_us = self.due.peek().map_or(u64::MAX, |Reverse((at_us, _))| *at_us);
+        while self.in_flight > 0 || self.next_due_us().is_some() {
+            let next_us = self.next_due_us().unwrap_or(u64::MAX);
             let fault = faults.peek().filter(|(at_us, ..)| *at_us <= next_us).copied();
             match (self.simulator.run_until(fault.map_or(next_us, |(at_us, ..)| *at_us)), fault) {
                 (Some((number, output)), _) => self.hear(number as u32, output),
@@ -121,7 +137,12 @@ impl<'a> Replay<'a> {
                 break;
             }
         }
-        self.records
+        (self.records, self.engine_times)
+    }
+
+    fn next_due_us(&self) -> Option<u64> {
+        let Reverse((at_us, _)) = *self.due.peek()?;
+        self.options.stop_us.is_none_or(|stop_us| at_us < stop_us).then_some(at_us)
     }
 
     fn now_ns(&self) -> u64 {
@@ -182,6 +203,7 @@ impl<'a> Replay<'a> {
             }
             Output::Finished { stats, .. } => {
                 self.prefill_during_pause(i, &stats.usage.timings);
+                self.engine_times.insert(i, stats.engine_us);
                 let record = &mut self.records[i as usize];
                 let Usage { prompt_tokens, completion_tokens, cached_tokens, .. } = stats.usage;
                 (record.prompt_tokens, record.output_tokens, record.cached_tokens) =
@@ -250,6 +272,7 @@ impl<'a> Replay<'a> {
             self.ended.push(later);
         }
         self.due.extend(self.unstarted.pop().map(|first| Reverse((now_us, first))));
+        self.due.extend(self.queued.next(self.plan, &self.plan.requests[at]).map(|unit| Reverse((now_us, unit[0]))));
     }
 }
 

@@ -10,7 +10,8 @@ use clap::{Args, value_parser};
 use millload::command::Verdict;
 use millload::faults::{self, Act, Done, Step};
 use millload::kind::{self, class_and_kind};
-use millload::plan::Plan;
+use millload::plan::{Plan, Slo};
+use millload::record::Outcome;
 use millload::report::{Report, Results, text};
 use millload::run::GAPS_MAX;
 use millload::summary::{About, Summary, summarise};
@@ -87,12 +88,21 @@ pub struct SimulateArgs {
     /// Send turns as plain token ids, without the breakpoints at which a hybrid model keeps its state
     #[arg(long)]
     no_breakpoints: bool,
-    /// Send each class of requests as the tenant of its name
+    /// Send each class of requests as the tenant of its name, as the tenants of a mixed plan are sent
     #[arg(long)]
     class_tenants: bool,
+    /// Send the tenants of a mixed plan as one, like a server without API keys
+    #[arg(long, conflicts_with = "class_tenants")]
+    no_tenants: bool,
     /// The weight of such a tenant; may be repeated [default: 1]
-    #[arg(long, value_name = "CLASS=WEIGHT", value_parser = weight, requires = "class_tenants")]
+    #[arg(long, value_name = "CLASS=WEIGHT", value_parser = weight)]
     tenant_weight: Vec<(String, u32)>,
+    /// The SLO of such a tenant, such as chat:ttft=1s,tpot=40ms; may be repeated [default: --slo]
+    #[arg(long, value_name = "CLASS:SLO", value_parser = tenant_slo)]
+    tenant_slo: Vec<(String, Slo)>,
+    /// Send nothing after this time, and let the requests in flight end
+    #[arg(long, value_name = "SECONDS", value_parser = positive)]
+    duration: Option<f64>,
     /// Send this class of requests at the flex tier; may be repeated
     #[arg(long, value_name = "CLASS")]
     flex: Vec<String>,
@@ -128,7 +138,54 @@ fn weight(text: &str) -> Result<(String, u32), String> {
     valid.ok_or_else(|| format!("expected CLASS=WEIGHT, with a weight from 1 to {}", TenantSetting::WEIGHT_MAX))
 }
 
+fn tenant_slo(text: &str) -> Result<(String, Slo), String> {
+    let (class, slo) = text.split_once(':').ok_or("expected CLASS:SLO, such as chat:ttft=1s,tpot=40ms")?;
+    let slo = Slo::parse(slo)?;
+    if slo.e2e_ms.is_some() || slo.gap_ms.is_some() {
+        return Err("a tenant's SLO has only ttft and tpot".into());
+    }
+    Ok((class.to_owned(), slo))
+}
+
 impl SimulateArgs {
+    fn has_tenants(&self, plan: &Plan) -> bool {
+        self.class_tenants || plan.header.millload_plan == millload::mix::VERSION && !self.no_tenants
+    }
+
+    /// Makes a tenant of each class, with its weight and its SLO.
+    fn add_tenants(&self, plan: &Plan, setup: &mut Setup) -> Result<()> {
+        if !self.has_tenants(plan) {
+            let has_settings = !self.tenant_weight.is_empty() || !self.tenant_slo.is_empty();
+            ensure!(!has_settings, "--tenant-weight and --tenant-slo need --class-tenants, or the tenants of a mixed plan");
+            return Ok(());
+        }
+
+        setup.tenants = (0..plan.header.classes.len()).map(|class| (class_and_kind(plan, class as u16).0.to_owned(), 1)).collect();
+        setup.tenants.dedup();
+        for (class, weight) in &self.tenant_weight {
+            let tenant = setup.tenants.iter_mut().find(|(name, _)| name == class);
+            tenant.with_context(|| format!("--tenant-weight: the workload has no class {class:?}"))?.1 = *weight;
+        }
+        for (class, slo) in &self.tenant_slo {
+            ensure!(setup.tenants.iter().any(|(name, _)| name == class), "--tenant-slo: the workload has no class {class:?}");
+            for (setting, ms) in [(TenantSetting::SLO_TTFT_MS, slo.ttft_ms), (TenantSetting::SLO_TPOT_MS, slo.tpot_ms)] {
+                setup.tenant_settings.extend(ms.map(|ms| (class.clone(), setting, (ms.ceil() as u64).max(1))));
+            }
+        }
+        Ok(())
+    }
+
+    /// The report judges each tenant by the SLO that the cluster has for it.
+    fn judge_tenants(&self, plan: &Plan, about: &mut About) {
+        for (number, class) in (0..).zip(&mut about.classes) {
+            let name = class_and_kind(plan, number).0;
+            if let Some((_, own)) = self.tenant_slo.iter().rfind(|(tenant, _)| tenant == name) {
+                let default = about.slo;
+                class.slo = Slo { ttft_ms: own.ttft_ms.or(default.ttft_ms), tpot_ms: own.tpot_ms.or(default.tpot_ms), ..default };
+            }
+        }
+    }
+
     fn setup(&self, plan: &Plan) -> Result<Setup> {
         let mut setup = self.nodes.for_plan(plan).setup(&self.workload.slo, self.step)?;
         let [prefill_devices, devices] = self.nodes.devices_by_role();
@@ -165,14 +222,7 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
         let mut classes = (0..plan.header.classes.len()).map(|class| class_and_kind(&plan, class as u16).0);
         anyhow::ensure!(classes.any(|class| class == flex), "--flex: the workload has no class {flex:?}");
     }
-    if args.class_tenants {
-        setup.tenants = (0..plan.header.classes.len()).map(|class| (class_and_kind(&plan, class as u16).0.to_owned(), 1)).collect();
-        setup.tenants.dedup();
-        for (class, weight) in &args.tenant_weight {
-            let tenant = setup.tenants.iter_mut().find(|(name, _)| name == class);
-            tenant.with_context(|| format!("--tenant-weight: the workload has no class {class:?}"))?.1 = *weight;
-        }
-    }
+    args.add_tenants(&plan, &mut setup)?;
     let (began, mut simulator) = (Instant::now(), Simulator::new(setup.clone())?);
     warn_of_lowered_limits(&setup)?;
     warn_of_context(&plan, simulator.context_tokens() as u64);
@@ -182,14 +232,19 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let steps = faults::parse(&timeline).map_err(anyhow::Error::msg).context("--faults")?;
     let faults = steps.iter().map(|step| fault(step, &simulator.node_stats())).collect::<Result<_>>()?;
     let is_detailed = plan.requests.iter().map(|request| u64::from(request.out)).sum::<u64>() <= GAPS_MAX;
-    let mut options = Options { is_detailed, class_tenants: args.class_tenants, faults, ..args.workload.options(speed) };
+    let mut options = Options { is_detailed, class_tenants: args.has_tenants(&plan), faults, ..args.workload.options(speed) };
     options.no_breakpoints = args.no_breakpoints;
     options.flex_classes.clone_from(&args.flex);
-    let records = Replay::new(&mut simulator, &plan, &options).run(|_| ControlFlow::Continue(()));
+    options.stop_us = args.duration.map(|seconds| (seconds * 1e6) as u64);
+    let (mut records, engine_times) =
+        Replay::new(&mut simulator, &plan, &options).run_with_engine_times(|_| ControlFlow::Continue(()));
+    records.retain(|record| args.duration.is_none() || record.outcome != Outcome::Unfinished);
     let (took_s, simulated_s) = (began.elapsed().as_secs_f64(), simulator.now_us() as f64 / 1e6);
 
     let label = format!("Simulated: {} on {}, {}", setup.model.name, describe_gpus(&setup), describe_pools(&setup));
-    let about = About { label, model: setup.model.name.clone(), ..args.workload.about(&plan, speed) };
+    let mut about = About { label, model: setup.model.name.clone(), ..args.workload.about(&plan, speed) };
+    about.partial = records.len() < plan.requests.len();
+    args.judge_tenants(&plan, &mut about);
     let mut summary = summarise(about, &plan, &records);
     let done =
         |step: &Step| Done { at_s: step.at.as_secs_f64(), act: step.text.replace("millctl start", "start"), ..Done::default() };
@@ -197,7 +252,10 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
         steps.iter().map(|step| if step.at.as_secs_f64() <= simulated_s { done(step) } else { Done::too_late(step) }).collect();
     faults::judge(&mut summary.faults, &summary.about, &records);
     let results = Results { summary, records };
-    let report = Report::new(&results, &plan);
+    let mut report = Report::new(&results, &plan);
+    if args.class_tenants || plan.header.millload_plan == millload::mix::VERSION {
+        report = report.with_tenants(&plan, &engine_times);
+    }
     report.save(&args.out)?;
     println!("{}", millrace_files::escape::terminal(&results.summary.about.label));
     print!("{}\n{}", report.text(), devices(&results.summary, &setup, &simulator));
@@ -234,7 +292,7 @@ fn warn_of_lowered_limits(setup: &Setup) -> Result<()> {
 /// A generated workload does not know the model that it will be sent to.
 fn warn_of_context(plan: &Plan, context_tokens: u64) {
     let count = plan.requests.iter().filter(|request| request.prompt_tokens() + u64::from(request.out) > context_tokens).count();
-    if count > 0 && plan.header.millload_plan == kind::VERSION {
+    if count > 0 && plan.header.millload_plan >= kind::VERSION {
         eprintln!(
             "warning: {count} requests exceed the model's context of {context_tokens} tokens and will end their sessions; \
             plan with a smaller --compact-at, --context or --scale"

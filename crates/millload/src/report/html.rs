@@ -7,6 +7,7 @@ use super::super::record::{Outcome, Record};
 use super::super::served::Served;
 use super::super::sessions::Sessions;
 use super::super::summary::{Phases, Summary, Validity, good};
+use super::super::tenants::Tenants;
 use super::super::transfers::Transfers;
 use super::svg::{Plot, Scale, Series, bars, escape};
 use super::text::{TIMES, cells, ms, percent, verdict};
@@ -36,7 +37,7 @@ svg polyline{fill:none;stroke-width:1.8}.line0{stroke:var(--c0)}.line1{stroke:va
 ";
 
 /// The page.
-pub(crate) fn render(Report { results, served, sessions, transfers }: &Report<'_>) -> String {
+pub(crate) fn render(Report { results, served, sessions, transfers, tenants }: &Report<'_>) -> String {
     let (summary, records) = (&results.summary, counted(results));
     let about = &summary.about;
     let workload = crate::describe::workload(&about.workload);
@@ -87,6 +88,7 @@ pub(crate) fn render(Report { results, served, sessions, transfers }: &Report<'_
             &reuse(summary),
         );
     }
+    out.extend(tenants.as_ref().map(Tenants::html));
     out.extend(transfers.as_ref().map(Transfers::html));
     out.extend(sessions.as_ref().map(Sessions::html));
     out.extend(served.as_ref().map(Served::html));

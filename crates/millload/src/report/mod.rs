@@ -18,6 +18,7 @@ use super::record::Record;
 use super::served::Served;
 use super::sessions::Sessions;
 use super::summary::{Summary, VERSION, good};
+use super::tenants::{EngineTimes, Tenants};
 use super::transfers::Transfers;
 
 /// Figures and requests of a run.
@@ -36,6 +37,7 @@ pub struct Report<'a> {
     pub(crate) served: Option<Served>,
     pub(crate) sessions: Option<Sessions>,
     pub(crate) transfers: Option<Transfers>,
+    pub(crate) tenants: Option<Tenants>,
 }
 
 /// `result.json`.
@@ -49,6 +51,8 @@ struct Figures<'a> {
     sessions: Option<&'a Sessions>,
     #[serde(skip_serializing_if = "Option::is_none")]
     kv_transfers: Option<&'a Transfers>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenants: Option<&'a Tenants>,
 }
 
 const CSV_HEAD: &str = "request,class,due_s,sent_s,ttft_ms,ttft_sent_ms,tpot_ms,gap_max_ms,e2e_ms,prompt_tokens,output_tokens,cached_tokens,outcome,good,connect_ms,front_us,gateway_us,queue_us,compute_us,prefill,decode,attempts,kv_bytes,transfer_us,exposed_us";
@@ -60,7 +64,15 @@ impl<'a> Report<'a> {
         let about = &results.summary.about;
         let served = Some(Served::new(about, plan, &results.records));
         let transfers = Transfers::new(about, &results.records);
-        Self { results, served, sessions: Sessions::new(about, plan, &results.records), transfers }
+        let report = Self { results, served, sessions: Sessions::new(about, plan, &results.records), transfers, tenants: None };
+        if plan.header.millload_plan == crate::mix::VERSION { report.with_tenants(plan, &EngineTimes::new()) } else { report }
+    }
+
+    /// Adds the figures of each class as a tenant.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_tenants(self, plan: &Plan, engine_times: &EngineTimes) -> Self {
+        Self { tenants: Some(Tenants::new(&self.results.summary.about, plan, &self.results.records, engine_times)), ..self }
     }
 
     /// For the terminal.
@@ -68,6 +80,7 @@ impl<'a> Report<'a> {
     pub fn text(&self) -> String {
         let mut parts = vec![text::report(&self.results.summary)];
         parts.extend(self.results.small_medians());
+        parts.extend(self.tenants.as_ref().map(Tenants::text));
         parts.extend(self.transfers.as_ref().map(Transfers::text));
         parts.extend(self.served.as_ref().map(Served::text));
         parts.extend(self.sessions.as_ref().map(Sessions::text));
@@ -94,6 +107,7 @@ impl<'a> Report<'a> {
                 served: self.served.as_ref(),
                 sessions: self.sessions.as_ref(),
                 kv_transfers: self.transfers.as_ref(),
+                tenants: self.tenants.as_ref(),
             };
             // Last: where it is, the rest is.
             fs::write(dir.join("result.json"), serde_json::to_string_pretty(&figures)? + "\n")?;

@@ -9,6 +9,7 @@ mod fit;
 mod generated;
 mod helm;
 mod https;
+mod mix;
 mod planner;
 mod sessions;
 mod sizing;

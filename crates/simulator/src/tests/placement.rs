@@ -1,7 +1,5 @@
 //! No request waits beside free capacity, and none starves.
 
-use millrace_control::types::FailureKind;
-
 use super::*;
 
 #[test]
@@ -19,21 +17,21 @@ fn no_request_waits_for_a_row_while_another_node_has_one() {
 }
 
 #[test]
-fn short_requests_leave_blocks_for_a_long_prompt_that_was_refused() {
+fn short_requests_leave_blocks_for_a_long_prompt_within_its_slo() {
     const LONG: u64 = 1 << 20;
     let mut setup = setup(0, 1);
     (setup.device_blocks, setup.host_bytes) = (Some(256), Some(0));
     setup.settings = vec![("slo.ttft_ms".into(), "2400".into()), ("slo.tpot_ms".into(), "50".into())];
-    let (mut simulator, mut refusals, mut is_due) = (Simulator::new(setup).unwrap(), 0, false);
+    let mut simulator = Simulator::new(setup).unwrap();
     for tick in 0..400 {
         drop(simulator.submit(tick, request(1 + tick as u32, 1_000, 150)));
-        if tick == 30 || std::mem::take(&mut is_due) {
-            is_due = simulator.submit(LONG + tick, request(LONG as u32 / 16, 12_000, 2)).is_err();
+        if tick == 30 {
+            simulator.submit(LONG, request(LONG as u32 / 16, 12_000, 2)).unwrap();
         }
         while let Some((number, output)) = simulator.run_until((tick + 1) * 125_000) {
             match output {
-                Output::Failed { kind: FailureKind::NoCapacity, .. } if number >= LONG => (refusals, is_due) = (refusals + 1, true),
-                Output::Finished { .. } if number >= LONG => return assert!(refusals > 0 && tick < 120, "{refusals} at {tick}"),
+                Output::Failed { kind, .. } if number == LONG => panic!("the long prompt fails with {kind:?}"),
+                Output::Finished { .. } if number == LONG => return assert!(tick < 50, "it ends at tick {tick}"),
                 _ => {}
             }
         }

@@ -28,19 +28,19 @@ pub struct Assignment {
     pub priority: i32,
     /// The part of `priority` that counts against other tenants (`Cluster::granted_priority`).
     pub granted_priority: i32,
-    /// The cluster's inter-token SLO, from which nodes size their prefill chunks; 0 for none.
+    /// The tenant's TPOT SLO, from which nodes size their prefill chunks; 0 for none.
     pub tpot_slo_us: u64,
     /// Without that SLO, the time for each step that the gateway finds the cluster can afford; 0 for no limit.
     pub step_target_us: u64,
     /// The TTFT SLO by which nodes order prompts; 0 for none.
     pub ttft_slo_us: u64,
-    /// How much of it has passed at the gateway.
+    /// How long ago the request reached its gateway.
     pub waited_us: u64,
     /// Tokens that most answers have at least. A sequence may take that many to make up for its KV transfer.
     pub short_answer_tokens: u32,
     /// The ticket's decode node has a prefill node's certificate.
     pub decodes_on_prefill_node: bool,
-    /// Its tenant runs far less than another, so it goes first, as with a granted priority of -1. A hint.
+    /// Its tenant is below its share of the cluster, so it goes first, as with a granted priority of -1. A hint.
     pub light: bool,
     /// Whether a node may have died of this request.
     pub suspicion: Suspicion,

@@ -43,6 +43,9 @@ pub struct NodeDetails {
     pub warnings: Vec<(String, String)>,
     /// The node answers [`Frame::ReportCacheUse`](super::Frame::ReportCacheUse).
     pub reports_cache_use: bool,
+    /// The node takes [`Frame::QueueReport`](super::Frame::QueueReport).
+    #[doc(hidden)]
+    pub takes_queue_reports: bool,
     /// The node knows [`Assignment::is_background`](super::Assignment::is_background).
     pub takes_background: bool,
     /// Its model has sliding windows or recurrent layers, so that it uses [`Options::breakpoints`](super::Options::breakpoints).

@@ -9,6 +9,7 @@ use super::{
     ScoredToken, Scores, Source, StoragePolicy, Ticket, TierLoad, TokenOut,
 };
 use super::{CacheUse, RoleChange, RoleReport, Trial, Work};
+use super::{QueueReport, WorkDetails};
 use crate::identity::Owner;
 use crate::ids::{AttemptId, Epoch};
 use crate::version::Version;
@@ -143,6 +144,12 @@ pub enum Frame {
     /// From a coordinator: whether the node's weights wait for a switch, so that it is not ready. One `false` holds for good.
     #[doc(hidden)]
     Standby(bool),
+    /// From a coordinator: what waits in its queue, and what its tenants have used.
+    #[doc(hidden)]
+    QueueReport(QueueReport),
+    /// From a node: the rest of the [`Self::Work`] that follows.
+    #[doc(hidden)]
+    WorkDetails(WorkDetails),
 }
 
 crate::kinds! {
@@ -215,6 +222,9 @@ crate::kinds! {
     73 rev 1 since 4: ScoredToken
     74 rev 1 since 4: NodeDetails
     161 rev 1 since 4: CacheUse
+    // Sent only to a node that has reported the tag 250, or in answer to that.
+    250 rev 1 since 4: QueueReport
+    251 rev 1 since 4: WorkDetails
 }
 
 /// What takes the place of a frame that has a required option which this build does not know.
@@ -288,8 +298,8 @@ impl Frame {
         match self {
             Self::Message(message) => message.may_send(role),
             Self::Probe(_) | Self::Successors(_) | Self::AdaptersRemoved(_) => matches!(role, Role::Coordinator),
-            Self::CopyAdapter(..) | Self::Standby(_) => matches!(role, Role::Coordinator),
-            Self::AdapterCopied(..) => matches!(role, Role::Prefill | Role::Decode),
+            Self::CopyAdapter(..) | Self::Standby(_) | Self::QueueReport(_) => matches!(role, Role::Coordinator),
+            Self::AdapterCopied(..) | Self::WorkDetails(_) => matches!(role, Role::Prefill | Role::Decode),
             Self::HistoryOffer(..) | Self::HistoryTaken(..) => matches!(role, Role::Prefill | Role::Decode),
             Self::Probed(_) | Self::ProbeEcho(_) => matches!(role, Role::Prefill | Role::Decode),
             Self::WeightsReady | Self::WeightsAnswer(_) => matches!(role, Role::Coordinator),

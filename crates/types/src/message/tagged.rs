@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{Assignment, CacheUse, Fetch, FetchRequest, NodeDetails, OpenTransfer, Options, ScoredToken, Ticket, TokenOut};
+use super::{QueueReport, WorkDetails};
 use crate::kinds::{AlignedVec, Field, KindError, Tag, read_fields, write_fields};
 use crate::version::Version;
 
@@ -143,6 +144,7 @@ tables! {
         231 optional: takes_standby,
         232 optional: sampling_defaults,
         240 optional: shared_memory_peers,
+        250 optional: takes_queue_reports,
     }
     CacheUse {
         162 optional: load,
@@ -157,6 +159,17 @@ tables! {
         221 optional: drain,
         222 optional: traffic,
         230 optional: session_requests,
+    }
+    QueueReport {
+        251 optional: reservations,
+        252 optional: tenants,
+        253 optional: waiting_sessions,
+        254 optional: weights,
+    }
+    WorkDetails {
+        255 optional: parts,
+        256 optional: reservations,
+        257 optional: tenants,
     }
 }
 
@@ -225,6 +238,8 @@ trait Report: Table + Default {}
 
 impl Report for NodeDetails {}
 impl Report for CacheUse {}
+impl Report for QueueReport {}
+impl Report for WorkDetails {}
 
 impl<T: Report> Tagged for T {
     fn write(&self, out: &mut AlignedVec) {

@@ -35,7 +35,7 @@ impl Client {
     /// A request that finds nothing cached, unless its salt was used before.
     async fn ask(&self, salt: String, (prompt_tokens, max_tokens): (usize, usize)) -> Reply {
         let body = json!({"model": self.model, "prompt": prompt(0, prompt_tokens), "max_tokens": max_tokens, "ignore_eos": true,
-            "cache_salt": salt});
+            "cache_salt": salt, "millrace_timings": true});
         http::post_with(self.at, COMPLETIONS, body.to_string(), Some(self.key.clone())).await.unwrap()
     }
 
@@ -88,9 +88,9 @@ async fn backlogged_tenants_get_service_within_a_tenth_of_their_weights_through_
     let mut service = [0.0; 2];
     for number in 0..WARM_UP + COUNTED {
         let (tenant, reply) = tokio::time::timeout(WAIT_MAX, replies.recv()).await.unwrap().unwrap();
-        let usage = reply.ok()["usage"].take();
+        let engine_us = reply.ok()["millrace"]["engine_us"].as_f64().unwrap();
         if number >= WARM_UP {
-            service[tenant] += usage["prompt_tokens"].as_f64().unwrap() + 2.0 * usage["completion_tokens"].as_f64().unwrap();
+            service[tenant] += engine_us;
         }
     }
     let ratio = service[0] / service[1];
@@ -132,5 +132,40 @@ async fn ci_a_light_tenant_overtakes_a_flood_which_cannot_fill_the_queue() {
     drop((flood, more));
     until_metric(&cluster, "millrace_requests_running", "", |running| running == 0.0).await;
     assert_eq!(http::metric(cluster.http, "millrace_queue_waiting", "").await, Ok(0.0));
+    cluster.rests().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ci_an_operator_sees_each_tenants_slo_its_share_and_what_its_requests_wait_for() {
+    let cluster = start(1, 1500).await;
+    let (chat, batch) = (Client::of(&cluster, "chat --slo ttft=90s").await, Client::of(&cluster, "batch").await);
+    let set = cluster.ctl("tenants set chat --slo ttft=100s,tpot=30s").await;
+    assert_eq!([&set["slo_ttft_ms"], &set["slo_tpot_ms"]], [100_000, 30_000]);
+    for wrong in ["ttft=601s", "ttft=1", "e2e=1s"] {
+        assert_eq!(cluster.millctl(&["tenants", "set", "chat", "--slo", wrong]).await.code, Some(2), "{wrong}");
+    }
+
+    let flood = batch.flood(8, (16, 450), |_| {});
+    let waits_for_a_slot = async || {
+        let listed = cluster.ctl("requests list --tenant batch").await;
+        let expected = json!({"reason": "batch_slot", "node": "decode-1"});
+        let is_listed = listed["requests"].as_array().unwrap().iter().any(|request| request["waiting_for"] == expected);
+        let doctor = cluster.millctl(&["doctor"]).await.stdout;
+        if is_listed && doctor.contains("for a batch slot, the oldest for") { Ok(()) } else { Err(format!("{listed}\n{doctor}")) }
+    };
+    eventually("a wait is shown", WAIT_MAX, waits_for_a_slot).await;
+
+    let _ = chat.ask("beside".into(), (40, 2)).await.ok();
+    let has_both_tenants = async || {
+        let top = cluster.millctl(&["top", "--once", "--interval", "0.1"]).await.stdout;
+        let row = |name: &str| Vec::from_iter(top.lines().find(|line| line.starts_with(name)).unwrap_or("").split_whitespace());
+        let share = |name: &str| row(name).get(2).and_then(|share| share.parse::<f64>().ok());
+        let has_attainment = row("chat ").last() == Some(&"100.0") && row("batch ").last() == Some(&"-");
+        if has_attainment && share("batch ") > share("chat ") { Ok(()) } else { Err(top.clone()) }
+    };
+    eventually("top shows the tenants", WAIT_MAX, has_both_tenants).await;
+
+    assert_eq!(cluster.ctl("tenants set chat --slo default").await["slo_ttft_ms"], 0);
+    drop(flood);
     cluster.rests().await;
 }

@@ -96,7 +96,9 @@ async fn contend(cluster: &Cluster, block_dir: &Path, n: usize, [running, urgent
     let first = ask(running, n, 0);
     cluster.until("cluster status", |status| status["nodes"][0]["blocks"]["in_use"].as_u64() > Some(0)).await;
     let second = ask(urgent, n + 1, -1000);
-    cluster.until("cluster status", |status| status["nodes"][0]["waiting"] == 1).await;
+    // A request that may not preempt waits at the gateway.
+    let waits_at_gateway = |status: &Value| status["tenants"].as_array().unwrap().iter().any(|tenant| tenant["waiting"] == 1);
+    cluster.until("cluster status", |status| status["nodes"][0]["waiting"] == 1 || waits_at_gateway(status)).await;
     std::fs::remove_file(block_file).unwrap();
     let answers = timeout(WAIT_MAX, join_all([first, second].map(|events| events.collect(Answer::default())))).await.unwrap();
     assert!(answers.iter().all(|answer| answer.ids.len() == 20), "{answers:?}");

@@ -4,7 +4,7 @@
 //! served by their weights, and an operator who chose to serve late refuses nothing.
 
 use super::fleet::{Client, Record, SECOND_US, Shape, Slo};
-use super::{Scenario, service, simulate};
+use super::{Scenario, engine_us, simulate};
 
 /// All scenarios.
 pub const SCENARIOS: [(&str, Scenario); 6] = [
@@ -103,8 +103,9 @@ pub fn weights(seed: u64) -> String {
     let weights = [[1, 3], [3, 1]][seed as usize % 2];
     let client = |tenant, prompt_tokens| Client { tenant, prompt_tokens, pause_us: SECOND_US / 10, ..once() };
     let clients = [vec![client(0, 500); 40], vec![client(1, 3_000); 10]].concat();
-    let records = simulate(seed, &Shape { weights: weights.into(), ..shape(2_000, 1_000) }, &after_warm_up(&clients), 60);
-    let [first, second] = [0, 1].map(|tenant| service(&records, tenant, 10) / weights[tenant] as f64);
+    let shape = Shape { weights: weights.into(), ..shape(2_000, 1_000) };
+    let records = simulate(seed, &shape, &after_warm_up(&clients), 60);
+    let [first, second] = [0, 1].map(|tenant| engine_us(&records, &shape, tenant, 10) / weights[tenant] as f64);
     assert!((0.85..=1.15).contains(&(first / second)), "I19: service per weight is {first:.0} to {second:.0}");
     format!("weights {weights:?}: service per weight {:.3} to 1", first / second)
 }

@@ -9,6 +9,7 @@ use millrace_control::decisions::Decisions;
 use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
+use millrace_control::queue::WaitReason;
 use millrace_control::routing::Routing;
 use millrace_control::settings::{self, SESSION_WAIT_MAX};
 use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSIONS_FULL_PREFIX};
@@ -29,7 +30,7 @@ use crate::random::Random;
 pub const SECOND_US: u64 = 1_000_000;
 pub const BLOCK_TOKENS: u16 = 32;
 /// A step takes the first, and the second for each token, microseconds.
-const STEP_US: (u64, u64) = (10_000, 100);
+pub const STEP_US: (u64, u64) = (10_000, 100);
 const LINK_US: u64 = 300;
 /// The only token that the engine samples.
 const SAMPLED: TokenId = 7;
@@ -45,8 +46,9 @@ pub struct Shape {
     pub weights: Vec<u64>,
     pub has_queue: bool,
     pub has_sessions: bool,
-    /// With one, nodes report their work, and requests may be refused.
+    /// The cluster's, and that of tenant 0 alone. With one, requests may be refused.
     pub slo: Option<Slo>,
+    pub own_slo: Option<Slo>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +73,11 @@ pub struct Client {
     pub added_tokens: usize,
     /// It sends a session id.
     pub has_id: bool,
+    /// Its prompts begin with so many tokens that all such clients have.
+    pub shared_tokens: usize,
+    /// An answer is as likely to have up to 10 tokens as 10 to 100, and so on up to `answer_tokens`.
+    pub has_unlike_answers: bool,
+    pub is_flex: bool,
 }
 
 /// What became of one request.
@@ -103,6 +110,7 @@ enum Event {
 struct Host {
     machine: Node,
     turn: Option<Time>,
+    was_busy: Time,
 }
 
 struct Coordinator {
@@ -132,6 +140,8 @@ pub struct Fleet {
     has_slo: bool,
     /// When nobody last waited beside idle nodes.
     was_in_order: Time,
+    /// The requests that have no token yet, and when each last waited for session admission or was sent.
+    unanswered: BTreeMap<usize, Time>,
 }
 
 impl Fleet {
@@ -157,8 +167,9 @@ impl Fleet {
             now: Time(0),
             base: Instant::now(),
             random: Random::new(seed),
-            has_slo: shape.slo.is_some(),
+            has_slo: shape.slo.or(shape.own_slo).is_some(),
             was_in_order: Time(0),
+            unanswered: BTreeMap::new(),
         };
         (0..shape.gateways).for_each(|_| fleet.add_gateway(shape, &model));
         for (tenant, weight) in shape.weights.iter().enumerate() {
@@ -169,6 +180,10 @@ impl Fleet {
         if let Some(Slo { ttft_ms, tpot_ms, .. }) = shape.slo {
             let set = vec![("slo.ttft_ms".into(), Some(ttft_ms)), ("slo.tpot_ms".into(), Some(tpot_ms))];
             fleet.gateways[0].machine.commit(&Entry::Command(Command::Policy(PolicyCommand::SetConfig { if_version: None, set })));
+        }
+        if let Some(Slo { ttft_ms, tpot_ms, .. }) = shape.own_slo {
+            let values = vec![(TenantSetting::SLO_TTFT_MS, ttft_ms), (TenantSetting::SLO_TPOT_MS, tpot_ms)];
+            fleet.gateways[0].machine.commit(&Entry::SetTenantSettings { tenant: tenant_name(0), values });
         }
         (0..shape.nodes).for_each(|_| fleet.add_node(shape, &model));
         for (number, client) in clients.iter().enumerate() {
@@ -203,7 +218,28 @@ impl Fleet {
             self.now.since(self.was_in_order) < SECOND_US,
             "I24: {held} turns have waited for a second beside idle nodes or free blocks"
         );
+        self.check_waits();
         self.schedule(SECOND_US / 10, Event::CheckIdle);
+    }
+
+    /// A request may wait for its prefix's node for as long as the router takes a move to cost. That is a few times the prompt's time.
+    fn check_waits(&mut self) {
+        for host in self.hosts.iter_mut().filter(|host| !host.machine.batch().is_idle()) {
+            host.was_busy = self.now;
+        }
+        let idle_since = self.hosts.iter().map(|host| host.was_busy).min().expect("a fleet has nodes");
+
+        for (number, since) in &mut self.unanswered {
+            let record = &self.records[*number];
+            let gateway = self.gateways[self.clients[record.client].0.gateway].machine.gateway();
+            if gateway.waits_for(RequestId(*number as u128)).is_some_and(|(reason, _)| reason == WaitReason::SessionAdmission) {
+                *since = self.now;
+            }
+            let waited_us = self.now.since(idle_since.max(*since));
+            let is_placed = gateway.waits_for(RequestId(*number as u128)).is_none();
+            let patience_us = SECOND_US + 3 * STEP_US.1 * u64::from(record.prompt_tokens);
+            assert!(is_placed || waited_us < patience_us, "I30: a request has waited for {waited_us} us beside an idle node");
+        }
     }
 
     pub fn run_until(&mut self, until_us: u64) {
@@ -231,6 +267,8 @@ impl Fleet {
         let (replica, routing) = (ReplicaId(self.gateways.len() as u64 + 1), Routing::new(self.base, Decisions::default()));
         let gateway = Gateway::serving(replica, Models::single(model.clone()), self.cluster.clone(), Arc::default(), routing);
         gateway.keep_sessions(shape.has_sessions);
+        // The nodes have no links to one another. So each is a zone, and no KV may leave it.
+        gateway.routing.zones.cap(0);
         gateway.routing.serve_late(shape.slo.is_some_and(|slo| slo.serves_late));
         let machine = InMemory::new(self.base, gateway);
         if shape.has_queue {
@@ -255,8 +293,10 @@ impl Fleet {
             fingerprint: model.fingerprint(),
         };
         let mut setup = NodeSetup::new(join.clone(), batch);
-        (setup.tiers, setup.roles) = (Some(TierConfig::default()), shape.slo.map(|_| RoleSetup::default()));
-        self.hosts.push(Host { machine: Node::from_setup(setup), turn: None });
+        setup.tiers = Some(TierConfig::default());
+        setup.roles = Some(RoleSetup::default());
+        setup.zone = format!("zone-{node}");
+        self.hosts.push(Host { machine: Node::from_setup(setup), turn: None, was_busy: self.now });
         for gateway in 0..self.gateways.len() {
             self.coordinate(gateway, |machine, now| machine.connect(now, LinkNo(node as u64), &join, Version::MAX));
             let details = Frame::NodeDetails(self.hosts[node].machine.details());
@@ -346,13 +386,21 @@ impl Fleet {
         if conversation.turn % client.turns.max(1) == 0 {
             *conversation = Conversation { id: if client.has_id { self.random.word() } else { 0 }, ..Conversation::default() };
         }
+        if conversation.turn == 0 {
+            conversation.tokens.extend((0..client.shared_tokens).map(|at| (at % 1000) as TokenId));
+        }
         let added = if conversation.turn == 0 { client.prompt_tokens } else { client.added_tokens };
         conversation.tokens.extend((0..added).map(|_| self.random.below(1 << 16) as TokenId));
         // Equal answers would end together.
-        let max_new = client.answer_tokens - self.random.below(u64::from(client.answer_tokens) / 4 + 1) as u32;
+        let max_new = if client.has_unlike_answers {
+            f64::from(client.answer_tokens).powf(self.random.below(1001) as f64 / 1000.0) as u32
+        } else {
+            client.answer_tokens - self.random.below(u64::from(client.answer_tokens) / 4 + 1) as u32
+        };
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new, eos: Vec::new(), ignore_eos: true };
         let mut spec = RequestSpec::new(tenant_name(client.tenant), conversation.tokens.clone(), sampling);
         spec.session = conversation.id;
+        spec.is_flex = client.is_flex;
         conversation.tokens.extend(std::iter::repeat_n(SAMPLED, max_new as usize));
         conversation.turn += 1;
         let (id, tenant, gateway) = (RequestId(self.records.len() as u128), client.tenant, client.gateway);
@@ -363,6 +411,7 @@ impl Fleet {
             prompt_tokens: spec.tokens.len() as u32,
             ..Record::default()
         });
+        self.unanswered.insert(id.0 as usize, self.now);
         let mut refusal = None;
         self.coordinate(gateway, |machine, now| refusal = machine.submit(now, id, spec).err());
         if let Some(error) = refusal {
@@ -373,6 +422,7 @@ impl Fleet {
     /// Records an output. After the last of a request, its client pauses and asks again.
     fn deliver(&mut self, id: RequestId, output: Output) {
         let record = &mut self.records[id.0 as usize];
+        self.unanswered.remove(&(id.0 as usize));
         match output {
             Output::Prefilled { cached_tokens } => return record.cached_tokens = cached_tokens,
             Output::Token { .. } => return record.tokens.push(self.now),

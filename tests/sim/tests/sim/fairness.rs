@@ -1,6 +1,6 @@
 //! The gateways' queues and sessions under overload, in virtual time.
 
-use millrace_sim::fairness::{self, Scenario, deadlines};
+use millrace_sim::fairness::{self, Scenario, deadlines, mixed};
 
 fn holds(scenario: Scenario, seeds: u64) {
     (1..=seeds).for_each(|seed| println!("seed {seed}: {}", scenario(seed)));
@@ -42,8 +42,53 @@ fn quick_large_tool_results_hold_nobody_in_a_cache_that_is_half_full() {
     holds(fairness::large_tool_results, 3);
 }
 
+#[test]
+fn quick_a_request_moves_from_a_full_node_to_a_free_one() {
+    holds(mixed::full_beside_free, 1);
+}
+
+#[test]
+fn quick_small_requests_of_any_gateway_do_not_starve_a_large_one() {
+    holds(mixed::large_among_small, 2);
+}
+
+#[test]
+fn quick_flex_work_is_free_capacity_at_every_gateway() {
+    holds(mixed::flex_elsewhere, 2);
+}
+
+#[test]
+fn quick_another_tenants_prompts_at_most_double_a_step() {
+    holds(mixed::shared_steps, 1);
+}
+
+#[test]
+fn quick_a_burst_on_new_nodes_holds_no_other_tenant() {
+    holds(mixed::burst_at_start, 2);
+}
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn prompts_that_wait_for_blocks_stop_no_chat() {
+        holds(mixed::small_beside_large, 2);
+    }
+
+    #[test]
+    fn a_turn_that_waits_keeps_its_history() {
+        holds(mixed::waiting_turn, 1);
+    }
+
+    #[test]
+    fn weights_hold_for_tenants_at_different_gateways() {
+        holds(mixed::tenants_apart, 3);
+    }
+
+    #[test]
+    fn steps_meet_the_slo_of_each_tenant_that_is_in_them() {
+        holds(mixed::own_slo, 1);
+    }
 
     #[test]
     fn what_an_overloaded_node_serves_meets_the_tpot_slo() {

@@ -37,7 +37,7 @@ impl FairQueue {
         if self.ends.valid_until.is_none_or(|until| now >= until) {
             self.ends = Ends { valid_until: Some(now + UPDATE_INTERVAL), by_tenant: BTreeMap::new() };
             for entry in self.entries.values().filter(|entry| matches!(entry.stage, Stage::Released(_))) {
-                let first = self.ends.by_tenant.entry(entry.tenant.name.clone()).or_insert(Duration::MAX);
+                let first = self.ends.by_tenant.entry(self.accounts[entry.account].name.clone()).or_insert(Duration::MAX);
                 *first = entry.remaining(now).min(*first);
             }
         }

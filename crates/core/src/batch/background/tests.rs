@@ -62,7 +62,7 @@ impl Bench {
         let mut curve = StepCurve([0.0; StepTimes::TERMS]);
         curve.0[StepTimes::FLOOR] = 10_000.0;
         curve.0[StepTimes::TOKEN] = 1_000.0;
-        batch.set_step_times(Some(curve), 1.0);
+        batch.set_step_times(Some(curve), true, 1.0);
         Self { batch, curve, now: Time(0), in_flight: None, expected: Vec::new(), ends: Vec::new(), hits: Vec::new() }
     }
 

@@ -1,0 +1,73 @@
+//! Requests that wait at the gateways, and what for. Releases up to 0.8.0 do not report them.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::checks::{Check, Verdict};
+use crate::requests::wait_in_words;
+
+/// A shorter wait is normal in a busy cluster.
+const LONG_WAIT_US: u64 = 30_000_000;
+
+#[derive(Deserialize)]
+struct Wait {
+    model: String,
+    reason: String,
+    requests: u64,
+    oldest_us: u64,
+}
+
+/// One check for each model and reason. Session admission has a check of its own.
+pub(super) fn checks(members: &[Value]) -> Vec<Check> {
+    let mut sums: BTreeMap<(String, String), (u64, u64)> = BTreeMap::new();
+    for wait in members.iter().flat_map(|member| Vec::<Wait>::deserialize(&member["waits"]).unwrap_or_default()) {
+        let (requests, oldest_us) = sums.entry((wait.model, wait.reason)).or_default();
+        *requests += wait.requests;
+        *oldest_us = wait.oldest_us.max(*oldest_us);
+    }
+
+    let mut checks = Vec::new();
+    for ((model, reason), (requests, oldest_us)) in sums.into_iter().filter(|((_, reason), _)| reason != "session_admission") {
+        let subject = if requests == 1 { "1 request waits".to_owned() } else { format!("{requests} requests wait") };
+        let detail = format!("{model}: {subject} for {}, the oldest for {} s", wait_in_words(&reason), oldest_us / 1_000_000);
+        let is_long = oldest_us >= LONG_WAIT_US;
+        let verdict = if is_long { Verdict::Warn } else { Verdict::Ok };
+        checks.push(Check { name: "queue".into(), verdict, detail, cure: is_long.then(|| cure(&reason).into()) });
+    }
+    checks
+}
+
+fn cure(reason: &str) -> &'static str {
+    match reason {
+        "kv_blocks" => "add nodes that decode, or KV memory (--gpu-memory-utilization, or --kv-cache-size on a CPU)",
+        "batch_slot" => "raise the nodes' --max-num-seqs, or add nodes that decode",
+        "tpot_slo" => "add nodes that decode, or relax the tightest TPOT SLO",
+        "history_node" => "start that node again; without it, the requests soon go elsewhere",
+        _ => "add nodes; `millctl top` shows which tenants use them",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_waits_of_gateways_add_up_and_only_a_long_one_is_a_finding() {
+        let wait = |reason: &str, requests: u64, oldest_s: u64| json!({"model": "m", "reason": reason, "requests": requests, "oldest_us": oldest_s * 1_000_000});
+        let members = [
+            json!({"waits": [wait("kv_blocks", 2, 41), wait("session_admission", 9, 200)]}),
+            json!({"waits": [wait("kv_blocks", 1, 3), wait("prefill", 1, 2)]}),
+            json!({"name": "of an older release"}),
+        ];
+        let found = Vec::from_iter(checks(&members).into_iter().map(|check| (check.verdict, check.detail)));
+        let expected = [
+            (Verdict::Warn, "m: 3 requests wait for KV blocks, the oldest for 41 s".to_owned()),
+            (Verdict::Ok, "m: 1 request waits for prefill time, the oldest for 2 s".to_owned()),
+        ];
+        assert_eq!(found, expected);
+    }
+}
