@@ -57,6 +57,8 @@ run.layouts = $(call script,layouts,--traces $(traces))
 about.load = millload's figures against known delays, and its ceiling (PEERS=1: against AIPerf, vLLM's client and hey)
 run.load = cargo build --release --bin millload && "$(release)/millload" check && "$(release)/millload" ceiling $(CEILING_ARGS) $(ARGS) \
 	$(if $(PEERS),&& python3 -B tests/load/peers/agree.py --millload "$(release)/millload" --model '$(model)' --cache '$(cache)/peers' $(PEERS_ARGS))
+about.mixed = agents, chats and batches as tenants of one simulated cluster, and on mock nodes (ARGS=--parts, --only)
+run.mixed = $(call script,mixed)
 about.matmul = matmul rates of the weight formats (ARGS=threads and columns)
 run.matmul = $(call example,matmul)
 about.mock-cluster = SLO attainment of real processes with a mock engine, beside the simulator's (TRACES=folder)
@@ -101,7 +103,7 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity disk dozen engines engines-attention isolation mock-cluster overload): programs
-$(addprefix bench-,day dualpath fleet layouts moe-timing tokens turns wan): programs
+$(addprefix bench-,day dualpath fleet layouts mixed moe-timing tokens turns wan): programs
 $(addprefix bench-,disk engines-attention fleet matmul tokens turns): setup
 $(addprefix bench-,cluster kv-quality): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
