@@ -36,7 +36,7 @@ impl Storage {
             return;
         }
         drop(inode);
-        self.flip_page_bit(file, random);
+        self.flip_bit(place, file, random);
     }
 
     /// All storage of a host fails or hangs for a while.
@@ -90,7 +90,8 @@ impl Storage {
         self.machine.volume(SHARED_VOLUME).tear(access.now, Some(access.host), access.random);
     }
 
-    fn flip_page_bit(&self, file: &RecordFile, random: &mut Random) {
+    /// Flips a bit where an ordinary run has its pages.
+    fn flip_bit(&mut self, place: Option<Host>, file: &RecordFile, random: &mut Random) {
         let records = self.model_formats.of(file).map_or(1, |format| file.records(format)).max(1);
         let each = file.record_bytes() / records;
         let first_page = self.format.page(0).start as u64;
@@ -98,6 +99,12 @@ impl Storage {
         if first_page < pages_end {
             let at = random.below(records) * each + random.between((first_page, pages_end - 1));
             file.inode.lock().damage()[at as usize] ^= 1;
+
+            // A run that is stored by layer has its headers behind all pages. The driver deletes a record whose header is its only name.
+            let is_header = file.is_layered(&self.format) && at >= records * (pages_end - first_page);
+            if is_header {
+                self.note_silent_loss(place);
+            }
         }
     }
 
