@@ -54,14 +54,16 @@ BACKLOGS = {
 CHATS_PER_S = 5
 WARM_UP_S = 70
 DURATION_S = 170
-# In `gpus`: each tenant's load and SLO, and the share of its requests that must meet it.
+FEW_CHATS = f"{CHAT} --rate {CHATS_PER_S} --requests {CHATS_PER_S * DURATION_S}"
+# In `gpus`: each tenant's load and SLO, and the share of its requests that must meet it. Smaller loads would gain
+# only because a cluster has whole GPUs.
 SIZED = {
-    "agents": (f"{AGENT} --arrivals closed --users 8 --requests 2000", "ttft=10s,tpot=80ms"),
-    "chat": (f"{CHAT} --rate {CHATS_PER_S} --requests {CHATS_PER_S * DURATION_S}", "ttft=1s,tpot=50ms"),
-    "batch": (f"{LONG} --rate 1 --requests {DURATION_S}", "ttft=60s,tpot=1s"),
+    "agents": (f"{AGENT} --arrivals closed --users 24 --requests 4000", "ttft=10s,tpot=80ms"),
+    "chat": (f"{CHAT} --rate 30 --requests {30 * DURATION_S}", "ttft=1s,tpot=50ms"),
+    "batch": (f"{LONG} --rate 6 --requests {6 * DURATION_S}", "ttft=60s,tpot=1s"),
 }
 ATTAINMENT_MIN = 0.95
-GPUS_MAX = 8
+GPUS_MAX = 16
 # In `mock`, histories and pools are a tenth as large, so that two cores keep up.
 MOCK_AGENT = "agents --systems 4096 --system 4000..8000 --turns 20 --prompt ~70:0.8 --output ~150:0.7 --think-ms 1000"
 MOCK_CHAT = "random --prompt ~200:0.6 --output ~60:0.6 --prompt-max 1000"
@@ -134,7 +136,7 @@ def beside(simulator: Simulator, only: str) -> None:
     def measure(cell: tuple[str, str, int, str]) -> list[str]:
         model, nodes, gateways, slo = cell
         flags = f"{MODELS[model]} {NODES[nodes]} --gateways {gateways}"
-        tenants = {"agents": BACKLOGS["agents"], "chat": SIZED["chat"][0], "batch": BACKLOGS["long"]}
+        tenants = {"agents": BACKLOGS["agents"], "chat": FEW_CHATS, "batch": BACKLOGS["long"]}
         mixed = simulator.run(tenants, f"{flags} {SLOS[slo]} --flex batch")
         alone = simulator.run({"agents": BACKLOGS["agents"]}, f"{flags} {SLOS[slo].partition(' --tenant-slo')[0]}")
         return [*beside_cells(mixed["chat"], mixed["agents"]), f"{alone['agents']['hit_rate']:.1%}"]
@@ -145,17 +147,18 @@ def beside(simulator: Simulator, only: str) -> None:
 
 
 def gpus(simulator: Simulator, only: str) -> None:
-    def fewest(model: str, names: Iterable[str]) -> int:
+    def fewest(model: str, names: Iterable[str], least: int = 1) -> int:
         tenants = {name: SIZED[name][0] for name in names}
         slos = " ".join(f"--tenant-slo {name}:{SIZED[name][1]}" for name in tenants)
-        for count in range(1, GPUS_MAX + 1):
+        for count in range(least, GPUS_MAX + 1):
             each = simulator.run(tenants, f"{MODELS[model]} --decode {count} --gateways 3 {slos}")
             if all((tenant["slo_attainment"] or 0) >= ATTAINMENT_MIN for tenant in each.values()):
                 return count
         sys.exit(f"{GPUS_MAX} GPUs do not meet the SLOs of {', '.join(tenants)}")
 
     def measure(cell: tuple[str]) -> list[str]:
-        apart, together = [fewest(cell[0], [name]) for name in SIZED], fewest(cell[0], SIZED)
+        apart = [fewest(cell[0], [name]) for name in SIZED]
+        together = fewest(cell[0], SIZED, max(apart))
         return [" + ".join(map(str, apart)), str(together), f"{sum(apart) / together:.2f}"]
 
     print(f"\nSimulated. The fewest H100s with which {ATTAINMENT_MIN:.0%} of each tenant's requests meet its SLO.")
