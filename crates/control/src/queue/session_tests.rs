@@ -618,6 +618,24 @@ fn a_queued_turn_keeps_its_room_when_its_copy_is_cancelled() {
 }
 
 #[test]
+fn a_session_that_leaves_a_slow_gateway_keeps_its_place_until_it_could_be_heard_of() {
+    let mut cluster = Cluster::new();
+    for chain in 1..=9 {
+        cluster.start(first(chain));
+    }
+    cluster.turn(first(10));
+    let moved = cluster.send(later(10));
+    let held = cluster.send(first(11));
+    cluster.pass(20 * SECOND);
+
+    cluster.close(moved);
+    cluster.pass(3 * SECOND);
+    assert!(!cluster.is_admitted(held));
+    cluster.pass(2 * SECOND);
+    assert!(cluster.is_admitted(held));
+}
+
+#[test]
 fn a_request_that_leaves_during_a_stall_keeps_its_room_until_it_could_be_heard_of() {
     let mut cluster = Cluster::new();
     for chain in 1..=9 {
