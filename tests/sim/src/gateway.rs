@@ -198,7 +198,11 @@ impl Gateway {
 
     /// A gateway does not admit a request: only for a reason that the world gave it.
     fn refused(&mut self, id: Client, desk: Desk<'_>, error: &SubmitError) {
-        assert!(desk.replica.machines.poll_frame().is_none(), "I9: request {id} is refused and a node hears of it");
+        // The queue's periodic report may be due at any time.
+        while let Some((_, frame)) = desk.replica.machines.poll_frame() {
+            let is_report = matches!(frame, millrace_core::message::Frame::QueueReport(_));
+            assert!(is_report, "I9: request {id} is refused and a node hears of it");
+        }
         self.flush(desk);
         let end = match error {
             SubmitError::NotReady(_) | SubmitError::NoNodes { .. } => return self.move_on(id),

@@ -9,7 +9,7 @@ fn a_burst_beyond_the_decode_pools_is_prefilled_once_under_every_route() {
 }
 
 #[test]
-fn small_requests_pass_a_large_one_until_it_is_overdue() {
+fn small_requests_pass_a_large_one_until_it_would_fit() {
     let setup = Setup { gateways: 1, policy: Policy::Split, pool_blocks: 200, disk_blocks: None, ..Setup::default() };
     let mut script = Script::new(&setup);
     // Each answer takes about 6 s, so neither decode node is ever empty by itself.
@@ -28,6 +28,6 @@ fn small_requests_pass_a_large_one_until_it_is_overdue() {
     let later = small_ones(&mut script, 50);
 
     let large = script.answer(large);
-    assert!(large.attempts == 1 && (30_000_000..45_000_000).contains(&large.ttft_us), "{} us", large.ttft_us);
-    assert!(script.answer(later[3]).ttft_us < 1_000_000);
+    assert!(large.attempts == 1 && (3_000_000..15_000_000).contains(&large.ttft_us), "{} us", large.ttft_us);
+    assert!(script.answer(later[0]).ttft_us < 1_000_000);
 }
