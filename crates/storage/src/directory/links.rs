@@ -1,14 +1,15 @@
 //! The runs of shared storage, and the symbolic links to them (`millrace_core::tier::shared`).
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use millrace_core::identity::Owner;
 use millrace_core::ids::BlockHash;
 use millrace_core::tier::Key;
-use millrace_core::tier::shared::{Group, window_file};
+use millrace_core::tier::shared::{Files, Group, window_file};
 
-use super::{Directory, names};
+use super::{Directory, RecordFiles, names};
 use crate::run_file::read_trailer;
 use crate::{Access, FileKind, FileSystem};
 
@@ -29,10 +30,7 @@ impl Directory {
 
     /// Points the link of the block `hash` at a run. Without its link, a run is still found by a prompt that has all of it.
     pub fn link(&self, hash: &BlockHash, run: &Key) {
-        let link = link_path(&self.model(&self.formats.run), run.owner, hash);
-        if self.fs.remove(&link).is_ok() {
-            let _ = self.fs.symlink(&names::record_name(run), &link);
-        }
+        Links { fs: &*self.fs, model: &self.model(&self.formats.run) }.set(hash, run);
     }
 
     /// Deletes the leading single records of a group, and returns their number. Legacy records stay for the other formats.
@@ -74,7 +72,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Deletes the links whose runs are gone. Returns the blocks in so many `files`: a run has several, and a window record none.
+    /// Replaces the links whose runs are gone. Returns the blocks in so many `files`: a run has several, and a window record none.
     pub fn tidy(&self, models: &[PathBuf], files: u64) -> io::Result<u64> {
         let runs = self.model(&self.formats.run);
         let windows = self.formats.window.as_ref().map(|kind| self.model(kind));
@@ -82,12 +80,15 @@ impl Directory {
         // All runs are equally long, so one trailer is read.
         let mut run_blocks = None;
         for model in models {
+            let mut dangling = BTreeSet::new();
             for tenant in self.fs.subdirectories(model)? {
                 for entry in self.fs.listing(&tenant)? {
                     let entry = entry?;
                     let path = tenant.join(&entry.name);
                     if entry.kind == FileKind::Symlink {
-                        self.remove_if_dangling(&path)?;
+                        if self.is_dangling(&path) {
+                            dangling.insert(path);
+                        }
                     } else if Some(model) == windows.as_ref() {
                         blocks = blocks.saturating_sub(1);
                     } else if *model == runs && run_bytes(&*self.fs, &path).is_some() {
@@ -96,15 +97,74 @@ impl Directory {
                     }
                 }
             }
+            self.replace_links(model, &dangling)?;
         }
         Ok(blocks)
     }
 
-    fn remove_if_dangling(&self, link: &Path) -> io::Result<()> {
-        if self.fs.metadata(link).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-            self.fs.remove(link)?;
+    /// Links the runs that were found through a run that is gone, such as other sessions with the same system prompt.
+    fn replace_links(&self, model: &Path, dangling: &BTreeSet<PathBuf>) -> io::Result<()> {
+        if dangling.is_empty() {
+            return Ok(());
+        }
+        let links = Links { fs: &*self.fs, model };
+        let mut files = RecordFiles::new(&self.fs, model)?;
+        while let Some(run) = files.next_key()? {
+            let Some(blocks) = blocks_of(&*self.fs, &names::record_path(model, &run)) else { continue };
+            if !blocks.iter().any(|hash| dangling.contains(&link_path(model, run.owner, hash))) {
+                continue;
+            }
+            let first = Key::new(run.owner, run.parent, blocks[0]);
+            let run_blocks = blocks.len();
+            if let Some(hash) = Group::new(first, blocks, run_blocks).link(&links) {
+                links.set(&hash, &run);
+            }
+        }
+
+        // Dangling links go last, so that the next sweep still finds them after a crash.
+        for link in dangling {
+            if self.is_dangling(link) {
+                self.fs.remove(link)?;
+            }
         }
         Ok(())
+    }
+
+    fn is_dangling(&self, link: &Path) -> bool {
+        self.fs.metadata(link).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    }
+}
+
+/// The links in one model's directory, which may be another node's model. It shows no other file.
+struct Links<'a> {
+    fs: &'a (dyn FileSystem + 'static),
+    model: &'a Path,
+}
+
+impl Links<'_> {
+    fn set(&self, hash: &BlockHash, run: &Key) {
+        let link = link_path(self.model, run.owner, hash);
+        if self.fs.remove(&link).is_ok() {
+            let _ = self.fs.symlink(&names::record_name(run), &link);
+        }
+    }
+}
+
+impl Files for Links<'_> {
+    fn has(&self, _: &Key) -> bool {
+        false
+    }
+
+    fn plain(&self, _: &Key) -> Option<bool> {
+        None
+    }
+
+    fn has_window(&self, _: &Key) -> bool {
+        false
+    }
+
+    fn linked(&self, owner: Owner, hash: &BlockHash) -> Option<Vec<BlockHash>> {
+        blocks_of(self.fs, &link_path(self.model, owner, hash))
     }
 }
 

@@ -133,6 +133,28 @@ pub fn branch_inside_a_shared_run() {
     assert!(!bench.has_any_page(branch, 5) && !bench.has_any_page(branch, 6));
 }
 
+/// Runs with a common start are found through the first one's link. A prompt finds that start as long as any of them is stored.
+pub fn common_start_of_shared_runs() {
+    // Each run begins with so many blocks of `CHAIN`, and goes on with a chain of its own.
+    let runs = [(Chain(2), 3), (Chain(3), 1), (Chain(4), 2), (Chain(5), 3)];
+    let blocks_of = |(own, common): (Chain, u32)| {
+        let chain_at = move |at: u32| if at < common { CHAIN } else { own };
+        Vec::from_iter((0..4).map(|at| (chain_at(at).hash(at), chain_at(at).slot(at))))
+    };
+    let mut bench = Bench::new(Medium::Shared, 1, 0);
+    bench.open();
+    for run in runs {
+        bench.run(Job::WriteShared(Arc::new(RunWrite::new(CHAIN.key(0), blocks_of(run), RunPages::Bare, 0))));
+    }
+
+    for (deleted, stored_blocks) in [(runs[0], 3), (runs[3], 2), (runs[2], 1), (runs[1], 0)] {
+        let prompt = Evict::Prompt(blocks_of(deleted).iter().map(|(hash, _)| *hash).collect());
+        bench.run(Job::Sweep(u64::MAX, Quotas::default(), vec![prompt]));
+        let found = bench.run(Job::Probe(AttemptId::default(), (0..4).map(|at| CHAIN.key(at)).collect()));
+        assert!(matches!(found, Done::Probed(_, blocks) if blocks == stored_blocks), "{found:?} for {stored_blocks}");
+    }
+}
+
 /// A probe waits for the writes of the blocks that its load lacks, and for no others.
 pub fn probe_beside_writes(seed: u64) {
     for (known_blocks, waits) in [(36, true), (40, false)] {

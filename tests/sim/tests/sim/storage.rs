@@ -56,6 +56,11 @@ fn a_sweep_keeps_a_branch_whose_parent_is_inside_a_run() {
 }
 
 #[test]
+fn a_common_start_is_found_after_the_first_run_with_it_is_deleted() {
+    storage_losses::common_start_of_shared_runs();
+}
+
+#[test]
 fn a_turn_does_not_wait_for_the_write_of_its_cached_history() {
     for seed in 0..10 {
         storage_losses::probe_beside_writes(seed);
