@@ -21,6 +21,11 @@ pub use millrace_checkpoint::spec::GpuStep as StepLimits;
 pub(crate) const RUNTIME_BYTES: u64 = 200 * MIB;
 /// The part of that which is mapped libraries or idle buffers, and so is there for images even beside the largest pool.
 const SPARE_BYTES_MIN: u64 = 128 * MIB;
+/// An automatic pool leaves room for the rings of so many links to nodes of the same host. A ring has a window for each data
+/// connection, up to a limit.
+const RING_LINKS: u64 = 8;
+const RING_WINDOW_BYTES: u64 = 8 * MIB;
+const RING_WINDOWS_MAX: usize = 4;
 /// The share of the remaining memory that `auto` takes. The rest is for activations, images and network buffers.
 const AUTO_PERCENT: u64 = 80;
 /// Bookkeeping for each layer of a block: its lock, and a share of the block's hash table entries.
@@ -192,6 +197,8 @@ pub(crate) struct Budget {
     block_growth: u64,
     /// The ranks that each page-lock the whole pool; 0 on a CPU.
     locking_ranks: u64,
+    /// For KV that passes through shared memory.
+    ring_bytes: u64,
 }
 
 impl Budget {
@@ -212,12 +219,20 @@ impl Budget {
             resource: resource.map(|limit| limit.name),
             block_growth,
             locking_ranks: 0,
+            ring_bytes: 0,
         }
     }
 
     /// For a pool that so many ranks page-lock.
     pub(crate) const fn locked_by(self, ranks: usize) -> Self {
         Self { locking_ranks: ranks as u64, ..self }
+    }
+
+    /// For a node of so many ranks, whose links have the default number of data connections.
+    pub(crate) fn with_rings(self, ranks: usize) -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let windows = millrace_options::defaults::data_connections(cores, ranks).min(RING_WINDOWS_MAX);
+        Self { ring_bytes: RING_LINKS * windows as u64 * RING_WINDOW_BYTES, ..self }
     }
 
     /// The share of one of so many nodes or data-parallel ranks on the host.
@@ -228,7 +243,9 @@ impl Budget {
     /// Blocks of the pool. `flag_blocks` is the value of `--kv-blocks`, or its default.
     pub(crate) fn blocks(&self, size: PoolSize, flag_blocks: u64) -> Result<u64, PoolError> {
         let blocks_fit = self.blocks_fit();
-        let auto = (blocks_fit * AUTO_PERCENT / 100).min(self.blocks_max()).max(BLOCKS_MIN);
+        // A stated size may take the rings' memory, since the node may have no peer on its host.
+        let blocks_beside_rings = blocks_fit.saturating_sub(self.ring_bytes.div_ceil(self.block_cost_bytes()));
+        let auto = (blocks_fit * AUTO_PERCENT / 100).min(blocks_beside_rings).min(self.blocks_max()).max(BLOCKS_MIN);
         // The default pool holds as many tokens when recurrent layers enlarge its blocks.
         let default_blocks = (flag_blocks / self.block_growth).max(BLOCKS_MIN);
         let blocks = match size {
@@ -239,7 +256,7 @@ impl Budget {
                 tracing::warn!("--kv-cache-size auto needs a cgroup memory limit; using the default size");
                 return self.blocks(PoolSize::Unstated, flag_blocks);
             }
-            _ if default_blocks <= blocks_fit => default_blocks,
+            _ if default_blocks <= blocks_beside_rings => default_blocks,
             _ => {
                 tracing::warn!(default_blocks, blocks_fit, "the default KV pool does not fit in memory; shrinking it");
                 auto
@@ -308,6 +325,7 @@ mod tests {
             resource: None,
             block_growth: 1,
             locking_ranks: 0,
+            ring_bytes: 0,
         }
     }
 
@@ -319,6 +337,13 @@ mod tests {
         for size in [PoolSize::Blocks, PoolSize::Bytes(1001 * MIB), PoolSize::Bytes(u64::MAX)] {
             assert!(matches!(budget(1502).blocks(size, 2048), Err(PoolError::Memory { blocks_fit: 1000, .. })));
         }
+    }
+
+    #[test]
+    fn only_an_automatic_size_leaves_room_for_rings() {
+        let tight = Budget { ring_bytes: 256 * MIB, ..budget(1502) };
+        let sizes = [PoolSize::Auto, PoolSize::Unstated, PoolSize::Blocks];
+        assert_eq!(sizes.map(|size| tight.blocks(size, 1000).unwrap()), [744, 744, 1000]);
     }
 
     #[test]

@@ -154,5 +154,6 @@ fn host_budget(request: &Request<'_>, checkpoint: &Checkpoint, specs: &[ModelSpe
     let table_bytes = if has_tables { checkpoint.ngram_table_bytes(local) / nodes as u64 } else { 0 };
     Budget::of_process(beside.host_layout(layout), request.model.block_tokens, Some(weight_bytes + table_bytes + process_bytes))
         .divided(nodes)
+        .with_rings(local.len())
         .locked_by(if request.placement.device == DeviceChoice::Cpu { 0 } else { local.len() })
 }

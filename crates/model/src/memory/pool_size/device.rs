@@ -261,6 +261,7 @@ mod tests {
             contained,
             block_growth: 1,
             locking_ranks: 0,
+            ring_bytes: 0,
         }
     }
 
