@@ -6,9 +6,10 @@ oldest_release := f7d2599
 newest_release := 691ea50
 on_built = $(MAKE) BIN="$(built)"
 
-ci_planted_bugs := SkipDigest,EarlyAck,EvictedBlockWritten,LastRowUnchecked,ReadHoldEndsEarly,SwitchAtLastNode
+ci_planted_bugs := SkipDigest,EarlyAck,EvictedBlockWritten,LastRowUnchecked,ReadHoldEndsEarly,SwitchAtLastNode,FastPoolNotHeld,StaleRemovalObeyed
 ci_pressure := test_3000_chats_through_serve test_stops_admit_no_held_session Containers Fields Reports test_a_reset \
-	test_a_step_may_have_more test_slow_syncs_refuse test_serve_finishes test_the_record_and_doctor test_the_sender_is_killed
+	test_a_step_may_have_more test_slow_syncs_refuse test_serve_finishes test_the_record_and_doctor test_the_sender_is_killed \
+	Accounting test_serve_writes
 
 .PHONY: $(addprefix ci-,rust planted release python docs chart clients packages fine-tunes pressure upgrade hosts)
 
@@ -34,7 +35,7 @@ ci-packages:
 	$(on_built) test-packages TESTS=test_an_install_can_be_repeated_and_serves
 
 ci-fine-tunes:
-	$(on_built) test-fine-tunes TESTS='test_a_restart_moves test_three_models test_after_a_load Rollouts'
+	$(on_built) test-fine-tunes TESTS='test_a_restart_moves test_three_models test_after_a_load test_a_refusal_names Rollouts'
 
 ci-pressure:
 	$(on_built) test-pressure TESTS='$(ci_pressure)'

@@ -3,11 +3,14 @@
 //! It answers without a quorum too, from what this replica has applied, and says what it cannot know: `stale` is true when
 //! no quorum vouches for the state, and a member that cannot be asked has `reachable: false` and no term.
 
+pub(crate) mod audit;
 mod awaited;
 mod cache;
 mod config;
 mod groups;
 mod health;
+mod keys;
+mod limits;
 pub(crate) mod lora;
 mod members;
 mod models;
@@ -23,6 +26,7 @@ mod shares;
 mod snapshot;
 mod tenants;
 mod trace;
+pub(crate) mod usage;
 mod view;
 mod weights;
 mod zones;
@@ -43,9 +47,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::health::Refusals;
+use crate::accounting::Accounting;
 use crate::config::ReplicaConfig;
 use crate::dispatch::{DEFAULT_TENANT, Dispatcher};
 use crate::http::ResponseStore;
+use crate::http::limits::Limiter;
 use crate::models::Checkpoints;
 use crate::propose::{NoAnswer, Proposer};
 
@@ -134,6 +140,11 @@ enum Query {
     /// The names of the revoked nodes; asked by the replica that revokes one.
     Revoked,
     Tenants(tenants::TenantQuery),
+    Usage(usage::Which),
+    /// Puts one gateway's usage into the log now; asked by the others for `Usage`.
+    ReportUsage,
+    /// What another gateway has spent of the tenants' limits.
+    LimitsSpent(limits::Shared),
     Lora(lora::LoraQuery),
     SwitchWeights(weights::Switch),
     Config(config::ConfigQuery),
@@ -178,6 +189,8 @@ pub struct Admin {
     copies: report::Copies,
     probes: awaited::Awaited<millrace_core::message::ProbeReport>,
     adapter_copies: awaited::Awaited<millrace_core::message::AdapterCopy>,
+    pub(crate) accounting: Arc<Accounting>,
+    pub(crate) limiter: Arc<Limiter>,
 }
 
 /// A command that did not get into the log, for the operator. The first word of a refusal is `millctl`'s exit code.
@@ -206,6 +219,8 @@ impl Admin {
     ) -> Self {
         let (saves, refusals) = (snapshot::Saves::default(), Refusals::default());
         Self {
+            accounting: Arc::new(Accounting::open(proposer.clone(), &config.flags.dir)),
+            limiter: Arc::default(),
             config,
             proposer,
             dispatcher,
@@ -229,10 +244,24 @@ impl Admin {
     /// # Errors
     /// For the operator: what is wrong with the query, or what cannot be done.
     pub async fn query(&self, json: &str) -> Result<String, String> {
+        self.query_by("this process", json).await
+    }
+
+    /// [`Self::query`]. A change is logged with `by`, who has asked for it.
+    pub(crate) async fn query_by(&self, by: &str, json: &str) -> Result<String, String> {
         if json.len() > QUERY_BYTES_MAX {
             return Err(format!("a query may have {QUERY_BYTES_MAX} bytes"));
         }
         let Question { fresh, query } = serde_json::from_str(json).map_err(|e| format!("query: {e}"))?;
+        let is_audited = query.is_audited();
+        let answer = self.answer(query, fresh).await;
+        if is_audited {
+            audit::log(by, serde_json::from_str(json).unwrap_or_default(), &answer);
+        }
+        answer
+    }
+
+    async fn answer(&self, query: Query, fresh: bool) -> Result<String, String> {
         if fresh {
             self.freshen().await?;
         }
@@ -268,6 +297,9 @@ impl Admin {
             Query::Unrevoke { node } => self.unrevoke(&node).await?,
             Query::Revoked => json!(crate::revocation::names(&self.proposer.cluster.read())),
             Query::Tenants(query) => self.tenants(query).await?,
+            Query::Usage(which) => self.usage(&which).await?,
+            Query::ReportUsage => self.accounting.report().await.map(|()| Value::Null)?,
+            Query::LimitsSpent(shared) => self.hear_limits(shared),
             Query::SwitchWeights(switch) => self.switch_weights(&switch).await?,
             Query::Lora(query) => self.lora(query).await?,
             Query::Config(query) => self.settings(query).await?,

@@ -150,6 +150,10 @@ struct Choice {
     attempt: Option<usize>,
     /// Until its first token.
     prompt: Option<Box<Prompt>>,
+    /// What its tenant's limit has been charged: the KV index's estimate, and then the node's count.
+    charged_uncached_tokens: u32,
+    /// A node has measured its engine time.
+    is_measured: bool,
     /// From then on, while a trace is being recorded.
     sharing: Option<cache::Sharing>,
     over: bool,

@@ -7,6 +7,7 @@
 //! together. What the rules are is decided in `millrace-control` and `millrace-core`; no KV byte passes through here, and no LibTorch is linked.
 #![cfg_attr(test, allow(deprecated))]
 
+mod accounting;
 pub mod admin;
 mod app;
 mod auto_join;

@@ -121,7 +121,8 @@ impl Links {
 
     fn answer_query(&self, link: &Link, id: u64, json: String) {
         let (admin, busy) = (self.admin.clone(), Err("too many queries are in flight".into()));
-        let answer = async move { Message::Answer { id, result: admin.query(&json).await } };
+        let by = format!("{} certificate {}", link.peer().role.as_str(), link.peer().name);
+        let answer = async move { Message::Answer { id, result: admin.query_by(&by, &json).await } };
         self.answer(link, Message::Answer { id, result: busy }, answer);
     }
 

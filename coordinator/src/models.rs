@@ -99,6 +99,7 @@ impl ModelSpec {
         let mut checkpoint = Checkpoint::open_with(&path, WeightFiles::Optional, &self.overrides)?;
         let context = self.served.context(checkpoint.config.max_positions).map_err(anyhow::Error::msg)?;
         let tokenizer_content = checkpoint.text.as_ref().and_then(millrace_checkpoint::TextCodec::content_digest);
+        let template_digest = checkpoint.text.as_ref().map(millrace_checkpoint::TextCodec::template_digest);
         let config_digest = checkpoint.weightless_digest();
         if let Some(ChatTemplateSource(source)) = &self.chat_template {
             let text = checkpoint.text.as_ref().context("--chat-template needs a model with a tokenizer")?;
@@ -140,6 +141,7 @@ impl ModelSpec {
         checkpoint.config.max_positions = context;
         let windows = checkpoint.spec().kv_windows_or_states(declared.layout);
         let served = Served::new(declared, weights).with_digests(config_digest, tokenizer_content).with_windows(windows);
+        let served = served.with_template_digest(template_digest);
         Ok((served.with_alias(alias).with_other_names(self.other_names.clone()), checkpoint))
     }
 }

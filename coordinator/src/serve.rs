@@ -110,6 +110,7 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
     // What keeps a replica going goes on while its last requests end.
     let over = Shutdown::new();
     let (app, admin, endpoint, listener) = start(config, opened, (Shutdown::new(), over.clone()))?;
+    let accounting = admin.accounting.clone();
     let ui = Ui { admin, cluster: app.cluster.clone(), admin_keys, api_keys: keys.clone() };
     let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.flags.api.clone() };
     let (_threads, requests) = RequestThreads::start()?;
@@ -144,6 +145,7 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
     if tokio::time::timeout(STOP_WAIT_MAX, &mut gateway).await.is_err() {
         gateway.abort();
     }
+    accounting.close().await;
     endpoint.close("the replica stops").await;
     app.raft.shutdown();
     if tokio::time::timeout(STOP_WAIT_MAX, app.raft.stopped()).await.is_err() {
@@ -220,6 +222,8 @@ fn start(
     tokio::spawn(deltas::run(proposer.clone(), inbox));
     tokio::spawn(duties.run(dispatcher.gateway().clone(), over.clone()));
     tokio::spawn(admin.clone().share_prompts(over.clone()));
+    tokio::spawn(admin.clone().share_limits(over.clone()));
+    tokio::spawn(admin.accounting.clone().run(dispatcher.gateway().clone(), over.clone()));
     tokio::spawn(admin.clone().copy_history(over.clone()));
     tokio::spawn(pins::run(proposer.clone(), over.clone()));
     revocation::enforce(cluster.clone(), endpoint.clone(), over.clone());

@@ -5,8 +5,9 @@ use std::ops::Deref;
 
 use millrace_api::auth::Caller;
 
+use millrace_control::limits::Rates;
 use millrace_control::types::RequestSpec;
-use millrace_core::cluster::Policy;
+use millrace_core::cluster::{ApiKeyDigest, Cluster, Limits, Policy, TenantSetting};
 use millrace_core::identity::{Owner, TenantKey};
 use millrace_core::ids::TokenId;
 use millrace_core::sampling::Sampling;
@@ -25,6 +26,19 @@ pub(crate) struct Client {
     caller: Caller,
     key: Option<TenantKey>,
     pub(crate) id: TenantId,
+    /// `None` for a request that needed no key.
+    pub(crate) api_key: Option<ApiKeyDigest>,
+    pub(crate) rates: Rates,
+}
+
+/// The limits that a gateway's [`Allowance`](millrace_control::limits::Allowance) applies to a tenant.
+pub(crate) fn rates(cluster: &Cluster, tenant: &str, limits: Limits) -> Rates {
+    let mut rates = Rates::default();
+    rates.running_max = limits.running_max;
+    rates.prompt_tokens_per_minute = limits.prompt_tokens_per_minute;
+    rates.uncached_tokens_per_minute = cluster.tenant_setting(tenant, TenantSetting::UNCACHED_TOKENS_PER_MINUTE);
+    rates.is_cluster_wide = cluster.tenant_setting(tenant, TenantSetting::CLUSTER_LIMITS) != 0;
+    rates
 }
 
 impl TenantId {
@@ -45,9 +59,11 @@ impl TenantId {
 }
 
 impl Client {
-    /// `policy` must be the one that authenticated `caller`.
-    pub(crate) fn new(policy: &Policy, caller: Caller) -> Self {
-        Self { key: policy.tenant(&caller.tenant).map(|tenant| tenant.key), id: TenantId::named(policy, &caller.tenant), caller }
+    /// `cluster` must be the state that authenticated `caller`.
+    pub(crate) fn new(cluster: &Cluster, caller: Caller, api_key: Option<ApiKeyDigest>) -> Self {
+        let key = cluster.tenant(&caller.tenant).copied();
+        let id = TenantId::named(cluster.policy(), &caller.tenant);
+        Self { key, id, api_key, rates: rates(cluster, &caller.tenant, caller.limits), caller }
     }
 
     pub(crate) const fn key(&self) -> Option<TenantKey> {

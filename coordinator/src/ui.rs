@@ -16,7 +16,7 @@ use millrace_net::telemetry::trace::unix_ms;
 use serde_json::{Value, json};
 
 use self::access::{Keys, Viewer};
-use crate::admin::{Admin, report, requests::Which};
+use crate::admin::{Admin, report, requests::Which, usage};
 use crate::state::SharedCluster;
 
 /// Requests that the page lists.
@@ -50,6 +50,7 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("cache.js", include_str!("ui/cache.js")),
     ("cluster.js", include_str!("ui/cluster.js")),
     ("sessions.js", include_str!("ui/sessions.js")),
+    ("usage.js", include_str!("ui/usage.js")),
     ("requests.js", include_str!("ui/requests.js")),
     ("chat.js", include_str!("ui/chat.js")),
     ("markdown.js", include_str!("ui/markdown.js")),
@@ -77,6 +78,7 @@ impl Ui {
             .route("/ui/state", get(state))
             .route("/ui/history", get(history))
             .route("/ui/cache", get(cache))
+            .route("/ui/usage", get(usage_by_day))
             .route("/ui/requests/{id}", get(request))
             .with_state(self)
     }
@@ -131,6 +133,12 @@ async fn cache(State(ui): State<Ui>, request: Request) -> Result<Response, ApiEr
     let period_ms = period_s.map(|seconds| seconds.saturating_mul(1000));
     let which = report::Which { tenant: ui.viewer(request)?.tenant(), period_ms, ..report::Which::default() };
     Ok(typed("application/json", Json(ui.admin.cache_report(&which).await.map_err(refusal)?)))
+}
+
+async fn usage_by_day(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
+    let by = ["day", "tenant"].map(String::from).into();
+    let which = usage::Which { tenant: ui.viewer(request)?.tenant(), by, ..usage::Which::default() };
+    Ok(typed("application/json", Json(ui.admin.usage_rows(&which).map_err(refusal)?)))
 }
 
 async fn request(State(ui): State<Ui>, Path(id): Path<String>, request: Request) -> Result<Response, ApiError> {

@@ -82,6 +82,52 @@ class Adapters(ClusterTest):
         self.assertEqual(self.load(DATA / "lora/plain", "patterns")[0], 400)
         self.cluster.wait("no copy of what was refused", lambda: self.copies() == 4)
 
+    def load_and_delete(self):
+        saved = shutil.copytree(DATA / "lora/plain", self.cluster.folder / "trainer")
+        self.assertEqual(self.load(saved)[0], 200)
+        shutil.rmtree(saved)
+        return self.tokens("policy")
+
+    def add_node(self, name, flags=""):
+        env = {"XDG_CACHE_HOME": str(self.cluster.folder / name)}
+        return f"{self.cluster.start_node(name, f'{serving(self.base)} {NODE} {flags}', env).url('health')}/readyz"
+
+    def test_after_a_load_a_new_node_is_ready_only_with_a_copy(self):
+        self.start(1)
+        expected = self.load_and_delete()
+        small = self.add_node("decode-small", "--lora-cache-size=1KB")
+        self.cluster.wait("its reason", lambda: "raise --lora-cache-size" in client.fetch(small)[1])
+        self.cluster.stop("decode-small")
+
+        new = self.add_node("decode-new")
+        self.cluster.wait("/readyz", lambda: client.fetch(new)[0] == 200)
+        for name in ("prefill-1", "decode-1"):
+            self.cluster.processes[name].stop()
+            self.cluster.stop(name)
+        self.assertEqual(self.tokens("policy"), expected)
+
+        # After a scale to zero without a volume, the base model serves and the loss is named.
+        self.cluster.processes["decode-new"].stop()
+        self.cluster.stop("decode-new")
+        empty = self.add_node("decode-empty")
+        self.cluster.wait("/readyz", lambda: client.fetch(empty)[0] == 200)
+        finding = "the files of policy are missing on decode-empty"
+        self.cluster.wait("the finding", lambda: finding in self.cluster.millctl("doctor", (0, 3)))
+
+    def test_a_coordinator_that_replays_a_removal_deletes_no_copy(self):
+        self.start(3)
+        for _ in range(3):
+            self.assertEqual(self.load(DATA / "lora/plain")[0], 200)
+            self.assertEqual(self.unload("policy"), 200)
+            self.cluster.wait("no copies", lambda: self.copies() == 0)
+            self.cluster.stop("coordinator-3")
+            self.cluster.wait("a leader", lambda: self.cluster.query("cluster status")["quorum"])
+            self.load_and_delete()
+            self.cluster.restart_stopped()
+            self.cluster.wait_until_ready()
+            self.assertEqual(self.copies(), 2)
+            self.assertEqual(self.unload("policy"), 200)
+
     def test_a_load_fails_if_no_node_can_read_the_adapter(self):
         # The path names another directory in each process, as a volume does that only coordinators mount.
         shutil.copytree(DATA / "lora/plain", self.base / "adapter")

@@ -1,8 +1,21 @@
 """A fine-tune's files are applied, or the start names them."""
 
+import os
 import shutil
+import signal
 
-from common import DATA, NODE, SMOLLM2, ClusterTest, client, pressure, rename_tensors, serving, update_json
+from common import (
+    DATA,
+    NODE,
+    SMOLLM2,
+    WITHOUT_USAGE,
+    ClusterTest,
+    client,
+    pressure,
+    rename_tensors,
+    serving,
+    update_json,
+)
 
 
 class Files(ClusterTest):
@@ -47,7 +60,7 @@ class Files(ClusterTest):
             self.cluster.millctl(f"serve {self.tuned} --port=0 --host=127.0.0.1")
 
     def test_a_tokenizer_that_was_saved_anew_serves_and_another_template_is_refused(self):
-        self.cluster.start_coordinators(1, serving(self.base))
+        self.cluster.start_coordinators(1, serving(self.base), WITHOUT_USAGE)
         indented = self.copy("indented")
         update_json(indented / "tokenizer.json")
         self.cluster.start_node("decode-1", f"{serving(indented)} {NODE}")
@@ -58,4 +71,28 @@ class Files(ClusterTest):
         (self.tuned / "chat_template.jinja").write_text("{{ messages[0].content }}")
         refused = self.cluster.start_node("decode-2", f"{serving(self.tuned)} {NODE}")
         self.assertNotEqual(refused.exit_code(), 0)
-        self.assertIn("tokenizer of this node's", refused.log())
+        self.assertIn("chat template of this node's", refused.log())
+
+    def test_a_refusal_names_the_part_of_a_fine_tune_that_differs(self):
+        self.cluster.start_coordinators(1, serving(self.base))
+        for name, file, fields, cause in [
+            ("decode-1", "config.json", {"eos_token_id": 7}, "config of this node's.*end tokens"),
+            ("decode-2", "tokenizer.json", {"normalizer": {"type": "Lowercase"}}, "tokenizer of this.*tokenizer.json"),
+        ]:
+            model = shutil.copytree(self.tuned, self.cluster.folder / name)
+            update_json(model / file, **fields)
+            refused = self.cluster.start_node(name, f"{serving(model)} {NODE}")
+            self.assertNotEqual(refused.exit_code(), 0)
+            self.assertRegex(refused.log(), cause)
+
+    def test_serve_follows_weights_that_were_replaced_when_its_node_restarts(self):
+        pressure.serve(self.cluster, self.base, NODE)
+        old = self.tokens()
+        (self.tuned / "model.safetensors").replace(self.base / "model.safetensors")
+        os.kill(self.cluster.query("cluster status")["nodes"][0]["pid"], signal.SIGKILL)
+
+        def is_served():
+            return client.fetch(f"{self.cluster.url}/v1/completions", {"prompt": [5], "max_tokens": 1})[0] == 200
+
+        self.cluster.wait("an answer", is_served)
+        self.assertNotEqual(self.tokens(), old)

@@ -7,7 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from common import DATA, NODE, ClusterTest, client, pressure, reserve_port, serving, update_json
+from common import DATA, NODE, WITHOUT_USAGE, ClusterTest, client, pressure, reserve_port, serving, update_json
 
 
 class WeightsTest(ClusterTest):
@@ -156,7 +156,22 @@ class Switches(WeightsTest):
 
 
 class Rollouts(WeightsTest):
+    def test_a_pool_that_has_caught_up_waits_for_the_other(self):
+        self.start(1, "prefill-old decode-old", "prefill-new", "--weights-timeout=0")
+        self.assertFalse(self.is_ready(self.cluster.processes["prefill-new"]))
+
+        # Something other than Kubernetes replaces the pool all the same.
+        self.add_nodes("prefill-new2 prefill-new3", self.tuned)
+        self.terminate("prefill-old")
+        self.assertEqual(self.tokens(), self.old)
+        self.assertIn("every prefill node of model stands by", self.cluster.millctl("doctor", (0, 3)))
+
+        self.add_nodes("decode-new", self.tuned)
+        self.cluster.wait("the switch", lambda: self.tokens() != self.old)
+        self.cluster.wait("/readyz", lambda: all(map(self.is_ready, self.cluster.named("prefill-new", "decode-new"))))
+
     def test_wrong_weights_are_not_ready_and_hold_no_request(self):
+        self.cluster.env.update(WITHOUT_USAGE)
         self.start(3, "decode-old", "decode-wrong", "--weights-timeout=0", has_weights=True)
         wrong = self.cluster.processes["decode-wrong"]
         self.cluster.wait("a standby", lambda: "standing by" in client.fetch(f"{wrong.url('health')}/readyz")[1])
@@ -171,6 +186,7 @@ class Rollouts(WeightsTest):
         self.assertNotEqual(self.tokens(), self.old)
 
     def test_a_fallback_ends_when_the_chosen_weights_return(self):
+        self.cluster.env.update(WITHOUT_USAGE)
         self.start(3, "decode-old", "decode-trial", "--weights-timeout=2")
         self.assertEqual(self.cluster_version(), 3)
         self.terminate("decode-old")

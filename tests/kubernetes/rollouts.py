@@ -47,14 +47,13 @@ def wrong_weights(release: Release) -> None:
     """Somebody replaces the file on the volume, and restarts the nodes."""
     models = Path(release.get("persistentvolume/models")["spec"]["local"]["path"])
     served, tuned, kept = models / BASE / WEIGHTS, models / TUNED / WEIGHTS, models / "kept"
-    version = release.millctl("cluster", "status")["cluster_version"]
 
     with nothing_changes(release):
         served.rename(kept)
         os.link(tuned, served)
         release.kubectl("rollout", "restart", "deployments", "-l", "millrace/model")
         wait_for("a new node of each pool", lambda: len(weights(release, "standby")["nodes"]) == 2)
-    check(release.millctl("cluster", "status")["cluster_version"] == version, "the cluster version changed")
+    check(weights(release, "serving")["cause"] == "first", "the log has a choice of weights")
 
     kept.replace(served)
     with streaming(release):

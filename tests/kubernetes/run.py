@@ -36,6 +36,7 @@ import mock_model
 import placement
 import rollouts
 import routes
+import routine_jobs
 import sandbox
 import scenarios
 import sizing
@@ -78,11 +79,13 @@ SCENARIOS = {
     "memory": memory.limits,
     "settings": scenarios.settings,
 }
-# Each has a namespace of its own on three machines, and installs what it needs with mock nodes.
+# Each has a namespace of its own on three machines, and installs what it needs with mock nodes or a tiny model.
 ON_THREE_MACHINES = {
     "zones": placement.zones,
     "keep-replicas": autoscaling.keep_replicas,
     "autoscale": autoscaling.follow_sessions,
+    "pending-decode-pool": routine_jobs.pending_decode_pool,
+    "deleted-adapter": routine_jobs.deleted_adapter,
     "vanished-machine": lost_machine.vanish,
     "dead-machine": lost_machine.die,
 }
@@ -230,6 +233,7 @@ def with_real_model(args: argparse.Namespace, hub: Hub, names: list[str]) -> Non
 
 def with_mock_nodes(args: argparse.Namespace, hub: Hub, names: list[str]) -> None:
     hub.repositories[mock_model.REPOSITORY] = mock_model.files()
+    hub.repositories.update(routine_jobs.repositories())
     ingress.prepare()
     for name in names:
         print(f"{name} ...")

@@ -109,6 +109,20 @@ class Operations(ClusterTest):
             self.assertEqual(self.cluster.processes["millctl"].stop(signal.SIGTERM), 0)
             self.assert_served(replies.result())
 
+    def test_serve_writes_its_kv_while_a_stream_still_runs(self):
+        self.cluster.env["MILLRACE_CHECKSUM_TIMING"] = "llama-8b"
+        disk = self.cluster.folder / "cluster"
+        flags = f"{MOCK} --speculative-tokens 0 --kv-disk-size 1GB --kv-write-delay 3600 --shutdown-timeout 600"
+        pressure.serve(self.cluster, self.model, flags)
+        client.ask(f"{self.cluster.url}/v1/chat/completions", pressure.chat(1, 2000, 1))
+        stream = client.events(f"{self.cluster.url}/v1/chat/completions", pressure.chat(2, 20, 30_000))
+        next(stream)
+        self.assertEqual(list(disk.rglob("*.kv")), [])
+
+        self.cluster.processes["millctl"].send_signal(signal.SIGTERM)
+        self.cluster.wait("stored KV", lambda: next(stream) and list(disk.rglob("*.kv")))
+        stream.close()
+
     def test_serve_renews_certificates_that_expire_soon(self):
         pressure.serve(self.cluster, self.model, MOCK)
         certs = self.cluster.folder / "cluster/certs"

@@ -99,6 +99,8 @@ impl Admin {
             "response_store": self.response_store(),
             "shortages": millrace_api::resources::shortages(),
             "frequent_stalls": millrace_api::resources::frequent_stalls(),
+            "has_stalled": millrace_api::resources::has_stalled(),
+            "stalled_nodes": self.dispatcher.gateway().stalled_nodes(),
             "log_delays": self.log_delays(),
             "auth_required": auth_required,
             "route": self.config.flags.route.word(),

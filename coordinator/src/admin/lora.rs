@@ -74,6 +74,8 @@ impl Admin {
             let loaded = details.iter().filter(|(_, details)| details.cached_adapters.contains(&each.adapter.digest));
             let mut shown = adapter_json(&each);
             (shown["origin"], shown["loaded_on"]) = (json!(origin), loaded.map(|(name, _)| json!(name)).collect());
+            let lacking = details.iter().filter(|(_, details)| details.missing_adapters.contains(&each.adapter.digest));
+            shown["missing_on"] = lacking.map(|(name, _)| json!(name)).collect();
             shown
         });
         Ok(json!({"adapters": shown.collect::<Vec<_>>()}))
@@ -182,6 +184,14 @@ impl Admin {
         let offered = || cluster.adapters().iter().map(|each| &each.adapter).chain(&details.adapters);
         let current = details.adapter_failures.iter().filter(|failure| offered().any(|adapter| *adapter == failure.adapter));
         current.map(|failure| json!({"name": failure.adapter.name, "rank": failure.rank, "reason": failure.reason})).collect()
+    }
+
+    /// The names of the adapters whose files a node has found nowhere.
+    pub(super) fn missing_adapters(&self, details: &NodeDetails) -> Vec<String> {
+        // The caller may hold the lock.
+        let cluster = self.proposer.cluster.read_recursive();
+        let missing = cluster.adapters().iter().filter(|each| details.missing_adapters.contains(&each.adapter.digest));
+        missing.map(|each| each.adapter.name.clone()).collect()
     }
 
     fn check_tenant(&self, tenant: Option<&str>) -> Result<(), String> {

@@ -26,8 +26,8 @@ pub(super) enum TenantQuery {
     Show {
         name: String,
     },
-    // Release 0.8 would ignore an SLO, so `millctl` then uses these aliases, which it refuses.
-    #[serde(alias = "create_with_slo")]
+    // Release 0.8 would ignore the newer fields, so `millctl` then uses these aliases, which it refuses.
+    #[serde(alias = "create_v2")]
     Create {
         name: String,
         /// Digest of its first API key, hexadecimal.
@@ -35,7 +35,7 @@ pub(super) enum TenantQuery {
         #[serde(flatten)]
         limits: Wanted,
     },
-    #[serde(alias = "set_with_slo")]
+    #[serde(alias = "set_v2")]
     Set {
         name: String,
         #[serde(flatten)]
@@ -46,6 +46,14 @@ pub(super) enum TenantQuery {
         api_key: String,
         #[serde(default)]
         keep: bool,
+    },
+    Keys {
+        name: String,
+    },
+    RevokeKey {
+        name: String,
+        /// The start of the key's digest, hexadecimal.
+        api_key: String,
     },
     Delete {
         name: String,
@@ -73,6 +81,16 @@ pub(super) struct Wanted {
     /// 0 is the cluster's.
     slo_ttft_ms: Option<u64>,
     slo_tpot_ms: Option<u64>,
+    uncached_tokens_per_minute: Option<u64>,
+    limit_scope: Option<LimitScope>,
+}
+
+/// See [`TenantSetting::CLUSTER_LIMITS`].
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+enum LimitScope {
+    Gateway,
+    Cluster,
 }
 
 /// See [`TenantSetting::FLEX`].
@@ -130,9 +148,15 @@ impl Admin {
             }
             TenantQuery::RotateKey { name, api_key, keep } => {
                 let api_key = digest(&api_key)?;
-                self.change(PolicyCommand::RotateKey { name: name.clone(), api_key, keep }).await?;
+                if keep {
+                    self.add_key(&name, api_key).await?;
+                } else {
+                    self.change(PolicyCommand::RotateKey { name: name.clone(), api_key, keep }).await?;
+                }
                 Ok(json!({"name": name, "api_key": api_key.short(), "kept": keep}))
             }
+            TenantQuery::Keys { name } => self.list_keys(&name),
+            TenantQuery::RevokeKey { name, api_key } => self.revoke_key(&name, &api_key).await,
             TenantQuery::Delete { name } => self.delete_tenant(name).await,
         }
     }
@@ -189,11 +213,18 @@ impl Admin {
                 Entry::SetTenantSettings { tenant: name.to_owned(), values: slo },
             )
         });
+        let mut limits =
+            Vec::from_iter(wanted.uncached_tokens_per_minute.map(|tokens| (TenantSetting::UNCACHED_TOKENS_PER_MINUTE, tokens)));
+        limits.extend(wanted.limit_scope.map(|scope| (TenantSetting::CLUSTER_LIMITS, u64::from(scope == LimitScope::Cluster))));
+        let limits = limits.iter().any(|(_, value)| *value > 0 || has_settings).then(|| {
+            let entry = Entry::SetTenantSettings { tenant: name.to_owned(), values: limits };
+            ("such a limit, for which every coordinator must be reachable", entry)
+        });
         let checked = |(what, entry): (&str, Entry)| match self.proposer.encode(&entry) {
             Ok(_) => Ok(entry),
             Err(error) => Err(format!("conflict: {what}: {error}")),
         };
-        quota.into_iter().chain(grant).chain(weight).chain(tier).chain(slo).map(checked).collect()
+        quota.into_iter().chain(grant).chain(weight).chain(tier).chain(slo).chain(limits).map(checked).collect()
     }
 
     /// Commits `entries`, and shows the tenant. This replica may not have applied them yet, so `wanted` counts over its state.
@@ -204,7 +235,7 @@ impl Admin {
         Ok(tenant_json(&self.proposer.cluster.read(), name, tenant, wanted))
     }
 
-    fn known_tenant(&self, name: &str) -> Result<Tenant, String> {
+    pub(super) fn known_tenant(&self, name: &str) -> Result<Tenant, String> {
         let tenant = self.proposer.cluster.read().policy().tenant(name).cloned();
         tenant.ok_or_else(|| format!("not found: tenant {name:?}"))
     }
@@ -231,11 +262,15 @@ fn tenant_json(cluster: &Cluster, name: &str, tenant: &Tenant, wanted: &Wanted) 
     let Limits { running_max, prompt_tokens_per_minute, answer_tokens_max } = tenant.limits;
     let is_flex =
         wanted.service_tier.map_or(cluster.tenant_setting(name, TenantSetting::FLEX) != 0, |tier| tier == ServiceTier::Flex);
+    let rates = crate::tenant::rates(cluster, name, tenant.limits);
+    let is_cluster_wide = wanted.limit_scope.map_or(rates.is_cluster_wide, |scope| scope == LimitScope::Cluster);
     json!({
         "name": name,
         "api_keys": keys,
         "running_max": running_max,
         "prompt_tokens_per_minute": prompt_tokens_per_minute,
+        "uncached_tokens_per_minute": wanted.uncached_tokens_per_minute.unwrap_or(rates.uncached_tokens_per_minute),
+        "limit_scope": if is_cluster_wide { "cluster" } else { "gateway" },
         "answer_tokens_max": answer_tokens_max,
         "kv_quota_bytes": wanted.kv_quota_bytes.or(cluster.storage_quota(tenant.key.owner())).unwrap_or(0),
         "priority_grant": wanted.priority_grant.unwrap_or(cluster.tenant_setting(name, TenantSetting::PRIORITY_GRANT)),

@@ -177,6 +177,7 @@ impl Admin {
         "shared_memory_peers": details.shared_memory_peers,
         "warnings": Vec::from_iter(details.warnings.iter().map(|(warning, cure)| json!({"warning": warning, "cure": cure}))),
             "adapter_failures": adapter_failures,
+            "missing_adapters": self.missing_adapters(&details),
             "id": node.node.0,
             "name": node.name,
             "kind": node.role.as_str(),

@@ -21,7 +21,8 @@ use super::models::Target;
 use super::parsing::{Turns, Work};
 use super::places::Places;
 use super::standby::Wait;
-use super::{Gateway, ID_HEADER};
+use super::{ENGINE_TIME_HEADER, Gateway, ID_HEADER};
+use crate::accounting::Bill;
 use crate::dispatch::FailureKind;
 use crate::journal::Call;
 use crate::tenant::Client;
@@ -53,6 +54,7 @@ pub(super) struct Runner {
     places: Places,
     running: usize,
     meter: TenantMeter,
+    bill: Arc<Bill>,
     permit: Permit,
     call: Arc<Call>,
 }
@@ -105,7 +107,8 @@ impl Gateway {
         (shared.admission, shared.trace) = (Some(Admission::default()), batch.call.trace.to_bytes());
         shared.is_flex = batch.is_flex;
         target.apply(&mut shared.options, &mut shared.cache_salt);
-        Ok(Runner { shared, places, running, meter, permit, call: batch.call.clone() })
+        let bill = self.open_bill(caller, target.served.name(), batch.is_flex, batch.call);
+        Ok(Runner { shared, places, running, meter, bill, permit, call: batch.call.clone() })
     }
 }
 
@@ -138,7 +141,8 @@ impl Runner {
     ) -> Result<(T, u32), ApiError> {
         let submitted = self.places.submit(|| spec.clone()).await.map_err(ApiError::from);
         let (mut request, _place) = submitted.inspect_err(|error| self.meter.refused(error.code))?;
-        let (mut watch, mut last) = (Watch::start(&self.meter, spec.is_flex), Scores::default());
+        let mut watch = Watch::start(&self.meter, self.bill.choice(false, true, 0), spec.is_flex);
+        let mut last = Scores::default();
         let error = loop {
             match request.next().await {
                 Some(Output::Token { scores, .. }) => last = scores,
@@ -167,6 +171,7 @@ impl Runner {
     pub(super) fn respond(&self, json: String) -> Response {
         let mut response =
             ([(header::CONTENT_TYPE, "application/json")], [(ID_HEADER, self.call.response_id())], json).into_response();
+        response.headers_mut().insert(ENGINE_TIME_HEADER, self.bill.engine_us().into());
         self.permit.tokens.iter().for_each(|left| left.write(response.headers_mut()));
         response
     }

@@ -103,6 +103,10 @@ impl Begin {
         (self.parts.len() as u32, prompt_tokens.max(per_minute.min(prompt_tokens + given_tokens)))
     }
 
+    pub(super) const fn is_flex(&self) -> bool {
+        self.generation.extras.is_flex
+    }
+
     /// The response whose prompt the client wants this one compared with.
     pub(super) const fn compared(&self) -> Option<u128> {
         self.generation.extras.compared
@@ -148,6 +152,7 @@ impl Begin {
             if first {
                 beside.clear();
             }
+            let bill = count.bill.choice(generation.stream, first, given.tokens.len() as u32);
             if given.ended {
                 total.add(transcript.end().counts, first);
                 continue;
@@ -176,18 +181,18 @@ impl Begin {
                     is_full = true;
                     let generation = generation.clone();
                     let later = Box::new(move || with_prompt(&spec, &generation, index));
-                    open.push((index, Run::Waiting(later, places.clone()), transcript));
+                    open.push((index, Run::Waiting(later, places.clone()), transcript, bill));
                     continue;
                 };
                 head.id = *answer.get_or_insert(request.id.0);
                 beside = request.nodes.clone();
                 running = Run::Running { request, _place: place };
             }
-            open.push((index, running, transcript));
+            open.push((index, running, transcript, bill));
         }
         count.permit.spend();
-        let watch = || Watch::start(&count.meter, generation.extras.is_flex);
-        let choice = |(index, running, transcript)| (index, Choice::new(running, transcript, watch()));
+        let watch = |bill| Watch::start(&count.meter, bill, generation.extras.is_flex);
+        let choice = |(index, running, transcript, bill)| (index, Choice::new(running, transcript, watch(bill)));
         let open = open.into_iter().map(choice).collect();
         let Generation { n, stream, timings, .. } = *generation;
         let call = (timings || generation.extras.compared.is_some()).then(|| call.clone());

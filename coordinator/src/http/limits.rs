@@ -1,14 +1,13 @@
-//! What a tenant may have at a time: requests running, and prompt tokens in a minute. Counted by each gateway for itself, so the whole
-//! cluster gives at most the number of gateways times as much; counting together would put the log on every request's way.
+//! Applies the tenants' limits ([`millrace_control::limits`]) to requests, and words the refusals.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use millrace_core::cluster::Limits;
-use millrace_core::ids::Time;
-use millrace_core::quota::{Bucket, Short};
+use millrace_control::limits::{Allowance, Exceeded, Rates, Spent};
+use millrace_core::ids::{ReplicaId, Time};
+use millrace_core::quota::Short;
 use parking_lot::Mutex;
 
 use super::error::ApiError;
@@ -19,15 +18,8 @@ const IDLE_TENANTS_MAX: usize = 1024;
 /// Marks the refusal of a tenant that runs as many requests as it may.
 const RUN_ALREADY: &str = " run already; the limit is ";
 
-#[derive(Default)]
-struct Used {
-    running: u32,
-    bucket: Bucket,
-    per_minute: u64,
-}
-
 pub struct Limiter {
-    tenants: Mutex<HashMap<TenantId, Used>>,
+    tenants: Mutex<HashMap<TenantId, Allowance>>,
     started: Instant,
 }
 
@@ -78,8 +70,7 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         if let Some(used) = self.limiter.tenants.lock().get_mut(&self.tenant) {
-            used.running = used.running.saturating_sub(self.requests);
-            used.bucket.give_back(self.unspent);
+            used.release(self.requests, self.unspent);
         }
     }
 }
@@ -87,8 +78,7 @@ impl Drop for Permit {
 impl Limiter {
     /// Takes a place for `requests` requests with `prompt_tokens` tokens together.
     pub fn admit(self: &Arc<Self>, caller: &Client, requests: u32, prompt_tokens: u64) -> Result<Permit, ApiError> {
-        let now = Time(self.started.elapsed().as_micros() as u64);
-        self.admit_at(now, caller, requests, prompt_tokens)
+        self.admit_at(self.now(), caller, requests, prompt_tokens)
     }
 
     /// Refuses a tenant that has no room for even the smallest request, before any work is done for it.
@@ -96,30 +86,48 @@ impl Limiter {
         self.admit(caller, 1, 1).map(drop)
     }
 
-    fn admit_at(self: &Arc<Self>, now: Time, caller: &Client, requests: u32, prompt_tokens: u64) -> Result<Permit, ApiError> {
-        let Limits { running_max, prompt_tokens_per_minute: per_minute, .. } = caller.limits;
+    /// See [`Allowance::charge_uncached`].
+    pub(crate) fn charge_uncached(&self, tenant: &TenantId, tokens: i64) {
+        if let Some(used) = self.tenants.lock().get_mut(tenant) {
+            used.charge_uncached(self.now(), tokens);
+        }
+    }
+
+    /// What the other gateways are to hear now. O(tenants).
+    pub(crate) fn take_spent(&self) -> Vec<(TenantId, Spent)> {
         let mut tenants = self.tenants.lock();
-        if tenants.len() >= IDLE_TENANTS_MAX && !tenants.contains_key(&caller.id) {
-            tenants.retain(|_, used| used.running > 0 || used.bucket.full_in_us(now, used.per_minute) > 0);
-        }
-        let used = tenants.entry(caller.id.clone()).or_default();
-        if running_max > 0 && used.running.saturating_add(requests) > running_max {
-            let tenant = &caller.tenant;
-            return Err(match requests > running_max {
-                true => limited(format!("{requests} prompts at a time are over the limit of {tenant}, {running_max}"), None),
-                false => limited(format!("{} requests of {tenant}{RUN_ALREADY}{running_max}", used.running), Some(1)),
-            });
-        }
-        used.per_minute = per_minute;
-        let (mut tokens, mut unspent) = (None, 0);
-        if per_minute > 0 {
-            used.bucket.take(now, per_minute, prompt_tokens).map_err(|short| out_of_tokens(caller, prompt_tokens, short))?;
-            let (left, reset_ms) = (used.bucket.left(now, per_minute), used.bucket.full_in_us(now, per_minute).div_ceil(1000));
-            (tokens, unspent) = (Some(TokensLeft { limit: per_minute, left, reset_ms }), prompt_tokens);
-        }
-        used.running += requests;
+        tenants.iter_mut().filter_map(|(tenant, used)| used.take_spent().map(|spent| (tenant.clone(), spent))).collect()
+    }
+
+    /// Another gateway has spent this of a tenant's limits.
+    pub(crate) fn hear(&self, tenant: &TenantId, rates: Rates, gateway: ReplicaId, spent: Spent) {
+        let now = self.now();
+        allowance(&mut self.tenants.lock(), now, tenant).hear(now, rates, gateway, spent);
+    }
+
+    fn now(&self) -> Time {
+        Time(self.started.elapsed().as_micros() as u64)
+    }
+
+    fn admit_at(self: &Arc<Self>, now: Time, caller: &Client, requests: u32, prompt_tokens: u64) -> Result<Permit, ApiError> {
+        let mut tenants = self.tenants.lock();
+        let used = allowance(&mut tenants, now, &caller.id);
+        let admitted = used.admit(now, caller.rates, requests, prompt_tokens);
+        admitted.map_err(|exceeded| refusal(caller, requests, prompt_tokens, exceeded))?;
+
+        let limit = caller.rates.prompt_tokens_per_minute;
+        let (left, reset_us) = used.prompt_tokens_left(now);
+        let tokens = (limit > 0).then(|| TokensLeft { limit, left, reset_ms: reset_us.div_ceil(1000) });
+        let unspent = if limit > 0 { prompt_tokens } else { 0 };
         Ok(Permit { limiter: self.clone(), tenant: caller.id.clone(), requests, unspent, tokens })
     }
+}
+
+fn allowance<'a>(tenants: &'a mut HashMap<TenantId, Allowance>, now: Time, tenant: &TenantId) -> &'a mut Allowance {
+    if tenants.len() >= IDLE_TENANTS_MAX && !tenants.contains_key(tenant) {
+        tenants.retain(|_, used| !used.is_idle(now));
+    }
+    tenants.entry(tenant.clone()).or_default()
 }
 
 /// Whether a retry can succeed once one of the tenant's requests has ended.
@@ -127,17 +135,24 @@ pub(super) fn is_concurrency_limit(error: &ApiError) -> bool {
     error.message.contains(RUN_ALREADY)
 }
 
-fn out_of_tokens(caller: &Client, tokens: u64, short: Short) -> ApiError {
-    let (limit, tenant) = (caller.limits.prompt_tokens_per_minute, &caller.tenant);
-    match short {
-        Short::Never => limited(format!("{tokens} prompt tokens are over the limit of {tenant}, {limit} a minute"), None),
-        Short::Wait(us) => {
-            let seconds = us.div_ceil(1_000_000).max(1) as u32;
-            limited(
-                format!("Rate limit reached for {tenant}: {limit} prompt tokens a minute; try again in {seconds} s"),
-                Some(seconds),
-            )
+fn refusal(caller: &Client, requests: u32, tokens: u64, exceeded: Exceeded) -> ApiError {
+    let tenant = &caller.tenant;
+    let Rates { running_max, prompt_tokens_per_minute, uncached_tokens_per_minute, .. } = caller.rates;
+    let rate_reached = |limit: u64, kind: &str, wait_us: u64| {
+        let seconds = u32::try_from(wait_us.div_ceil(1_000_000)).unwrap_or(u32::MAX).max(1);
+        limited(format!("Rate limit reached for {tenant}: {limit} {kind} tokens a minute; try again in {seconds} s"), Some(seconds))
+    };
+    match exceeded {
+        Exceeded::Running(_) if requests > running_max => {
+            limited(format!("{requests} prompts at a time are over the limit of {tenant}, {running_max}"), None)
         }
+        Exceeded::Running(running) => limited(format!("{running} requests of {tenant}{RUN_ALREADY}{running_max}"), Some(1)),
+        Exceeded::PromptTokens(Short::Never) => {
+            limited(format!("{tokens} prompt tokens are over the limit of {tenant}, {prompt_tokens_per_minute} a minute"), None)
+        }
+        Exceeded::PromptTokens(Short::Wait(us)) => rate_reached(prompt_tokens_per_minute, "prompt", us),
+        Exceeded::UncachedTokens(us) => rate_reached(uncached_tokens_per_minute, "uncached", us),
+        other => unreachable!("no refusal is worded for {other:?}"),
     }
 }
 
@@ -150,7 +165,7 @@ mod tests {
     use axum::http::header;
     use axum::response::IntoResponse;
     use millrace_api::auth::Caller;
-    use millrace_core::cluster::Policy;
+    use millrace_core::cluster::{Cluster, Limits};
 
     use super::*;
 
@@ -159,7 +174,7 @@ mod tests {
     }
 
     fn named(tenant: &str, limits: Limits) -> Client {
-        Client::new(&Policy::default(), Caller { tenant: tenant.into(), limits })
+        Client::new(&Cluster::new(), Caller { tenant: tenant.into(), limits }, None)
     }
 
     #[test]

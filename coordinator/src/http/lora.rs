@@ -6,13 +6,14 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
-use millrace_api::auth::is_listed;
+use millrace_api::auth::{is_listed, listed_key};
 use millrace_checkpoint::CheckpointError;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{ApiError, Gateway, unsupported};
+use crate::admin::audit;
 use crate::admin::lora::Add;
 use crate::dispatch::SubmitError;
 
@@ -33,16 +34,22 @@ struct Unload {
 pub(super) async fn load(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Result<String, ApiError> {
     let load: Load = gateway.read_adapter_change(&headers, body).await?;
     let done = format!("Success: LoRA adapter '{}' added successfully.", load.lora_name);
+    let query = json!({"q": "lora", "op": "add", "name": load.lora_name, "path": load.lora_path, "replace": load.load_inplace});
     let add =
         Add { name: load.lora_name, path: load.lora_path, tenant: None, model: load.base_model_name, replace: load.load_inplace };
-    gateway.admin.add_adapter(add, without_content).await.map_err(|refusal| api_error(&refusal))?;
+    let admin = gateway.admin.clone();
+    let change = async move { admin.add_adapter(add, without_content).await };
+    gateway.audited(&headers, query, change).await.map_err(|refusal| api_error(&refusal))?;
     Ok(done)
 }
 
 pub(super) async fn unload(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Result<String, ApiError> {
     let Unload { lora_name } = gateway.read_adapter_change(&headers, body).await?;
     let done = format!("Success: LoRA adapter '{lora_name}' removed successfully.");
-    gateway.admin.remove_adapter(lora_name, None).await.map_err(|refusal| api_error(&refusal))?;
+    let query = json!({"q": "lora", "op": "remove", "name": lora_name});
+    let admin = gateway.admin.clone();
+    let change = async move { admin.remove_adapter(lora_name, None).await };
+    gateway.audited(&headers, query, change).await.map_err(|refusal| api_error(&refusal))?;
     Ok(done)
 }
 
@@ -79,6 +86,23 @@ pub(super) async fn server_info(State(gateway): State<Gateway>, headers: HeaderM
 impl Gateway {
     pub(super) fn has_admin_key(&self, headers: &HeaderMap) -> bool {
         self.admin_keys.as_ref().is_some_and(|file| is_listed(file, headers))
+    }
+
+    /// Makes a change and logs it, also if the client leaves meanwhile.
+    pub(super) async fn audited(
+        &self,
+        headers: &HeaderMap,
+        query: Value,
+        change: impl Future<Output = Result<Value, String>> + Send + 'static,
+    ) -> Result<Value, String> {
+        let key = self.admin_keys.as_ref().and_then(|file| listed_key(file, headers));
+        let by = key.map_or("an API client without a key".into(), |digest| format!("admin key {}", digest.short()));
+        let logged = async move {
+            let result = change.await;
+            audit::log(&by, query, &result);
+            result
+        };
+        tokio::spawn(logged).await.map_err(|error| error.to_string())?
     }
 
     /// Refuses a caller without an admin key, unless the server has no keys at all.

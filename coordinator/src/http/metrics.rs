@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use prometheus::{Registry, TextEncoder};
 
 use super::usage::{self, Account, Accounts, Series};
+use crate::accounting::ChoiceBill;
 use crate::app::App;
 use crate::dispatch::{BeliefCounts, Usage};
 use crate::tenant::TenantId;
@@ -623,6 +624,7 @@ pub struct Watch {
     model: KeyValue,
     metrics: Arc<Metrics>,
     tenant: Arc<Account>,
+    bill: ChoiceBill,
     /// The label of its latencies, if it is of the flex tier.
     tier: Option<KeyValue>,
     started: Instant,
@@ -633,10 +635,10 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub fn start(meter: &TenantMeter, is_flex: bool) -> Self {
+    pub(super) fn start(meter: &TenantMeter, bill: ChoiceBill, is_flex: bool) -> Self {
         let TenantMeter { gen_ai, model, metrics, tenant } = meter.clone();
         let (tier, started) = (is_flex.then(flex_label), Instant::now());
-        Self { gen_ai, model, metrics, tenant, tier, started, tokens: None, so_far: Usage::default(), over: false }
+        Self { gen_ai, model, metrics, tenant, bill, tier, started, tokens: None, so_far: Usage::default(), over: false }
     }
 
     fn with_tier(&self, labels: &[KeyValue]) -> Vec<KeyValue> {
@@ -647,6 +649,7 @@ impl Watch {
     pub fn token(&mut self, so_far: &Usage) {
         let now = Instant::now();
         self.so_far.clone_from(so_far);
+        self.bill.token(so_far);
         self.metrics.traffic(Traffic::token);
         let (first, gaps) = self.tokens.map_or((now, 0), |(first, _, gaps)| (first, gaps + 1));
         self.tokens = Some((first, now, gaps));
@@ -665,6 +668,7 @@ impl Watch {
 
     pub fn end(&mut self, usage: &Usage) {
         self.close("ok");
+        self.bill.settle(usage);
         if let Some((first, last, gaps @ 1..)) = self.tokens {
             self.metrics.next_token.record(((last - first) / gaps).as_secs_f64(), &self.with_tier(&self.gen_ai));
         }
@@ -712,6 +716,7 @@ impl Drop for Watch {
     fn drop(&mut self) {
         if !self.over {
             self.count_tokens(&self.so_far);
+            self.bill.settle(&self.so_far);
             self.close("cancelled");
         }
     }

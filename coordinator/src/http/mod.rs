@@ -11,7 +11,7 @@ mod begin;
 mod clock;
 mod embeddings;
 mod images;
-mod limits;
+pub(crate) mod limits;
 mod lora;
 mod metrics;
 mod models;
@@ -27,6 +27,7 @@ mod standby;
 mod stored;
 mod streaming;
 mod usage;
+mod usage_route;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -58,7 +59,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tracing::{Instrument, debug};
 
-use self::auth::authenticate_with;
+use self::auth::identify;
 use self::begin::{Begin, Context};
 use self::clock::Clock;
 use self::error::ApiError;
@@ -72,6 +73,7 @@ use self::respond::Count;
 use self::standby::Wait;
 use self::stored::{Keeper, Stateful};
 pub(crate) use self::stored::{Space as ResponseSpace, Store as ResponseStore};
+use crate::accounting::Bill;
 use crate::admin::Admin;
 use crate::app::App;
 use crate::dispatch::{REQUEST_BUDGET, SubmitError};
@@ -84,6 +86,8 @@ use crate::ui::Ui;
 pub const TTFT_HEADER: &str = "x-millrace-ttft-ms";
 /// The answer's id, which an error has nowhere else; OpenAI's clients show it.
 const ID_HEADER: &str = "x-request-id";
+/// The engine time of a response, in microseconds. A stream states it in a comment of this name, near its end.
+const ENGINE_TIME_HEADER: &str = "x-millrace-engine-us";
 
 /// How long a request waits for a stale replica to catch up, as after a pause or a start.
 const STALE_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -153,7 +157,7 @@ pub(crate) fn serve(
         app,
         checkpoints,
         metrics,
-        limiter: Arc::default(),
+        limiter: port.ui.admin.limiter.clone(),
         parsing: Parsing::new(processors, memory),
         renderer: Arc::new(pause::Renderer::new(processors)),
         overrides: port.api.overrides(),
@@ -216,6 +220,7 @@ fn router(gateway: Gateway) -> Router {
         .route("/v1/unload_lora_adapter", post(lora::unload))
         .route("/reset_prefix_cache", post(reset::prefix_cache))
         .route("/server_info", get(lora::server_info))
+        .route("/v1/usage", get(usage_route::get))
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::get))
         .route("/livez", get(|| async { "ok" }))
@@ -297,7 +302,16 @@ impl Gateway {
     /// For metrics, which are needed most when the replica is stale.
     fn last_known_caller(&self, headers: &HeaderMap) -> Result<Client, ApiError> {
         let cluster = self.app.cluster.read();
-        Ok(Client::new(cluster.policy(), authenticate_with(cluster.policy(), self.keys.as_ref(), headers)?))
+        let (caller, api_key) = identify(cluster.policy(), self.keys.as_ref(), headers)?;
+        Ok(Client::new(&cluster, caller, api_key))
+    }
+
+    /// Opens the bill of a request that its tenant's limits have admitted.
+    fn open_bill(&self, caller: &Client, model: &str, is_flex: bool, call: &Call) -> Arc<Bill> {
+        let is_flex = is_flex || self.app.cluster.read().tenant_setting(&caller.tenant, TenantSetting::FLEX) != 0;
+        let bill = Bill::new(&self.admin.accounting, &self.limiter, caller, model, is_flex);
+        call.set_bill(bill.clone());
+        bill
     }
 
     fn begin_call(&self, api: Api, headers: &HeaderMap) -> Arc<Call> {
@@ -465,7 +479,9 @@ impl Gateway {
         let tokens_left = permit.tokens;
         let memory = turns.hold();
         memory.grow(begin.held_bytes())?;
-        let count = Count { meter: self.metrics.of_tenant(&caller.id, served.name(), begin.api), permit, clock, turns, memory };
+        let meter = self.metrics.of_tenant(&caller.id, served.name(), begin.api);
+        let bill = self.open_bill(caller, served.name(), begin.is_flex(), call);
+        let count = Count { meter, bill, permit, clock, turns, memory };
         let parent_session = session::parent_id(headers);
         let context = Context { client: caller, ttft_max, session: session::id(headers), parent_session, call, count, keeper };
         let (mut reply, choices) = begin.start(&dispatcher, context).await?;

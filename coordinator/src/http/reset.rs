@@ -23,7 +23,10 @@ pub(super) async fn prefix_cache(State(gateway): State<Gateway>, uri: Uri, heade
         return Err(ApiError::unsupported("reset_running_requests"));
     }
 
-    let evicted = gateway.admin.evict_on(None, None, Evict::All, false).await.map_err(SubmitError::NotReady)?;
+    let admin = gateway.admin.clone();
+    let change = async move { admin.evict_on(None, None, Evict::All, false).await };
+    let query = json!({"q": "cache", "op": "evict", "all": true});
+    let evicted = gateway.audited(&headers, query, change).await.map_err(SubmitError::NotReady)?;
     let mut nodes = evicted["nodes"].as_array().into_iter().flatten();
     Ok(Json(json!({"success": nodes.all(|node| node["kept"] == 0)})))
 }

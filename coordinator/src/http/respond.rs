@@ -21,6 +21,7 @@ use super::metrics::TenantMeter;
 use super::parsing::{Turns, Work};
 use super::pause::Pause;
 use super::stored::Keeper;
+use crate::accounting::Bill;
 use crate::dispatch::FailureKind;
 use crate::journal::Call;
 
@@ -61,6 +62,7 @@ pub struct Reply {
 /// Where a response is counted, for as long as it lasts.
 pub struct Count {
     pub meter: TenantMeter,
+    pub(super) bill: Arc<Bill>,
     /// Its place among the tenant's requests.
     pub permit: Permit,
     pub clock: Clock,
@@ -77,7 +79,12 @@ pub fn unix_seconds() -> u64 {
 impl Reply {
     /// Runs the choices to their end, or starts to stream them. Dropping the response cancels them.
     pub async fn send(self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {
-        if self.stream { super::streaming::respond(self, choices).await } else { self.whole(choices).await }
+        if self.stream {
+            return super::streaming::respond(self, choices).await;
+        }
+        let bill = self.count.bill.clone();
+        let response = self.whole(choices).await?;
+        Ok(([(super::ENGINE_TIME_HEADER, bill.engine_us())], response).into_response())
     }
 
     async fn whole(mut self, choices: Vec<(usize, Choice)>) -> Result<Response, ApiError> {

@@ -188,7 +188,8 @@ impl EventStream {
         self.is_over = true;
         let (usage, end_mark) = self.reply.writer.close(&self.reply.head, self.reply.total);
         let usage = usage.map(|usage| self.group(Some(Note::Close), vec![usage])).unwrap_or_default();
-        usage + &self.group(end_mark.is_none().then_some(OVER), Vec::from_iter(end_mark))
+        let engine_time = format!(": {} {}\n\n", super::ENGINE_TIME_HEADER, self.reply.count.bill.engine_us());
+        usage + &engine_time + &self.group(end_mark.is_none().then_some(OVER), Vec::from_iter(end_mark))
     }
 
     /// Events that a proxy passes on together, after the note that says what they mean.

@@ -1,6 +1,6 @@
 //! Writes the record of one HTTP request. Its handler and the tasks of its choices share a [`Call`]; the last to drop it ends the record.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use millrace_api::adapters::Api;
@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::cache::{Outcome, Row};
 use super::{ATTEMPTS_KEPT_MAX, Asked, Attempt, Choice, End, Journal, Record, Totals};
+use crate::accounting::Bill;
 use crate::tenant::TenantId;
 
 #[derive(Debug)]
@@ -24,6 +25,8 @@ pub(crate) struct Call {
     journal: Arc<Journal>,
     record: Arc<Mutex<Record>>,
     pub(crate) trace: Context,
+    /// Set once the tenant's limits have admitted the request.
+    bill: OnceLock<Arc<Bill>>,
 }
 
 impl Call {
@@ -59,7 +62,19 @@ impl Call {
             error: None,
             ended: None,
         };
-        Arc::new(Self { journal, record: Arc::new(Mutex::new(record)), trace })
+        Arc::new(Self { journal, record: Arc::new(Mutex::new(record)), trace, bill: OnceLock::new() })
+    }
+
+    pub(crate) fn set_bill(&self, bill: Arc<Bill>) {
+        assert!(self.bill.set(bill).is_ok(), "a request has one bill");
+    }
+
+    /// A prompt that is computed again after a failure, or for another sample, costs its tenant nothing more.
+    fn charge_uncached(&self, choice: &mut Choice, cached_tokens: u32) {
+        let Some(bill) = self.bill.get().filter(|_| choice.counted && choice.output_tokens == 0) else { return };
+        let tokens = choice.prompt_tokens.saturating_sub(cached_tokens);
+        let before = std::mem::replace(&mut choice.charged_uncached_tokens, tokens);
+        bill.charge_uncached(i64::from(tokens) - i64::from(before));
     }
 
     /// The request generates no text.
@@ -145,6 +160,8 @@ impl Call {
             tokens: None,
             attempt: None,
             prompt: None,
+            charged_uncached_tokens: 0,
+            is_measured: false,
             sharing: None,
             over: false,
         });
@@ -156,6 +173,8 @@ impl Call {
         let (record, trace) = (&mut *self.record.lock(), self.trace.child());
         ticket.trace = trace.to_bytes();
         let Some(choice) = record.choice(ticket.attempt.request) else { return };
+        let believed_tokens = placement.route.decision.prefill_cached_blocks.saturating_mul(block_tokens.into());
+        self.charge_uncached(&mut record.choices[choice], believed_tokens);
         record.totals.retries += u32::from(ticket.attempt.attempt > 0);
         record.choices[choice].attempt = Some(record.attempts.len());
         record.unreported.extend(ticket.decode.as_ref().map(|_| ticket.attempt));
@@ -242,6 +261,10 @@ impl Call {
         let record = &mut *self.record.lock();
         if let NodeEvent::Token(scored) = event {
             record.note_short_loads(scored);
+            if let Some((bill, choice)) = self.bill.get().zip(record.choice(request.id())).filter(|_| scored.engine_us > 0) {
+                record.choices[choice].is_measured = true;
+                bill.add_engine_us(scored.engine_us.into());
+            }
         }
         let Some(attempt) = record.running(event.attempt()) else { return };
         match event {
@@ -295,11 +318,17 @@ impl Call {
             Output::Prefilled { cached_tokens } => {
                 let Choice { counted, prompt_tokens, output_tokens, .. } = record.choices[choice];
                 record.totals.cached_tokens += if counted && output_tokens == 0 { prompt_tokens.min(*cached_tokens) } else { 0 };
+                self.charge_uncached(&mut record.choices[choice], *cached_tokens);
                 self.explain(record, choice, *cached_tokens);
             }
             Output::Token { .. } if record.operation.is_some() => record.first_token = record.first_token.or(Some(now)),
             Output::Token { index, .. } => record.token(now, choice, *index),
-            Output::Finished { finish, .. } => record.finish(now, choice, if *finish == Finish::Stop { "stop" } else { "length" }),
+            Output::Finished { finish, stats, .. } => {
+                if let Some(bill) = self.bill.get().filter(|_| !record.choices[choice].is_measured) {
+                    bill.add_engine_us(stats.engine_us);
+                }
+                record.finish(now, choice, if *finish == Finish::Stop { "stop" } else { "length" });
+            }
             Output::Failed { kind: FailureKind::SlowClient, .. } => record.end_choice(now, choice, "cancelled"),
             Output::Failed { kind, detail } => {
                 let code = ApiError::failed(*kind, detail).code;

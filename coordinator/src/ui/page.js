@@ -7,9 +7,11 @@ import { drawCluster, isDown, stateOf } from "./cluster.js";
 import { $, duration, get, html, learnNames, shortName, span, sum } from "./common.js";
 import { drawLatest, drawRequests, drawSelected, hasFailed } from "./requests.js";
 import { drawSessions, sessionProblems } from "./sessions.js";
+import { drawUsage } from "./usage.js";
 
 const POLL_MS = 1000;
 const HISTORY_POLL_MS = 3000;
+const USAGE_POLL_MS = 15_000;
 const ERRORS_MS = 60_000;
 const NAMES_MAX = 4;
 // As in the alert MillraceSlowFirstToken.
@@ -86,6 +88,11 @@ function pollCache() {
   return get(seconds ? `/ui/cache?period_s=${seconds}` : "/ui/cache").then(drawCache, () => null);
 }
 
+async function pollUsage() {
+  await get("/ui/usage").then(drawUsage, () => null);
+  setTimeout(pollUsage, USAGE_POLL_MS);
+}
+
 $("period").addEventListener("change", pollCache);
 $("keys-toggle").addEventListener("click", () => ($("keys").hidden = !$("keys").hidden));
 $("keys").addEventListener("submit", (event) => {
@@ -97,3 +104,4 @@ for (const name of ["admin", "api"]) $("keys").elements[name].value = sessionSto
 
 poll();
 pollHistory();
+pollUsage();

@@ -30,6 +30,15 @@ pub struct Caller {
 /// 401: an unknown key, or none where one is needed.
 #[doc(hidden)]
 pub fn authenticate_with(policy: &Policy, file: Option<&KeyFile>, headers: &HeaderMap) -> Result<Caller, ApiError> {
+    identify(policy, file, headers).map(|(caller, _)| caller)
+}
+
+/// [`authenticate_with`], and the digest of the key that was accepted, if any.
+///
+/// # Errors
+/// The same.
+#[doc(hidden)]
+pub fn identify(policy: &Policy, file: Option<&KeyFile>, headers: &HeaderMap) -> Result<(Caller, Option<ApiKeyDigest>), ApiError> {
     let bearer = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?));
     // Anthropic's clients use this header. A proxy in between may set it for its own purposes, so a bearer token comes first.
     let anthropic = headers.get("x-api-key").and_then(|value| value.to_str().ok()).map(str::trim).filter(|key| !key.is_empty());
@@ -38,14 +47,14 @@ pub fn authenticate_with(policy: &Policy, file: Option<&KeyFile>, headers: &Head
     // OpenAI's clients always send a key, "EMPTY" for want of one, and browsers what a proxy asked for. What looks like a key of ours is
     // looked up, so that an old one ends.
     if file.is_none() && !policy.config().auth_required() && key.is_none_or(|key| !key.starts_with(API_KEY_PREFIX)) {
-        return Ok(default_caller(policy));
+        return Ok((default_caller(policy), None));
     }
     let key = key.ok_or_else(|| refused("You didn't provide an API key: send `Authorization: Bearer KEY` or `x-api-key: KEY`"))?;
     // The key itself is not repeated: answers end up in logs.
     let digest = (key.len() <= API_KEY_BYTES_MAX).then(|| ApiKeyDigest::of(key));
     match digest.and_then(|digest| policy.tenant_of(&digest)) {
-        Some((name, tenant)) => Ok(Caller { tenant: name.to_owned(), limits: tenant.limits }),
-        None if file.zip(digest).is_some_and(|(file, digest)| file.contains(&digest)) => Ok(default_caller(policy)),
+        Some((name, tenant)) => Ok((Caller { tenant: name.to_owned(), limits: tenant.limits }, digest)),
+        None if file.zip(digest).is_some_and(|(file, digest)| file.contains(&digest)) => Ok((default_caller(policy), digest)),
         None => Err(refused("Incorrect API key provided")),
     }
 }
@@ -53,8 +62,15 @@ pub fn authenticate_with(policy: &Policy, file: Option<&KeyFile>, headers: &Head
 /// Whether the request's bearer token is one of the file's keys.
 #[must_use]
 pub fn is_listed(file: &KeyFile, headers: &HeaderMap) -> bool {
-    let key = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?));
-    key.is_some_and(|key| key.len() <= API_KEY_BYTES_MAX && file.contains(&ApiKeyDigest::of(key)))
+    listed_key(file, headers).is_some()
+}
+
+/// The digest of the request's bearer token, if it is one of the file's keys.
+#[doc(hidden)]
+#[must_use]
+pub fn listed_key(file: &KeyFile, headers: &HeaderMap) -> Option<ApiKeyDigest> {
+    let key = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?))?;
+    (key.len() <= API_KEY_BYTES_MAX).then(|| ApiKeyDigest::of(key)).filter(|digest| file.contains(digest))
 }
 
 fn default_caller(policy: &Policy) -> Caller {

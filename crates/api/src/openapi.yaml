@@ -294,6 +294,23 @@ paths:
       responses:
         "200": {description: The configuration, content: {application/json: {schema: {type: object, required: [vllm_config]}}}}
         default: {$ref: "#/components/responses/Error"}
+  /v1/usage:
+    get:
+      operationId: getUsage
+      summary: The usage of the key's tenant, or with an admin key that of all tenants
+      parameters:
+        - {name: since, in: query, description: The first day in UTC; by default 29 days before `until`, schema: {type: string, format: date}}
+        - {name: until, in: query, description: The last day; by default today, schema: {type: string, format: date}}
+        - {name: by, in: query, description: "Some of `day`, `tenant`, `key`, `model` and `tier`, with commas", schema: {type: string}}
+        - {name: model, in: query, schema: {type: string}}
+        - {name: tenant, in: query, schema: {type: string}}
+      responses:
+        "200":
+          description: A row of sums for each value of the `by` columns
+          content:
+            application/json:
+              schema: {type: object, required: [since, until, rows], properties: {rows: {type: array, items: {type: object}}}}
+        default: {$ref: "#/components/responses/Error"}
   /v1/models:
     get:
       operationId: listModels

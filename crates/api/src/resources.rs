@@ -25,6 +25,9 @@ const TICK: Duration = Duration::from_millis(100);
 const STALL_MIN: Duration = Duration::from_millis(400);
 /// So many stalls in a window are a shortage. Such a process may use hardly any CPU time.
 const STALLS_MIN: usize = 5;
+/// A stall of this length can close a link, which is back within the second time.
+const LINK_STALL_MIN: Duration = Duration::from_secs(1);
+const LINK_RECOVERY: Duration = Duration::from_secs(15);
 /// Shortages of proxies that a gateway remembers.
 const HEARD_MAX: usize = 64;
 
@@ -32,6 +35,8 @@ const HEARD_MAX: usize = 64;
 static SEEN: Mutex<BTreeMap<Shortage, Instant>> = Mutex::new(BTreeMap::new());
 /// The ends of this process's stalls in the last window.
 static STALLS: Mutex<VecDeque<Instant>> = Mutex::new(VecDeque::new());
+/// The last tick of the timer, and the end of the last stall that can have closed a link.
+static TICKS: Mutex<(Option<Instant>, Option<Instant>)> = Mutex::new((None, None));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -76,6 +81,13 @@ pub fn frequent_stalls() -> Option<usize> {
     Some(stalls.len()).filter(|count| *count >= STALLS_MIN)
 }
 
+/// Whether this process has just stood still for long enough to lose a link. The timer may not have noticed yet.
+#[doc(hidden)]
+pub fn has_stalled() -> bool {
+    let (last_tick, last_stall) = *TICKS.lock();
+    last_tick.is_some_and(|at| at.elapsed() >= LINK_STALL_MIN) || last_stall.is_some_and(|at| at.elapsed() < LINK_RECOVERY)
+}
+
 /// The current shortages of this process, and of the proxies that probe it.
 pub fn shortages() -> Vec<Shortage> {
     let mut seen = SEEN.lock();
@@ -106,7 +118,12 @@ async fn count_stalls() {
     loop {
         tokio::time::sleep(TICK).await;
         let now = Instant::now();
-        if now - std::mem::replace(&mut last, now) >= TICK + STALL_MIN {
+        let gap = now - std::mem::replace(&mut last, now);
+        let mut ticks = TICKS.lock();
+        *ticks = (Some(now), if gap >= LINK_STALL_MIN { Some(now) } else { ticks.1 });
+        drop(ticks);
+
+        if gap >= TICK + STALL_MIN {
             STALLS.lock().push_back(now);
             if frequent_stalls().is_some() {
                 note(Resource::Cpu);

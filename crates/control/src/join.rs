@@ -63,7 +63,8 @@ fn model_refusal(gateway: &Gateway, join: &Join) -> Option<Message> {
 
 fn offer_of(gateway: &Gateway, join: &Join) -> Offer {
     let offer = Offer::new(&join.model, gateway.nodes.config(&join.name, join.instance));
-    offer.with_tokenizer_content(gateway.nodes.tokenizer_content(&join.name, join.instance))
+    let nodes = &gateway.nodes;
+    offer.with_tokenizer(nodes.tokenizer_content(&join.name, join.instance), nodes.template_digest(&join.name, join.instance))
 }
 
 /// The model of a join, if this replica does not serve it. Ask the others about it, and pass their answers to [`defer`].

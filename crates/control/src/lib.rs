@@ -44,6 +44,8 @@ pub mod join;
 #[doc(hidden)]
 pub mod leases;
 #[doc(hidden)]
+pub mod limits;
+#[doc(hidden)]
 pub mod migrate;
 #[doc(hidden)]
 pub mod models;
@@ -81,6 +83,8 @@ pub mod stall;
 #[doc(hidden)]
 pub mod standby;
 pub mod types;
+#[doc(hidden)]
+pub mod usage;
 #[doc(hidden)]
 pub mod weights;
 #[doc(hidden)]

@@ -4,6 +4,7 @@
 //! rooted in that fingerprint, so models share no entry of the KV index. See `docs/models.md`.
 
 pub mod choice;
+mod rollout;
 mod watch;
 
 use std::sync::Arc;
@@ -55,6 +56,7 @@ pub struct Served {
     /// The digest of the config alone. Without it, only nodes with the declared weights are accepted.
     config: Option<[u8; 32]>,
     tokenizer_content: Option<[u8; 32]>,
+    template_digest: Option<[u8; 32]>,
     key: ModelKey,
     alias: Option<String>,
     other_names: Vec<String>,
@@ -67,6 +69,7 @@ impl Served {
         Self {
             config: (weights == Weights::Nodes).then_some(declared.weights),
             tokenizer_content: None,
+            template_digest: None,
             key: ModelKey { name: declared.name.clone(), shape: shape(&declared, declared.weights) },
             declared,
             weights,
@@ -90,6 +93,13 @@ impl Served {
     pub fn with_digests(mut self, config: [u8; 32], tokenizer_content: Option<[u8; 32]>) -> Self {
         self.key.shape = shape(&self.declared, config);
         Self { config: Some(config), tokenizer_content, ..self }
+    }
+
+    /// The same model, whose refusals tell another chat template from another tokenizer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_template_digest(self, template_digest: Option<[u8; 32]>) -> Self {
+        Self { template_digest, ..self }
     }
 
     /// The same model with a second name, which requests and nodes may use but which is not listed.
@@ -172,6 +182,8 @@ pub struct Offer {
     /// See [`ModelKey::shape`].
     shape: Option<[u8; 32]>,
     tokenizer_content: Option<[u8; 32]>,
+    #[serde(skip)]
+    template_digest: Option<[u8; 32]>,
 }
 
 impl Offer {
@@ -179,11 +191,12 @@ impl Offer {
     pub fn new(model: &ModelIdentity, config: Option<[u8; 32]>) -> Self {
         let weightless = config.map(|weights| ModelIdentity { weights, ..model.clone() }.fingerprint().0);
         let shape = config.map(|config| shape(model, config));
-        Self { name: model.name.clone(), fingerprint: model.fingerprint().0, weightless, shape, tokenizer_content: None }
+        let fingerprint = model.fingerprint().0;
+        Self { name: model.name.clone(), fingerprint, weightless, shape, tokenizer_content: None, template_digest: None }
     }
 
-    pub(crate) fn with_tokenizer_content(self, tokenizer_content: Option<[u8; 32]>) -> Self {
-        Self { tokenizer_content, ..self }
+    pub(crate) fn with_tokenizer(self, tokenizer_content: Option<[u8; 32]>, template_digest: Option<[u8; 32]>) -> Self {
+        Self { tokenizer_content, template_digest, ..self }
     }
 }
 
@@ -258,14 +271,24 @@ impl Models {
                 let field = differs_beside_weights(&served.declared, model).or_else(|| served.declared.differs(model));
                 field.or(Some("--model-name"))
             }
+            // A fine-tune's weights are meant to differ, so they are never the cause if the node has reported its config.
+            Weights::Local if served.config.is_some() && config.is_some_and(|config| config != model.weights) => {
+                differs_beside_weights(&served.declared, model)
+            }
             Weights::Local => served.declared.differs(model),
             Weights::Nodes if config.is_none_or(|config| config == model.weights) => {
                 return format!("this node reports no config digest; upgrade it, or give the coordinators the weights of {name:?}");
             }
             Weights::Nodes => differs_beside_weights(&served.declared, model),
         };
-        let field = field.unwrap_or("config");
+        let is_same_template = offer.template_digest.zip(served.template_digest).map(|(theirs, ours)| theirs == ours);
+        let field = match field.unwrap_or("config") {
+            "tokenizer" if is_same_template == Some(false) => "chat template",
+            field => field,
+        };
         let remedy = match field {
+            "chat template" => "; give it the template of the served model",
+            "tokenizer" if is_same_template.is_some() => "; give it tokenizer.json and the special tokens of the served model",
             "tokenizer" => "; that includes the chat template, so give it the tokenizer files and the template of the served model",
             "config" => "; that includes the end tokens, so compare config.json and eos_token_id in generation_config.json",
             _ => "",
@@ -366,6 +389,17 @@ impl Gateway {
             }
         });
         largest.filter(|pixels| *pixels < u64::MAX)
+    }
+
+    /// The live nodes whose processes have stood still lately. Takes the state's lock.
+    #[doc(hidden)]
+    pub fn stalled_nodes(&self) -> Vec<String> {
+        // The caller may hold the lock.
+        let cluster = self.cluster.read_recursive();
+        let members: Vec<&Node> = cluster.nodes().filter(|node| node.state.alive()).collect();
+        let mut names = Vec::new();
+        self.nodes.each_details(&members, |node, details| names.extend(details.has_stalled.then(|| node.name.clone())));
+        names
     }
 
     /// Whether any model has a usable node. Takes the state's lock.

@@ -464,6 +464,10 @@ impl Nodes {
         self.table.read().by_name.get(name)?.iter().find(|process| process.instance == instance)?.details.tokenizer_content
     }
 
+    pub(crate) fn template_digest(&self, name: &str, instance: u128) -> Option<[u8; 32]> {
+        self.table.read().by_name.get(name)?.iter().find(|process| process.instance == instance)?.details.template_digest
+    }
+
     fn with_link(&self, name: &str, link: LinkId, change: impl FnOnce(&mut Process)) {
         let mut table = self.table.write();
         let processes = table.by_name.get_mut(name).into_iter().flatten();

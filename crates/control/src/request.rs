@@ -147,6 +147,8 @@ pub struct RequestState {
     speculation: SpeculationStats,
     /// Set when its answer is complete.
     pub(crate) engine_us: u64,
+    /// The step time that nodes have reported with its tokens.
+    measured_us: u64,
     /// Of the newest attempt.
     pub(crate) fallback: Option<Fallback>,
     /// What was predicted of the running attempt.
@@ -194,6 +196,7 @@ impl RequestState {
             load_waits: Default::default(),
             speculation: SpeculationStats::default(),
             engine_us: 0,
+            measured_us: 0,
             fallback: None,
             expected: Expected::default(),
             cached_before,
@@ -419,7 +422,10 @@ impl RequestState {
             NodeEvent::Hits(attempt, hits) => {
                 self.hits = self.hits.or(self.running.as_ref().filter(|running| running.is(attempt, from)).map(|_| hits));
             }
-            NodeEvent::Token(token) => self.token(now, from, token),
+            NodeEvent::Token(token) => {
+                self.measured_us += u64::from(token.engine_us);
+                self.token(now, from, token);
+            }
             NodeEvent::Transferred(stats) => self.transferred(now, from, stats),
             NodeEvent::Trial(attempt, step) => self.on_trial(from, attempt, step),
             NodeEvent::Migration(attempt, step) => self.on_migration(now, (attempt, from), &step),
@@ -511,7 +517,12 @@ impl RequestState {
         usage.completion_tokens = self.delivered();
         usage.timings.total_us = self.elapsed_us(now);
         let hits = self.hits.unwrap_or_default();
-        RequestStats { usage, hits, fallback: self.fallback, speculation: self.speculation, engine_us: self.engine_us }
+        RequestStats { usage, hits, fallback: self.fallback, speculation: self.speculation, engine_us: self.stated_engine_us() }
+    }
+
+    /// Nodes of release 0.8 and older measure no engine time, so the queue's price stands for it.
+    pub(crate) const fn stated_engine_us(&self) -> u64 {
+        if self.measured_us > 0 { self.measured_us } else { self.engine_us }
     }
 
     /// The running attempt has computed its prompt.

@@ -347,7 +347,7 @@ pub struct RequestStats {
     pub fallback: Option<Fallback>,
     /// The drafts behind the tokens that this gateway has delivered, from all attempts.
     pub speculation: millrace_core::speculate::SpeculationStats,
-    /// The engine time that this gateway has charged its tenant, in microseconds.
+    /// Its share of the nodes' step time, in microseconds.
     pub engine_us: u64,
 }
 

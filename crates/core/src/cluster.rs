@@ -20,6 +20,8 @@ mod settings;
 mod storage;
 mod tags;
 #[doc(hidden)]
+pub mod usage;
+#[doc(hidden)]
 pub mod weights;
 
 pub use adapters::{ADAPTERS_MAX, AdapterChange, RegisteredAdapter};
@@ -31,6 +33,8 @@ pub use compat::{decode, encode, encode_answer};
 pub use entry::{Entry, UnreadableEntry};
 pub use members::{Estranged, Member, MemberChange, REPLICA_NUMBERS_MAX};
 pub use millrace_types::limits::NAME_BYTES_MAX;
+#[doc(hidden)]
+pub use policy::KeyChange;
 pub use policy::{
     API_KEYS_MAX, ApiKeyDigest, Change, Config, Kind, Limits, LimitsChange, PIN_BLOCKS_MAX, PINNED_BLOCKS_MAX, PINS_MAX, Pin,
     Policy, PolicyAnswer, PolicyCommand, PolicyError, SETTINGS, Setting, Spec, Tenant, ValueError,
@@ -88,7 +92,10 @@ pub struct Cluster {
     settings: settings::TenantSettings,
     adapters: adapters::Adapters,
     removed_adapters: adapters::Removed,
+    /// The log index of the last change of the adapters, or of the snapshot that this state began with.
+    adapters_changed: u64,
     choices: Vec<weights::Choice>,
+    usage: usage::Ledger,
     replicas: BTreeMap<ReplicaId, ReplicaInfo>,
     members: BTreeMap<ReplicaId, Member>,
     removed: BTreeSet<ReplicaId>,

@@ -9,6 +9,8 @@
 
 extern crate alloc;
 
+#[doc(hidden)]
+pub mod adapter_copies;
 pub mod batch;
 pub mod cluster;
 pub mod holders;

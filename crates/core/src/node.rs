@@ -235,6 +235,7 @@ impl Node {
             NodeInput::Group(state) => self.on_group(state),
             NodeInput::RoundEnded => self.on_round_ended(),
             NodeInput::Stop => self.stop(),
+            NodeInput::StopExpected => self.stores.iter_mut().for_each(crate::tier::Store::flush),
             NodeInput::Turn => self.turn(),
         }
         // Heard before the next input: an attempt that ends and is asked for anew must not get the slots that it had before.

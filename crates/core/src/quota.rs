@@ -13,6 +13,8 @@ pub struct Bucket {
     /// What is spent and has not flown back yet, in tokens x microseconds of the window.
     debt: u128,
     at: Time,
+    /// The limit at that time.
+    per_minute: u64,
 }
 
 /// Why tokens are not given.
@@ -37,10 +39,17 @@ impl Bucket {
         let (size, want) = (u128::from(per_minute) * u128::from(WINDOW_US), u128::from(tokens) * u128::from(WINDOW_US));
         if self.debt + want > size {
             let lacks = self.debt + want - size;
-            return Err(Short::Wait(lacks.div_ceil(u128::from(per_minute)).min(u128::from(WINDOW_US)) as u64));
+            return Err(Short::Wait(lacks.div_ceil(u128::from(per_minute.max(1))).min(u64::MAX.into()) as u64));
         }
         self.debt += want;
         Ok(())
+    }
+
+    /// Takes tokens that were spent without asking, even if the bucket lacks them. The debt delays later takers.
+    #[doc(hidden)]
+    pub fn charge(&mut self, now: Time, per_minute: u64, tokens: u64) {
+        self.flow(now, per_minute);
+        self.debt = self.debt.saturating_add(u128::from(tokens) * u128::from(WINDOW_US));
     }
 
     /// Puts back tokens that were taken and not used.
@@ -60,14 +69,18 @@ impl Bucket {
     #[must_use]
     pub fn full_in_us(&mut self, now: Time, per_minute: u64) -> u64 {
         self.flow(now, per_minute);
-        self.debt.div_ceil(u128::from(per_minute.max(1))).min(u128::from(WINDOW_US)) as u64
+        self.debt.div_ceil(u128::from(per_minute.max(1))).min(u64::MAX.into()) as u64
     }
 
     /// What has flown back since the last call. A limit that shrank leaves at most an empty bucket.
     fn flow(&mut self, now: Time, per_minute: u64) {
         let back = u128::from(now.since(self.at)) * u128::from(per_minute);
         let size = u128::from(per_minute) * u128::from(WINDOW_US);
-        (self.debt, self.at) = (self.debt.saturating_sub(back).min(size), now);
+        self.debt = self.debt.saturating_sub(back);
+        if per_minute != self.per_minute {
+            self.debt = self.debt.min(size);
+        }
+        (self.at, self.per_minute) = (now, per_minute);
     }
 }
 

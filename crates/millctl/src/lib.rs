@@ -55,6 +55,7 @@ mod status;
 mod table;
 mod tenants;
 mod top;
+mod usage;
 
 use std::process::ExitCode;
 
@@ -157,6 +158,8 @@ enum Command {
     /// Manage tenants, their API keys and their limits
     #[command(subcommand)]
     Tenants(tenants::Tenants),
+    /// Show the requests, tokens, engine time and stored KV of each tenant
+    Usage(usage::UsageArgs),
     /// Add, list and remove LoRA adapters
     #[command(subcommand)]
     Lora(lora::Lora),
@@ -236,6 +239,7 @@ fn run(cli: Cli) -> Result<()> {
             Command::Route(command) => route::run(command).await,
             Command::Requests(command) => requests::run(command).await,
             Command::Tenants(command) => tenants::run(command).await,
+            Command::Usage(args) => usage::run(args).await,
             Command::Lora(command) => lora::run(command).await,
             Command::Config(command) => config::run(command).await,
             Command::Snapshot(command) => snapshot::run(command).await,

@@ -80,6 +80,7 @@ const COLUMNS: &[Column] = &[
     column("FROM", "origin"),
     column("DIGEST", "digest").by(|digest| cell(format!("{:.12}", text(digest)))),
     column("LOADED ON", "loaded_on"),
+    column("MISSING ON", "missing_on"),
     column("SOURCE", "source"),
 ];
 

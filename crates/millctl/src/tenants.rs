@@ -58,9 +58,27 @@ pub enum Tenants {
     RotateKey {
         /// The tenant's name
         name: String,
-        /// Keep the old keys; up to four are valid at a time
+        /// Keep the old keys; a fifth key is refused
         #[arg(long)]
         keep: bool,
+        #[command(flatten)]
+        change: Change,
+    },
+    /// List a tenant's API keys by their digests, oldest first
+    #[command(after_help = "Example:\n  millctl tenants keys acme")]
+    Keys {
+        /// The tenant's name
+        name: String,
+        #[command(flatten)]
+        ask: Ask,
+    },
+    /// Revoke one API key of a tenant; its running requests finish
+    #[command(after_help = "Example:\n  millctl tenants revoke-key acme 3fa91c07")]
+    RevokeKey {
+        /// The tenant's name
+        name: String,
+        /// The key's digest, as `tenants keys` lists it, or the key itself
+        key: String,
         #[command(flatten)]
         change: Change,
     },
@@ -107,12 +125,18 @@ fn with_older_names(example: &str) -> String {
 /// Limits that each gateway or node holds.
 #[derive(Args, Clone, Debug)]
 pub struct Limits {
-    /// Requests running at a time on each gateway; 0 for no limit
+    /// Requests running at a time; 0 for no limit
     #[arg(long)]
     running_max: Option<u32>,
-    /// Prompt tokens in a minute on each gateway; 0 for no limit
+    /// Prompt tokens in a minute, cached or not; 0 for no limit
     #[arg(long, value_name = "TOKENS")]
     prompt_tokens_per_minute: Option<u64>,
+    /// Prompt tokens in a minute that are not cached; 0 for no limit
+    #[arg(long, value_name = "TOKENS")]
+    uncached_tokens_per_minute: Option<u64>,
+    /// Whether those three limits hold for each gateway, as by default, or for the whole cluster
+    #[arg(long, value_name = "SCOPE", value_parser = ["gateway", "cluster"])]
+    limit_scope: Option<String>,
     /// Output tokens of one request; 0 for no limit
     #[arg(long = "output-tokens-max", alias = "answer-tokens-max", value_name = "TOKENS")]
     answer_tokens_max: Option<u32>,
@@ -168,6 +192,8 @@ pub async fn run(command: Tenants) -> Result<()> {
         let Limits {
             running_max,
             prompt_tokens_per_minute,
+            uncached_tokens_per_minute,
+            limit_scope,
             answer_tokens_max,
             kv_quota,
             priority_grant,
@@ -176,9 +202,11 @@ pub async fn run(command: Tenants) -> Result<()> {
             slo,
         } = limits;
         // A coordinator of release 0.8 refuses these operations, where it would ignore the fields.
-        let op = if slo.is_some() { format!("{op}_with_slo") } else { op.to_owned() };
+        let has_newer_fields = slo.is_some() || uncached_tokens_per_minute.is_some() || limit_scope.is_some();
+        let op = if has_newer_fields { format!("{op}_v2") } else { op.to_owned() };
         json!({"q": "tenants", "op": op, "name": name, "running_max": running_max,
             "prompt_tokens_per_minute": prompt_tokens_per_minute, "answer_tokens_max": answer_tokens_max,
+            "uncached_tokens_per_minute": uncached_tokens_per_minute, "limit_scope": limit_scope,
             "kv_quota_bytes": kv_quota.map(|size| size.as_u64()), "priority_grant": priority_grant, "weight": weight,
             "service_tier": service_tier, "slo_ttft_ms": slo.map(|slo| slo.ttft_ms), "slo_tpot_ms": slo.map(|slo| slo.tpot_ms)})
     };
@@ -194,6 +222,12 @@ pub async fn run(command: Tenants) -> Result<()> {
         Tenants::RotateKey { name, keep, change } => {
             let query = json!({"q": "tenants", "op": "rotate_key", "name": name, "keep": keep});
             keyed(&change, &format!("make a new key for {name}"), query, true).await
+        }
+        Tenants::Keys { name, ask } => ask.show(json!({"q": "tenants", "op": "keys", "name": name}), keys).await,
+        Tenants::RevokeKey { name, key, change } => {
+            let digest = digest_of(&key)?;
+            let query = json!({"q": "tenants", "op": "revoke_key", "name": name, "api_key": digest});
+            change.apply(&format!("revoke the key {digest:.8} of {name}"), query, revoked).await
         }
         Tenants::Responses { name, ask } => ask.show(json!({"q": "tenants", "op": "responses", "name": name}), responses).await,
         Tenants::PruneResponses { name, older_than, change, .. } => {
@@ -228,6 +262,17 @@ async fn keyed(change: &Change, plan: &str, mut query: Value, with_key: bool) ->
     change.shape.print(&shown, &made(&shown))
 }
 
+/// The digits that name a key to the cluster. The key itself does not leave this process.
+fn digest_of(key: &str) -> Result<String> {
+    if key.starts_with(API_KEY_PREFIX) {
+        return Ok(HEXLOWER.encode(&ApiKeyDigest::of(key).0));
+    }
+    if (8..=64).contains(&key.len()) && key.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Ok(key.to_ascii_lowercase());
+    }
+    Err(Exit::Usage.error(format!("expected the 8 digits of a key's digest, or a key that begins with {API_KEY_PREFIX}")))
+}
+
 /// 256 random bits, with a mark that secret scanners can look for.
 fn new_key() -> String {
     format!("{API_KEY_PREFIX}{}", HEXLOWER.encode(&rand::random::<[u8; 32]>()))
@@ -239,6 +284,8 @@ const COLUMNS: &[Column] = &[
     column("DIGESTS", "api_keys"),
     column("RUNNING MAX", "running_max").by(limit),
     column("PROMPT TOKENS/MIN", "prompt_tokens_per_minute").by(limit),
+    column("UNCACHED TOKENS/MIN", "uncached_tokens_per_minute").by(limit),
+    column("LIMIT SCOPE", "limit_scope"),
     column("OUTPUT MAX", "answer_tokens_max").by(limit),
     column("KV QUOTA", "kv_quota_bytes")
         .by(|bytes| bytes.as_u64().filter(|bytes| *bytes > 0).map_or(cell("-"), |b| cell(ByteSize(b)))),
@@ -272,6 +319,15 @@ fn tenant(answer: &Value) -> Page {
     }
 }
 
+fn keys(answer: &Value) -> Page {
+    Page::new().objects("key", "digest", &[column("DIGEST", "digest"), column("LAST USED", "last_used")], &answer["keys"])
+}
+
+fn revoked(answer: &Value) -> Page {
+    let [name, digest, left] = ["name", "revoked", "keys_left"].map(|field| text(&answer[field]));
+    Page::new().line(format_args!("key {digest} of {name} is revoked; keys left: {left}")).named("tenant", "name", [answer])
+}
+
 fn responses(answer: &Value) -> Page {
     let (name, count, removed) = (text(&answer["name"]), text(&answer["responses"]), text(&answer["removed"]));
     let line = format!("stored responses of {name}: {count}, {}; {removed} removed now", share_of_quota(answer));
@@ -287,7 +343,9 @@ fn share_of_quota(stored: &Value) -> String {
 fn made(answer: &Value) -> Page {
     let page = Page::new().line(format_args!("tenant {}", text(&answer["name"]))).named("tenant", "name", [answer]);
     match answer["key"].as_str() {
-        Some(key) => page.line(format_args!("key {key}   (shown once)")),
+        Some(key) => {
+            page.line(format_args!("key {key}   (shown once)")).line(format_args!("digest {}", ApiKeyDigest::of(key).short()))
+        }
         None => page,
     }
 }

@@ -64,6 +64,7 @@ pub struct ChecksumEngine {
     keeps_all_states: bool,
     pub(crate) config_digest: Option<[u8; 32]>,
     pub(crate) tokenizer_content: Option<[u8; 32]>,
+    pub(crate) template_digest: Option<[u8; 32]>,
     pub(crate) sampling_defaults: String,
     block_file: Option<PathBuf>,
     abort_token: Option<TokenId>,
@@ -116,6 +117,7 @@ impl ChecksumEngine {
             keeps_all_states,
             config_digest,
             tokenizer_content: None,
+            template_digest: None,
             sampling_defaults: String::new(),
             block_file,
             abort_token,
@@ -276,6 +278,10 @@ impl Engine for ChecksumEngine {
 
     fn tokenizer_content(&self) -> Option<[u8; 32]> {
         self.tokenizer_content
+    }
+
+    fn template_digest(&self) -> Option<[u8; 32]> {
+        self.template_digest
     }
 
     fn sampling_defaults(&self) -> String {

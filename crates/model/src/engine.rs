@@ -558,6 +558,10 @@ impl Engine for ModelEngine {
         self.sampler.vocabulary.text.as_ref()?.content_digest()
     }
 
+    fn template_digest(&self) -> Option<[u8; 32]> {
+        Some(self.sampler.vocabulary.text.as_ref()?.template_digest())
+    }
+
     fn sampling_defaults(&self) -> String {
         self.sampling_defaults.clone()
     }

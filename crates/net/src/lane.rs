@@ -337,6 +337,7 @@ impl Lanes {
         let Some(rendezvous) = self.rendezvous() else { return };
         if let Err(error) = rendezvous.dial(&self.control, &self.rings).await {
             tracing::warn!(peer = %self.peer, %error, "no shared memory with a node of this host; KV takes QUIC");
+            self.rings.failure.get_or_init(|| error.to_string());
         }
     }
 

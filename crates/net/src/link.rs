@@ -357,6 +357,13 @@ impl Link {
         self.0.lanes.rings.outgoing.get().is_some()
     }
 
+    /// Why a link that this end dialed to a node of the same host has no shared memory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shared_memory_failure(&self) -> Option<&str> {
+        self.0.lanes.rings.failure.get().map(String::as_str)
+    }
+
     /// Bytes that each of its data connections may have in flight. It grows with the path's bandwidth-delay product.
     #[must_use]
     pub fn window_bytes(&self) -> u64 {

@@ -43,7 +43,7 @@ pub const ANY_NAME: &str = "*";
 /// The DNS name in every leaf certificate: TLS checks it, we check the URI.
 pub const TLS_NAME: &str = "millrace";
 /// The ALPN name of the newest protocol version; see [`crate::negotiate`].
-pub const ALPN: &[u8] = b"millrace/6";
+pub const ALPN: &[u8] = b"millrace/7";
 /// The same for connections that carry KV.
 pub const KV_ALPN: &[u8] = b"millrace-kv/1";
 /// Bytes of a cluster's or a process's name.

@@ -1,13 +1,19 @@
 //! One token for "please end": set by a signal, by the end of a parent, or by the program; seen by every task.
 
 use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 /// Whether the process is to end, and why. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Shutdown(watch::Sender<Option<String>>);
+pub struct Shutdown(watch::Sender<Option<String>>, Arc<AtomicBool>);
+
+/// What a parent writes to standard input some time before it stops the process.
+#[doc(hidden)]
+pub const STOP_NOTICE: &[u8] = b"stopping soon\n";
 
 impl Shutdown {
     /// A token that nobody has set.
@@ -29,6 +35,13 @@ impl Shutdown {
     #[must_use]
     pub fn has_begun(&self) -> bool {
         self.0.borrow().is_some()
+    }
+
+    /// Whether the parent has sent [`STOP_NOTICE`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_expected(&self) -> bool {
+        self.1.load(Relaxed)
     }
 
     /// Waits until it is set; gives the reason. Cancel-safe.
@@ -71,7 +84,9 @@ impl Shutdown {
         let token = self.clone();
         let watch = move || {
             let mut buffer = [0; 1024];
-            while matches!(io::stdin().lock().read(&mut buffer), Ok(n) if n > 0) {}
+            while let Ok(bytes @ 1..) = io::stdin().lock().read(&mut buffer) {
+                token.1.fetch_or(buffer[..bytes] == *STOP_NOTICE, Relaxed);
+            }
             token.begin("standard input ended");
         };
         std::thread::Builder::new().name("parent".into()).spawn(watch).map(drop)

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Once};
 
+use millrace_core::identity::Owner;
 use millrace_core::ids::BlockHash;
 use millrace_core::layout::Windows;
 use millrace_core::tier::record::Format;
@@ -110,6 +111,8 @@ pub struct Driver {
     pub(crate) damaged_runs: Mutex<BTreeSet<Key>>,
     /// The blocks that writes have left out, each with the serial number of the first task that was prepared afterwards.
     pub(crate) left_out: Mutex<BTreeMap<BlockHash, u64>>,
+    /// The bytes of each tenant that the last sweep left on shared storage.
+    pub(crate) swept_bytes: Mutex<Vec<(Owner, u64)>>,
     pub(crate) size_warning: Once,
     full_warning: Once,
     pub(crate) next_serial: AtomicU64,
@@ -135,10 +138,18 @@ impl Driver {
             buffers: Buffers::default(),
             damaged_runs: Mutex::default(),
             left_out: Mutex::default(),
+            swept_bytes: Mutex::default(),
             size_warning: Once::new(),
             full_warning: Once::new(),
             next_serial: AtomicU64::new(1),
         }
+    }
+
+    /// The bytes of each tenant that the last sweep left on shared storage.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn swept_bytes(&self) -> Vec<(Owner, u64)> {
+        self.swept_bytes.lock().clone()
     }
 
     /// The driver's settings.

@@ -49,6 +49,9 @@ impl Sweeper {
             // Under an empty mount point an eviction finds nothing to delete, and the mount may be back before the last step.
             result = driver.shared().check_claim().and(result);
         }
+        if let (Ok(Some(_)), Some(running)) = (&result, &self.running) {
+            *driver.swept_bytes.lock() = running.sweep.bytes_by_tenant().collect();
+        }
         result.map_err(|error| driver.shared().explain(&error)).transpose()
     }
 

@@ -336,6 +336,12 @@ pub trait Engine: Send {
         None
     }
 
+    /// A digest of the chat templates alone, by which a refusal names the part that differs.
+    #[doc(hidden)]
+    fn template_digest(&self) -> Option<[u8; 32]> {
+        None
+    }
+
     /// The sampling defaults in the model's files, as a JSON object. Empty if they are not known.
     #[doc(hidden)]
     fn sampling_defaults(&self) -> String {

@@ -345,6 +345,16 @@ bugs! {
     OvertakenRequestKept,
     /// No session ends while its gateway often stalls.
     StallsKeepSessions,
+    /// A rollout counts the nodes of both roles together.
+    RolesCountedTogether,
+    /// One pool rolls to its end while the other has not begun.
+    FastPoolNotHeld,
+    /// A node deletes an adapter's copy for a removal that is older than the adapter's last addition.
+    StaleRemovalObeyed,
+    /// A new node is ready before it has the adapters' copies.
+    ReadyWithoutAdapters,
+    /// A usage report that is proposed again counts again.
+    UsageCountedTwice,
 }
 
 /// Whether `bug` is planted: never in the product.

@@ -20,10 +20,12 @@ impl Version {
     pub const V5: Self = Self(5);
     /// Adds processed log probabilities, notices of removed adapters, and the choice of weights in the log.
     pub const V6: Self = Self(6);
+    /// Adds usage, and changes of single API keys, to the log. The frames are those of version 6.
+    pub const V7: Self = Self(7);
     /// The oldest version this build supports.
     pub const MIN: Self = Self::V2;
     /// The newest version this build supports.
-    pub const MAX: Self = Self::V6;
+    pub const MAX: Self = Self::V7;
 
     /// The version with this number, if this build supports it.
     #[must_use]

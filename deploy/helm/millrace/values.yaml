@@ -36,6 +36,7 @@ models: {}
 #        chat: {huggingFace: org/name}  # every node downloads it
 #      maxLoras: 8                      # in a node's memory
 #      maxLoraRank: 256
+#      cacheSize: 10GiB                 # for each node's copies of adapters that are added at run time
 #    prefill: {replicas: 4}             # overrides the pool defaults below
 #    decode: {gpu: true, kvCacheSize: 16GiB}
 

@@ -109,7 +109,7 @@ fn protocol_2_drops_hints_and_refuses_options_that_change_the_answer() {
 fn log_entries_match_their_golden_bytes() {
     let adapter = Adapter::new("sql".into(), "/sql".into(), AdapterDigest([7; 32]));
     let added = Entry::Adapters(AdapterChange::Add(RegisteredAdapter::new(Some("acme".into()), "m".into(), adapter)));
-    let others = samples::entries().into_iter().chain([added]).chain(weights_entries());
+    let others = samples::entries().into_iter().chain([added]).chain(weights_entries()).chain(accounting_entries());
     let entries: Vec<_> = samples::commands().into_iter().map(Entry::Command).chain(others).collect();
     let tags = [Command::TAGS, Entry::TAGS].concat();
     check_kinds("entry", (&entries, &tags), |at, entry| at.encode_entry(entry).unwrap(), |bytes| Entry::decode(bytes).unwrap());
@@ -122,6 +122,30 @@ fn weights_entries() -> [Entry; 2] {
     let declare = WeightsChange::Declare { replica, files: Some([2; 32]), serving: [2; 32] };
     let switch = WeightsChange::Switch { from: Some([2; 32]), to: [3; 32], cause: Cause::Operator };
     [declare, switch].map(|change| Entry::Weights(model.clone(), change))
+}
+
+fn accounting_entries() -> [Entry; 3] {
+    use millrace_core::cluster::usage::{Account, Amounts, Quantity, Report};
+    use millrace_core::cluster::{ApiKeyDigest, KeyChange};
+    let mut amounts = Amounts::default();
+    amounts.add(Quantity::Requests, 2);
+    amounts.add(Quantity::SharedKibSeconds, 9);
+    let mut report = Report::default();
+    report.reporter = 5;
+    report.number = 1;
+    report.day = 20_000;
+    report.rows = vec![(Account::new("acme", "01ab23cd", "m", true), amounts)];
+    let key = ApiKeyDigest([4; 32]);
+    [Entry::Usage(report), Entry::Keys("acme".into(), KeyChange::Add(key)), Entry::Keys("acme".into(), KeyChange::Revoke(key))]
+}
+
+#[test]
+fn a_snapshot_with_usage_matches_its_golden_bytes() {
+    let mut cluster = Cluster::new();
+    cluster.apply_entry(1, &accounting_entries()[0]);
+    let snapshot = cluster.snapshot();
+    assert_eq!(Cluster::restore(&snapshot).unwrap().usage(), cluster.usage());
+    assert_golden("usage-snapshot", [("v7 -".into(), snapshot)]);
 }
 
 #[test]

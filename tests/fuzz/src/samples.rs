@@ -232,6 +232,8 @@ pub fn current_frames() -> Vec<Frame> {
     all.extend(standby_frames());
     all.extend([shared_memory_frame()]);
     all.extend(sharing_frames(ticket));
+    all.extend(adapter_list_frames());
+    all.extend(accounting_frames(token));
     all
 }
 
@@ -458,6 +460,39 @@ fn adapter_copy_frames() -> [Frame; 5] {
         Frame::AdapterCopied(7, AdapterCopy::NotKept("full".into())),
         Frame::AdapterCopied(7, AdapterCopy::Unreadable("missing".into())),
     ]
+}
+
+fn adapter_list_frames() -> [Frame; 6] {
+    use millrace_core::message::{Adapter, AdapterDigest, AdapterList, WeightsSource};
+    let adapter = Adapter::new("sql".into(), "/adapters/sql".into(), AdapterDigest([7; 32]));
+    let mut details = NodeDetails::default();
+    details.shares_adapters = true;
+    details.missing_adapters = vec![adapter.digest];
+    let mut list = AdapterList::default();
+    list.index = 9;
+    list.adapters = vec![adapter.clone()];
+    list.peers = vec![WeightsSource::new("decode-1".into(), Epoch(3), Role::Decode, "10.0.0.1:7".into())];
+    [
+        Frame::NodeDetails(details),
+        Frame::AdapterList(list),
+        Frame::AdaptersRemovedAt(vec![adapter.digest], 9),
+        Frame::AdapterRead(adapter.digest, 1, 4096),
+        Frame::AdapterPiece(Some((4099, vec![1, 2, 3]))),
+        Frame::CopyAdapterAt(7, adapter, 9),
+    ]
+}
+
+fn accounting_frames(token: &Frame) -> [Frame; 2] {
+    let mut stored = millrace_core::message::StoredKv::default();
+    stored.disk_bytes = 4096;
+    stored.shared_bytes = 8192;
+    let mut details = NodeDetails::default();
+    details.stored_kv = vec![stored];
+    details.has_stalled = true;
+    details.template_digest = Some([5; 32]);
+    let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("a token") };
+    scored.engine_us = 1500;
+    [Frame::NodeDetails(details), Frame::ScoredToken(scored)]
 }
 
 fn shared_memory_frame() -> Frame {

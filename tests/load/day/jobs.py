@@ -20,13 +20,18 @@ ALL = (
     "quiet stop_reading snapshot roll_nodes roll_coordinators add_gateway add_node rotate_certificates fill_kv_disk "
     "slow_syncs switch_weights switch_back stalls remove_gateway remove_node fill_raft_disk"
 )
-# What `doctor` may say of the cluster at any time, and in or soon after a job. It must say that of a fault.
-ALWAYS_TRUE = "^engines: decode-slow is slow"
-TRUE_OF_JOB = {
+# What `doctor` must say while a fault lasts.
+MUST_SAY = {
     "fill_kv_disk": "^storage: .*disk tier of decode-1",
-    "fill_raft_disk": "coordinator-2 .*(is full|entries behind)",
+    "fill_raft_disk": "coordinator-2 .*is full",
     "slow_syncs": "^log disk: ",
-    "stalls": "short of CPU time|^elections: |^quorum: there is none",
+    "stalls": "short of CPU time",
+}
+# What else is true, so that it may say it: at any time, and in or soon after a job.
+MAY_ALWAYS_SAY = "^engines: decode-slow is slow"
+MAY_SAY = {
+    "fill_raft_disk": "coordinator-2 .*entries behind",
+    "stalls": "^elections: |^quorum: there is none",
 }
 
 
@@ -152,11 +157,12 @@ class Operator:
         for _ in range(3):
             time.sleep(FAULT_S / 3)
             findings += self._ask_doctor()
-        if not any(re.search(TRUE_OF_JOB[self.done[-1]], finding) for finding in findings):
+        if not any(re.search(MUST_SAY[self.done[-1]], finding) for finding in findings):
             self.complaints.append(f"doctor missed {self.done[-1]}")
 
     def _ask_doctor(self) -> list[str]:
-        patterns = [ALWAYS_TRUE, *(TRUE_OF_JOB[job] for job in self.done[-2:] if job in TRUE_OF_JOB)]
+        of_jobs = (table[job] for table in (MUST_SAY, MAY_SAY) for job in self.done[-2:] if job in table)
+        patterns = [MAY_ALWAYS_SAY, *of_jobs]
         findings = self.cluster.findings()
         for finding in findings:
             print(f"  doctor: {finding}", flush=True)

@@ -142,6 +142,10 @@ const fn operation_world(bug: OperationBug) -> (operations::Scenario, &'static [
         OperationBug::HeartbeatsByTicks => (operations::starved_leader, &["I28"]),
         OperationBug::SilentLeaderKept => (operations::learner_without_a_quorum, &["I28"]),
         OperationBug::OvertakenRequestKept => (operations::stalls, &["held.rs"]),
+        OperationBug::RolesCountedTogether | OperationBug::FastPoolNotHeld => (operations::pool_without_a_gpu, &["I26"]),
+        OperationBug::StaleRemovalObeyed => (operations::adapter_and_replay, &["I33"]),
+        OperationBug::ReadyWithoutAdapters => (operations::adapter_in_a_rollout, &["I33"]),
+        OperationBug::UsageCountedTwice => (operations::usage_and_restarts, &["I34"]),
         _ => (operations::stalls, &["I29"]),
     }
 }

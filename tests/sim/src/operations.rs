@@ -2,13 +2,15 @@
 //!
 //! The coordinators are the main world's replicas, with real Raft, duties and links. Freshness, readiness, the choice of weights, the
 //! stall clock, sessions and the proxy's rules are real too. No KV moves, so a run can last for minutes. `scenarios` has the
-//! invariants I26 to I29, and `rollout` paces pods as Kubernetes does.
+//! invariants I26 to I29, and `rollout` paces pods as Kubernetes does. `adapters` and `usage` have the scenarios of user data.
 
+mod adapters;
 mod coordinator;
 mod pod;
 mod proxy;
 mod rollout;
 mod scenarios;
+mod usage;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -21,14 +23,17 @@ use millrace_core::ids::{ReplicaId, Time, TokenId};
 use millrace_core::layout::{KvDtype, KvLayout, KvParts};
 use millrace_core::message::{Frame, Message, ModelIdentity, Role};
 use millrace_core::node::{LinkNo, NodeInput};
+use millrace_core::route::policy::Policy;
 use millrace_core::sampling::Sampling;
 use millrace_core::version::Version;
 use millrace_log::testing::simdisk::SimDisk;
 
+pub use self::adapters::{adapter_and_replay, adapter_in_a_rollout};
 use self::coordinator::Coordinator;
 use self::pod::Pod;
 use self::proxy::Proxy;
 pub use self::scenarios::*;
+pub use self::usage::usage_and_restarts;
 use crate::event::ReplicaEvent;
 use crate::random::Random;
 use crate::replica::{Ledger, Replica, Setup};
@@ -57,12 +62,19 @@ fn model(name: &str, weights: [u8; 32]) -> ModelIdentity {
 /// The cluster at its start.
 #[derive(Clone, Copy)]
 struct Shape {
-    /// The nodes of the main model.
+    /// The decode nodes of the main model, and its prefill nodes.
     nodes: usize,
+    prefill_nodes: usize,
     has_other_model: bool,
     /// The coordinators have the main model's weights.
     has_files: bool,
     weights_timeout_s: u64,
+}
+
+impl Shape {
+    const fn replicas(&self, role: Role) -> usize {
+        if matches!(role, Role::Prefill) { self.prefill_nodes } else { self.nodes }
+    }
 }
 
 /// A coordinator's machine.
@@ -148,6 +160,9 @@ impl World {
         for _ in 0..shape.nodes {
             world.add_pod(MAIN, OLD, 0);
         }
+        for _ in 0..shape.prefill_nodes {
+            world.add_pod_as(Role::Prefill, MAIN, OLD, 0);
+        }
         if shape.has_other_model {
             world.add_pod(OTHER, OTHER_WEIGHTS, 0);
         }
@@ -182,9 +197,19 @@ impl World {
     }
 
     fn add_pod(&mut self, name: &str, weights: u8, load_us: u64) -> usize {
+        self.add_pod_as(Role::Decode, name, weights, load_us)
+    }
+
+    fn add_pod_as(&mut self, role: Role, name: &str, weights: u8, load_us: u64) -> usize {
         let number = self.pods.len();
         let loaded = Time(self.now.0.saturating_add(load_us));
-        self.pods.push(Pod::new(format!("decode-{number}"), model(name, [weights; 32]), self.random.word().into(), loaded));
+        self.pods.push(Pod::new(
+            format!("{}-{number}", role.as_str()),
+            role,
+            model(name, [weights; 32]),
+            self.random.word().into(),
+            loaded,
+        ));
         number
     }
 
@@ -247,6 +272,7 @@ impl World {
             if self.pods[pod].runs(self.now) {
                 let frames = self.pods[pod].turn(self.now);
                 self.carry(End::Pod(pod), frames);
+                self.turn_copies(pod);
             }
         }
     }
@@ -271,6 +297,10 @@ impl World {
         };
         let replica = Replica::start(setup, self.now).expect("a replica opens its own log");
         replica.gateway.set_weights_timeout(Duration::from_secs(self.shape.weights_timeout_s));
+        if self.shape.prefill_nodes > 0 {
+            // No KV moves in this world.
+            replica.gateway.routing.place_by(Policy::Whole);
+        }
         self.hosts[host].process = Some(Coordinator::new(replica));
     }
 
@@ -317,7 +347,7 @@ impl World {
             }
             End::Pod(pod) => {
                 let (hello, details) = self.pods[pod].greeting();
-                self.push(host, ReplicaEvent::NodeUp(link, Version::MAX, Role::Decode, Box::new(hello)));
+                self.push(host, ReplicaEvent::NodeUp(link, Version::MAX, self.pods[pod].join.role, Box::new(hello)));
                 self.tell_host(host, link, Frame::NodeDetails(details));
                 self.pods[pod].inputs.push(NodeInput::UplinkUp(id(host), link));
             }

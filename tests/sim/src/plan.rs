@@ -260,8 +260,8 @@ impl Plan {
 
     /// Most worlds run the newest release everywhere; the others one older release, or any on each host.
     fn versions(random: &mut Random) -> [Version; HOSTS] {
-        // These worlds use nothing that protocol 6 adds to protocol 5.
-        let all: Vec<_> = Version::MAX.and_older().filter(|version| *version != Version::V5).collect();
+        // These worlds use nothing that protocols 6 and 7 add to protocol 5.
+        let all: Vec<_> = Version::MAX.and_older().filter(|version| ![Version::V5, Version::V6].contains(version)).collect();
         match random.below(10) {
             0 => [random.pick(&all[1..]); HOSTS],
             1 | 2 => std::array::from_fn(|_| random.pick(&all)),

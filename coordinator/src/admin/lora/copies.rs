@@ -73,19 +73,34 @@ impl Admin {
     /// Deletes the copies of an adapter that was not added after all, unless the cluster serves the same files.
     pub(super) fn discard_copies(&self, copies: &Copies, adapter: &Adapter) {
         let is_declared = self.dispatcher.gateway().declared_adapters().iter().any(|other| other.adapter.digest == adapter.digest);
+        let index = self.proposer.cluster.read().applied();
         if is_declared || self.proposer.cluster.read().adapters().iter().any(|other| other.adapter.digest == adapter.digest) {
             return;
         }
         for (node, _) in copies.outcomes.iter().filter(|(_, outcome)| *outcome == Some(AdapterCopy::Kept)) {
-            self.proposer.nodes.send_frame(&node.name, node.epoch, Frame::AdaptersRemoved(vec![adapter.digest]));
+            let digests = vec![adapter.digest];
+            let frame =
+                if self.takes_indexes(node) { Frame::AdaptersRemovedAt(digests, index) } else { Frame::AdaptersRemoved(digests) };
+            self.proposer.nodes.send_frame(&node.name, node.epoch, frame);
         }
     }
 
+    fn takes_indexes(&self, node: &Node) -> bool {
+        self.proposer.nodes.details(&node.name, node.epoch).is_some_and(|own| own.shares_adapters)
+    }
+
     async fn order_copies(&self, nodes: Vec<Node>, adapter: &Adapter) -> Copies {
+        let applied = self.proposer.cluster.read().applied();
         let order = async |(index, node): (usize, &Node)| {
             let send = |id| {
                 let knows_the_order = self.proposer.nodes.details(&node.name, node.epoch).is_some_and(|own| own.copies_adapters);
-                knows_the_order && self.proposer.nodes.send_frame(&node.name, node.epoch, Frame::CopyAdapter(id, adapter.clone()))
+                let adapter = adapter.clone();
+                let frame = if self.takes_indexes(node) {
+                    Frame::CopyAdapterAt(id, adapter, applied)
+                } else {
+                    Frame::CopyAdapter(id, adapter)
+                };
+                knows_the_order && self.proposer.nodes.send_frame(&node.name, node.epoch, frame)
             };
             (index, self.adapter_copies.ask(&node.name, COPY_TIMEOUT, send).await)
         };

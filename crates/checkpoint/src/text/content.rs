@@ -36,6 +36,14 @@ impl TextCodec {
         Some(*blake3::hash([model, steps, rest].concat().as_bytes()).as_bytes())
     }
 
+    /// The part of [`Self::content_digest`] that comes from the chat templates.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn template_digest(&self) -> [u8; 32] {
+        let templates: Vec<&str> = self.chat.sources().into_iter().map(str::trim_end).collect();
+        *blake3::hash(json!(templates).to_string().as_bytes()).as_bytes()
+    }
+
     pub(crate) fn has_chat_template(&self, source: &str) -> bool {
         self.chat.sources().iter().any(|own| own.trim() == source.trim())
     }

@@ -2,6 +2,7 @@
 //!
 //! A new frame from a node gets an arm in `NodeLink::on_frame`. A node speaks only for itself: naming another node ends the link.
 
+mod adapters;
 mod join;
 mod streams;
 
@@ -112,6 +113,7 @@ pub struct NodeLink {
     takes_queue_reports: bool,
     /// The node knows [`Frame::Standby`].
     takes_standby: bool,
+    adapters: adapters::Adapters,
     shared_memory_peers: Vec<String>,
     indexed: Option<Indexed>,
     streams: streams::Streams,
@@ -134,8 +136,6 @@ struct Told {
     /// Log index of the storage policy.
     policy: Option<u64>,
     successor: (Option<Source>, bool),
-    /// Log index up to which it has heard of removed adapters.
-    adapters: u64,
 }
 
 /// The node's statement that the log has its stored blocks, up to the delta `seq`. A follower applies them a moment later.
@@ -169,6 +169,7 @@ impl NodeLinks {
             reports_cache_use: false,
             takes_queue_reports: false,
             takes_standby: false,
+            adapters: adapters::Adapters::default(),
             shared_memory_peers: Vec::new(),
             indexed: None,
             streams: streams::Streams::default(),
@@ -241,6 +242,7 @@ impl NodeLink {
                 self.shared.gateway.hear_zone(now, &mut details);
                 self.reports_cache_use = details.reports_cache_use;
                 self.takes_standby = details.takes_standby;
+                self.adapters.hear(&details);
                 self.takes_queue_reports = details.takes_queue_reports;
                 self.shared_memory_peers.clone_from(&details.shared_memory_peers);
                 nodes.reported_details(name, self.id, details);
@@ -395,6 +397,7 @@ impl NodeLink {
         }
         self.told.policy = self.send_policy(node, epoch, self.told.policy).or(self.told.policy);
         self.send_removed_adapters(epoch);
+        self.send_adapter_list(now, node, epoch);
         if self.takes_standby && !self.told.is_wanted && self.shared.gateway.is_wanted(node, epoch) {
             self.told.is_wanted = self.send(Frame::Standby(false));
         }
@@ -402,19 +405,6 @@ impl NodeLink {
         if successor != self.told.successor {
             self.send(Frame::Successor(successor.0.clone(), successor.1));
             self.told.successor = successor;
-        }
-    }
-
-    fn send_removed_adapters(&mut self, epoch: Epoch) {
-        let cluster = self.shared.gateway.cluster.read();
-        let mut removed: Vec<_> = cluster.adapters_removed_since(self.told.adapters).collect();
-        self.told.adapters = cluster.applied();
-        drop(cluster);
-
-        if !removed.is_empty() && self.version >= Version::V6 {
-            let declared = self.shared.gateway.nodes.details(&self.who.name, epoch).unwrap_or_default().adapters;
-            removed.retain(|digest| declared.iter().all(|adapter| adapter.digest != *digest));
-            self.send(Frame::AdaptersRemoved(removed));
         }
     }
 

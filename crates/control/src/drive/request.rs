@@ -244,7 +244,7 @@ impl Request {
             Output::Token { index, .. } => self.gateway.tell_first_token(&self.state, *index),
             Output::Finished { stats, .. } => {
                 self.state.engine_us = self.gateway.routing.queues.engine_us(self.state.id(), self.state.delivered());
-                stats.engine_us = self.state.engine_us;
+                stats.engine_us = self.state.stated_engine_us();
                 self.gateway.note_finished(now, &self.state, stats);
             }
             _ => {}

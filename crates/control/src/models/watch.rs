@@ -2,6 +2,19 @@
 //!
 //! A *switch* is a log entry, and ends a rollout or a drain. A *fallback* serves standby weights only while the chosen ones have no
 //! node. Each gateway decides it alone, so it needs no quorum and leaves the log as it is.
+//!
+//! A rollout is paced by the readiness of its new nodes, since each ready one lets an old one stop. The states of a model:
+//!
+//! | Chosen weights | Standby weights ([`Stage`]) | Requests get | A new standby node is | Next |
+//! |---|---|---|---|---|
+//! | Have nodes | `Behind` | The chosen | Ready | |
+//! | Have nodes | `Uneven` | The chosen | Not ready in the role that is ahead | The other role catches up |
+//! | Have nodes | `Level` | The chosen | Ready | A switch, if all coordinators have the standby weights |
+//! | Have nodes | `Ahead` | The chosen | Ready | The same, or if they have no weights and a timeout of 0 |
+//! | Have none, within the timeout | Have nodes | A wait | Ready | A fallback |
+//! | Have none, after the timeout | Have nodes | The standby | Ready | A switch after [`ABSENCE_MAX`] |
+//!
+//! Standby weights count only if the coordinators have them, or have none. A node with any others is never ready.
 
 use std::time::{Duration, Instant};
 
@@ -12,6 +25,7 @@ use millrace_core::planted::{OperationBug, planted_operation};
 use tracing::info;
 
 use super::Served;
+use super::rollout::{Pools, Stage};
 use crate::gateway::Gateway;
 
 /// How long the chosen weights may have no node before a fallback, and the same after the operator's switch.
@@ -46,19 +60,19 @@ struct Absence {
     fallback: Option<WeightsDigest>,
 }
 
-/// The number of nodes that are up, for each set of weights.
-struct Tally(Vec<(WeightsDigest, usize)>);
+/// The nodes that are up, for each set of weights.
+struct Tally(Vec<(WeightsDigest, Pools)>);
 
 impl Tally {
-    fn nodes(&self, weights: WeightsDigest) -> usize {
-        self.0.iter().find(|(own, _)| *own == weights).map_or(0, |(_, nodes)| *nodes)
+    fn pools(&self, weights: WeightsDigest) -> Pools {
+        self.0.iter().find(|(own, _)| *own == weights).map(|(_, pools)| *pools).unwrap_or_default()
     }
 
     /// The other weights that have the most nodes. A tie is left to the operator.
     fn largest_beside(&self, weights: WeightsDigest) -> Option<WeightsDigest> {
         let others = || self.0.iter().filter(|(own, _)| *own != weights);
-        let &(largest, most) = others().max_by_key(|(_, nodes)| *nodes)?;
-        (others().filter(|(_, nodes)| *nodes == most).count() == 1).then_some(largest)
+        let &(largest, most) = others().max_by_key(|(_, pools)| pools.total())?;
+        (others().filter(|(_, pools)| pools.total() == most.total()).count() == 1).then_some(largest)
     }
 }
 
@@ -106,8 +120,11 @@ impl Gateway {
     /// Whether a member's weights serve, or can without the operator. Until then it is not ready, which stops a rollout.
     pub(crate) fn is_wanted(&self, node: NodeId, epoch: Epoch) -> bool {
         let cluster = self.cluster.read();
-        let Some(Node { model, .. }) = cluster.current(node, epoch) else { return false };
+        let Some(member @ Node { model, .. }) = cluster.current(node, epoch) else { return false };
         let Some(served) = self.models.of_node(model) else { return false };
+        if self.waits_for_other_role(&cluster, served, member) {
+            return false;
+        }
         let Some(own) = served.own_files().map(|own| own.weights) else { return true };
         let is_chosen = self.weights_choice(&cluster, served).is_some_and(|choice| choice.weights == model.weights);
         if is_chosen || planted_operation(OperationBug::WrongWeightsReady) {
@@ -155,6 +172,21 @@ impl Gateway {
         Some((weights, Cause::First))
     }
 
+    /// The stage of a rollout between two sets of weights.
+    fn stage(&self, cluster: &Cluster, served: &Served, from: WeightsDigest, to: WeightsDigest) -> Stage {
+        let pools = |weights| Pools::of(self.up_with(cluster, served, weights));
+        pools(to).stage_against(pools(from))
+    }
+
+    /// Whether a node's pool would otherwise roll on until the serving weights have no node of its role.
+    fn waits_for_other_role(&self, cluster: &Cluster, served: &Served, node: &Node) -> bool {
+        let Some((serving, cause)) = self.serving_weights(cluster, served) else { return false };
+        // Coordinators without weights can tell a rollout from a trial only by their timeout.
+        let is_rollout = served.own_files().is_some() || self.weights_timeout(cause).is_zero();
+        let is_ahead = self.stage(cluster, served, serving, node.model.weights) == Stage::Uneven(node.role);
+        is_rollout && is_ahead && !planted_operation(OperationBug::FastPoolNotHeld)
+    }
+
     fn absence(&self, cluster: &Cluster, served: &Served) -> Option<Absence> {
         let absence = served.watch.lock().absence?;
         let (chosen, _) = self.chosen(cluster, served)?;
@@ -168,11 +200,11 @@ impl Gateway {
 
     /// Counts only the weights that may serve without the operator's order.
     fn tally(&self, cluster: &Cluster, served: &Served) -> Tally {
-        let mut tally: Vec<(WeightsDigest, usize)> = Vec::new();
+        let mut tally: Vec<(WeightsDigest, Pools)> = Vec::new();
         for node in self.nodes_of(cluster, served).filter(|node| node.state.usable() && self.fits(served, node) == Some(true)) {
             match tally.iter_mut().find(|(weights, _)| *weights == node.model.weights) {
-                Some((_, nodes)) => *nodes += 1,
-                None => tally.push((node.model.weights, 1)),
+                Some((_, pools)) => pools.add(node),
+                None => tally.push((node.model.weights, Pools::of([node].into_iter()))),
             }
         }
         tally.retain(|(weights, _)| self.trusts(cluster, served, *weights));
@@ -217,7 +249,7 @@ impl Gateway {
         let begun = Absence { weights: chosen, since: now, had_standby, fallback_from, fallback: None };
         let mut absence = watch.absence.filter(|absence| absence.weights == chosen).unwrap_or(begun);
         if now >= absence.fallback_from {
-            absence.fallback = absence.fallback.filter(|weights| tally.nodes(*weights) > 0).or(standby);
+            absence.fallback = absence.fallback.filter(|weights| tally.pools(*weights).total() > 0).or(standby);
         }
         watch.absence = Some(absence);
 
@@ -244,8 +276,8 @@ impl Gateway {
 
         // The last coordinator's declaration is the switch, so it waits for enough nodes.
         if let Some(own) = files.filter(|own| cluster.switches_to_files(&served.key, self.me, *own)) {
-            let nodes = |weights| self.up_with(cluster, served, weights).count();
-            if nodes(own) < nodes(serving).max(1) && !planted_operation(OperationBug::SwitchWithoutNodes) {
+            let has_nodes = matches!(self.stage(cluster, served, serving, own), Stage::Level | Stage::Ahead);
+            if !has_nodes && !planted_operation(OperationBug::SwitchWithoutNodes) {
                 return None;
             }
         }
@@ -260,15 +292,15 @@ impl Gateway {
             return Some(switch(served, chosen, serving, Cause::Timeout));
         }
 
-        // Coordinators without weights can tell a rollout from a trial only by their timeout.
         let follows_rollouts = served.own_files().is_none() && self.weights_timeout(cause).is_zero() && cause != Cause::Operator;
         if !follows_rollouts || planted_operation(OperationBug::SwitchAtLastNode) {
             return None;
         }
         let tally = self.tally(cluster, served);
         let to = tally.largest_beside(serving)?;
-        let serving_nodes = self.up_with(cluster, served, serving).count();
-        (1..tally.nodes(to)).contains(&serving_nodes).then(|| switch(served, chosen, to, Cause::Timeout))
+        let serving_pools = Pools::of(self.up_with(cluster, served, serving));
+        let is_due = serving_pools.total() > 0 && tally.pools(to).stage_against(serving_pools) == Stage::Ahead;
+        is_due.then(|| switch(served, chosen, to, Cause::Timeout))
     }
 
     fn log_weights(&self, cluster: &Cluster, served: &Served) {

@@ -79,6 +79,13 @@ impl Cluster {
         removed.filter(|digest| self.adapters.iter().all(|each| each.adapter.digest != *digest))
     }
 
+    /// A log index at or after the last change of the adapters.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn adapters_changed(&self) -> u64 {
+        self.adapters_changed
+    }
+
     fn note_removed(&mut self, removed: &RegisteredAdapter) {
         self.removed_adapters.truncate(REMOVED_MAX - 1);
         self.removed_adapters.push_front((self.applied, removed.adapter.digest));
@@ -87,6 +94,7 @@ impl Cluster {
     /// The version rises even after a refusal, since the entry is in the log.
     pub(super) fn change_adapters(&mut self, change: &AdapterChange) -> Answer {
         self.version = self.version.max(Version::V4);
+        self.adapters_changed = self.applied;
         let changed = match change {
             AdapterChange::Add(new) => self.add_adapter(new, false),
             AdapterChange::Replace(new) => self.add_adapter(new, true),
@@ -96,7 +104,11 @@ impl Cluster {
     }
 
     pub(super) fn remove_adapters_of(&mut self, tenant: &str) {
-        self.adapters.retain(|registered| registered.tenant.as_deref() != Some(tenant));
+        let removed = Vec::from_iter(self.adapters.extract_if(.., |registered| registered.tenant.as_deref() == Some(tenant)));
+        for registered in &removed {
+            self.adapters_changed = self.applied;
+            self.note_removed(registered);
+        }
     }
 
     pub(super) fn validate_adapters(&self) -> Result<(), &'static str> {

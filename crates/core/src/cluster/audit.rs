@@ -131,6 +131,9 @@ impl Cluster {
         if self.version >= crate::version::Version::V6 {
             bytes.extend_from_slice(&codec::archive(&self.choices));
         }
+        if self.version >= crate::version::Version::V7 {
+            bytes.extend_from_slice(&self.usage.digest.to_le_bytes());
+        }
         Checksum { method: METHOD, index: self.applied, sum: xxhash_rust::xxh3::xxh3_128(&bytes) }
     }
 

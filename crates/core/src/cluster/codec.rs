@@ -1,7 +1,7 @@
 //! Bytes of commands, answers and snapshots: one version byte, then an rkyv archive, always validated. Equal states give equal bytes.
 //! A snapshot's archive has its length before it and the blocks of the index after it, in pieces ([`Cluster::snapshot_pieces`]).
 //! Between them come the archives of storage policy, if there is any, and from cluster version 4 of the tenants' settings
-//! and of the adapters, and from version 6 of the choices of weights.
+//! and of the adapters, from version 6 of the choices of weights, and from version 7 of the usage.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -15,6 +15,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::policy::PolicyImage;
 use super::settings::TenantSettings;
 use super::storage::Storage;
+use super::usage::Ledger;
 use super::{Answer, Assembly, Audit, Cluster, Command, Eviction, Member, NAME_BYTES_MAX, NODES_MAX, Node, Policy, ReplicaInfo};
 use crate::holders::{Drift, Held, Holders, HoldersError};
 use crate::ids::{Epoch, NodeId, ReplicaId};
@@ -211,7 +212,8 @@ impl Cluster {
         let settings = (self.version >= Version::V4).then(|| archive(&self.settings.image()));
         let adapters = (self.version >= Version::V4).then(|| archive(&self.adapters));
         let choices = (self.version >= Version::V6).then(|| archive(&self.choices));
-        for part in storage.into_iter().chain(settings).chain(adapters).chain(choices) {
+        let usage = (self.version >= Version::V7).then(|| archive(&self.usage.image()));
+        for part in storage.into_iter().chain(settings).chain(adapters).chain(choices).chain(usage) {
             first.extend_from_slice(&(part.len() as u32).to_le_bytes());
             first.extend_from_slice(&part);
         }
@@ -262,6 +264,12 @@ impl Cluster {
             choices = from_archive(archive)?;
             blocks = rest;
         }
+        let mut usage = Ledger::default();
+        if version >= Version::V7 {
+            let (archive, _, rest) = split_archive(blocks)?;
+            usage = Ledger::restore(from_archive(archive)?).map_err(CodecError::Inconsistent)?;
+            blocks = rest;
+        }
         let listed = [image.nodes.len(), image.replicas.len(), image.assemblies.len()];
         let listed_members = (image.members.len(), image.removed.len());
         let mut holders = Holders::default();
@@ -279,7 +287,9 @@ impl Cluster {
             settings,
             adapters,
             removed_adapters: super::adapters::Removed::new(),
+            adapters_changed: image.applied,
             choices,
+            usage,
             replicas: image.replicas.into_iter().collect(),
             members: image.members.into_iter().collect(),
             removed: image.removed.into_iter().collect(),

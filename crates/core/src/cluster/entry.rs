@@ -1,14 +1,15 @@
 //! Log entries, and the replicated cluster version that decides which of them may be written and in which format.
 //!
 //! The version only rises, and only when every coordinator supports the new one. Until then the log and its snapshots stay
-//! readable by the older release. It rises to 4 only with the first tenant setting, so a cluster without any can still roll back.
+//! readable by the older release. Beyond 3 it rises only with the first entry that needs it.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::codec::{self, TAGGED_VERSION};
+use super::usage::Report;
 use super::weights::{ModelKey, WeightsChange};
-use super::{AdapterChange, Answer, Cluster, CodecError, Command, Eviction, TenantSetting};
+use super::{AdapterChange, Answer, Cluster, CodecError, Command, Eviction, KeyChange, PolicyAnswer, TenantSetting};
 use crate::kinds::{KindError, Kinds, TooNew};
 use crate::version::Version;
 
@@ -44,6 +45,12 @@ pub enum Entry {
     /// Records which weights serve a model, and raises the cluster version to 6.
     #[doc(hidden)]
     Weights(ModelKey, WeightsChange),
+    /// Adds what a gateway has counted, and raises the cluster version to 7.
+    #[doc(hidden)]
+    Usage(Report),
+    /// Adds or revokes one API key of a tenant, and raises the cluster version to 7.
+    #[doc(hidden)]
+    Keys(String, KeyChange),
 }
 
 /// Why an entry cannot be read. A replica stops at a committed entry that it cannot read.
@@ -76,6 +83,7 @@ impl Entry {
             Self::Command(command) => codec::check_bounds(command)?,
             Self::RaiseVersion { to } => _ = Version::new(*to).ok_or(UnreadableEntry::Version(*to))?,
             Self::SetStorageQuota { .. } | Self::SetTenantSettings { .. } | Self::Adapters(_) | Self::Weights(..) => {}
+            Self::Usage(_) | Self::Keys(..) => {}
             Self::Evicted(eviction) => codec::check_eviction(eviction)?,
         }
         Ok(entry)
@@ -131,6 +139,7 @@ impl Cluster {
         let is_common = members.into_iter().min().flatten().is_some_and(|common| entry.allowed_at(common).is_ok());
         match entry {
             Entry::SetTenantSettings { .. } | Entry::Adapters(_) | Entry::Weights(..) if is_common => Ok(codec::tagged(entry)),
+            Entry::Usage(_) | Entry::Keys(..) if is_common => Ok(codec::tagged(entry)),
             _ => self.encode_entry(entry),
         }
     }
@@ -144,11 +153,19 @@ impl Cluster {
             Entry::SetStorageQuota { tenant, bytes } => self.apply_once(index, |cluster| cluster.set_storage_quota(tenant, *bytes)),
             Entry::Evicted(eviction) => self.apply_once(index, |cluster| cluster.record_eviction(eviction)),
             Entry::Weights(model, change) => self.apply_once(index, |cluster| cluster.change_weights(model, *change)),
+            Entry::Usage(report) => self.apply_once(index, |cluster| cluster.record_usage(report)),
+            Entry::Keys(tenant, change) => self.apply_once(index, |cluster| cluster.change_keys(tenant, *change)),
             Entry::Adapters(change) => self.apply_once(index, |cluster| cluster.change_adapters(change)),
             Entry::SetTenantSettings { tenant, values } => {
                 self.apply_once(index, |cluster| cluster.set_tenant_settings(tenant, values))
             }
         }
+    }
+
+    /// The version rises even after a refusal, since the entry is in the log.
+    fn change_keys(&mut self, tenant: &str, change: KeyChange) -> Answer {
+        self.version = self.version.max(Version::V7);
+        Answer::Policy(self.policy.change_keys(tenant, change).unwrap_or_else(PolicyAnswer::Refused))
     }
 
     fn raise_version(&mut self, to: u8) -> Answer {

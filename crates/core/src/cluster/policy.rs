@@ -10,7 +10,7 @@ mod tenants;
 
 pub use config::{Change, Config, Kind, SETTINGS, Setting, Spec, ValueError};
 pub use pins::{PIN_BLOCKS_MAX, PINNED_BLOCKS_MAX, PINS_MAX, Pin};
-pub use tenants::{API_KEYS_MAX, ApiKeyDigest, Limits, LimitsChange, Tenant};
+pub use tenants::{API_KEYS_MAX, ApiKeyDigest, KeyChange, Limits, LimitsChange, Tenant};
 
 use alloc::collections::BTreeMap;
 use alloc::format;

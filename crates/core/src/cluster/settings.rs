@@ -42,6 +42,12 @@ impl TenantSetting {
     /// Its own TPOT SLO in milliseconds; 0 for the cluster's.
     #[doc(hidden)]
     pub const SLO_TPOT_MS: Self = Self(9);
+    /// Prompt tokens in a minute that are not cached; 0 for no limit.
+    #[doc(hidden)]
+    pub const UNCACHED_TOKENS_PER_MINUTE: Self = Self(10);
+    /// 1 applies the tenant's limits to all gateways together.
+    #[doc(hidden)]
+    pub const CLUSTER_LIMITS: Self = Self(11);
     /// The greatest weight.
     pub const WEIGHT_MAX: u32 = 1000;
 }

@@ -39,6 +39,8 @@ crate::kinds! {
     27 rev 1 since 4: (tenant, values) => { Self::SetTenantSettings { tenant, values } }
     30 rev 1 since 4: (change) => { Self::Adapters(change) }
     31 rev 1 since 6: (model, change) => { Self::Weights(model, change) }
+    32 rev 1 since 7: (report) => { Self::Usage(report) }
+    33 rev 1 since 7: (tenant, change) => { Self::Keys(tenant, change) }
 }
 
 crate::kinds! {

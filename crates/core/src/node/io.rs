@@ -93,6 +93,9 @@ pub enum NodeInput {
     RoundEnded,
     /// An operator stops the process.
     Stop,
+    /// The process will be stopped soon, so its KV is written from now on without the write delay.
+    #[doc(hidden)]
+    StopExpected,
     /// All that has happened is told, and time has passed: see to what is due, begin the next step. After each batch of other inputs,
     /// and at [`Node::deadline`](super::Node::deadline).
     Turn,

@@ -3,9 +3,10 @@
 use alloc::vec::Vec;
 
 use super::{Node, NodeOutput};
+use crate::identity::Owner;
 use crate::ids::Time;
 use crate::message::{Frame, Hits, ShortLoad, TierLoad, TokenOut};
-use crate::tier::Medium;
+use crate::tier::{Index, Medium, Store};
 
 /// The shortest time between two reports of changed tiers, and the longest between any two.
 const REPORT_US_MIN: u64 = 50_000;
@@ -38,6 +39,13 @@ impl Node {
         load.hits = self.tier_reports.hits;
         load.served_blocks = self.serving.served_blocks();
         load
+    }
+
+    /// The bytes of each tenant's records on the disk. O(tenants).
+    #[doc(hidden)]
+    pub fn disk_bytes_by_tenant(&self) -> impl Iterator<Item = (Owner, u64)> {
+        let index = self.stores.store(Medium::Disk).and_then(Store::index);
+        index.into_iter().flat_map(Index::bytes_by_tenant)
     }
 
     /// Counts the hits of a prompt, and tells its gateway where they came from. Returns what its loads did not deliver.

@@ -147,6 +147,10 @@ impl Index {
         Some((run.owner, &run.names, run.depth))
     }
 
+    pub(crate) fn bytes_by_tenant(&self) -> impl Iterator<Item = (Owner, u64)> + '_ {
+        self.tenants.iter().map(|(owner, share)| (*owner, share.bytes))
+    }
+
     pub(crate) fn owners(&self) -> impl Iterator<Item = Owner> + '_ {
         self.tenants.keys().copied().chain(self.strays.owners())
     }

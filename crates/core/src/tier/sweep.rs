@@ -154,6 +154,12 @@ impl Sweep {
         }
     }
 
+    /// The bytes that each tenant has left, once the sweep is over.
+    #[doc(hidden)]
+    pub fn bytes_by_tenant(&self) -> impl Iterator<Item = (Owner, u64)> {
+        self.room.tenants.iter().map(|(owner, bytes)| (*owner, *bytes))
+    }
+
     /// The listing has come to a record.
     pub fn listed(&mut self, key: &Key) -> Want {
         match &mut self.phase {

@@ -17,7 +17,7 @@ pub(super) fn checks(nodes: &[&Value]) -> Vec<Check> {
         models.entry(text(&node["model"]["name"])).or_default().push(node);
     }
     let differences = models.iter().flat_map(|(model, nodes)| differences(model, nodes));
-    differences.chain(adapter_failures(nodes)).collect()
+    differences.chain(adapter_failures(nodes)).chain(missing_adapters(nodes)).collect()
 }
 
 fn differences(model: &str, nodes: &[&Value]) -> Vec<Check> {
@@ -52,6 +52,20 @@ fn adapter_failures(nodes: &[&Value]) -> Vec<Check> {
         Some(warning("adapters", format!("{name} cannot be loaded on {}: {reason}", names(nodes.into_iter())?), cure.into()))
     };
     failures.into_iter().filter_map(check).collect()
+}
+
+fn missing_adapters(nodes: &[&Value]) -> Vec<Check> {
+    let mut lacking = BTreeMap::<String, Vec<&Value>>::new();
+    for node in nodes {
+        for name in list(&node["missing_adapters"]) {
+            lacking.entry(text(name)).or_default().push(node);
+        }
+    }
+    let cure = "start a node that has a copy, restore the adapter's directory, or remove it with `millctl lora remove`";
+    let check = |(name, nodes): (String, Vec<&Value>)| {
+        Some(warning("adapters", format!("the files of {name} are missing on {}", names(nodes.into_iter())?), cure.into()))
+    };
+    lacking.into_iter().filter_map(check).collect()
 }
 
 /// `None` for no node.

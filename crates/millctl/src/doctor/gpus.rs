@@ -8,10 +8,16 @@ use serde_json::Value;
 use super::checks::{Check, Verdict};
 use crate::table::{list, text};
 
-/// Nothing for a cluster of CPUs.
+/// A cluster of CPUs has only what its nodes warn of.
 pub(super) fn checks(nodes: &[&Value]) -> Vec<Check> {
     let mut checks = devices(nodes);
     checks.extend(cut_contexts(nodes));
+    for node in nodes.iter().filter(|node| !node["gpu"].is_object()) {
+        for own in list(&node["warnings"]) {
+            let detail = format!("{}: {}", text(&node["name"]), text(&own["warning"]));
+            checks.push(Check { name: "node".into(), verdict: Verdict::Warn, detail, cure: Some(text(&own["cure"])) });
+        }
+    }
     checks
 }
 

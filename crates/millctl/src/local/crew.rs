@@ -58,6 +58,13 @@ impl Crew {
         orders.send(order).await.with_context(|| format!("{name} is not kept any more"))
     }
 
+    /// Gives an order to every process of these kinds, unless it has too many waiting.
+    pub fn order_all(&self, kinds: &[Role], order: Order) {
+        for kept in self.kept.lock().iter().filter(|kept| kinds.contains(&kept.kind)) {
+            let _ = kept.orders.try_send(order);
+        }
+    }
+
     /// Stops everybody, nodes first, and waits for it.
     pub async fn stop(&self) {
         let kept = std::mem::take(&mut *self.kept.lock());

@@ -411,6 +411,8 @@ impl Local {
     /// Stops everything and waits for it: the door, the nodes, the coordinators; then the folder is let go.
     pub async fn stop(self) {
         self.stop_front.begin("stopping");
+        // A container may be killed before the requests have ended, so the nodes begin to write their KV now.
+        self.crew.order_all(&[Role::Prefill, Role::Decode], Order::ExpectStop);
         let mut front = self.front;
         // A stopping node takes no request, so those in the gateways' queues have to end first.
         if tokio::time::timeout(self.shutdown_timeout, &mut front).await.is_err() {

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use millrace_core::message::Role;
+use millrace_net::shutdown::STOP_NOTICE;
 use serde::Deserialize;
 use std::net::SocketAddr;
-use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -27,6 +28,8 @@ pub const BACKOFF_MIN: Duration = Duration::from_millis(200);
 pub const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Starts of a process that never served; then there is no sense in another.
 pub const STARTS_MAX: u32 = 3;
+/// What a node logs when the cluster will never take it.
+const REFUSED: &str = "the cluster refuses";
 /// Time that a coordinator has to stop when asked; then it is killed.
 pub const STOP_WAIT_MAX: Duration = Duration::from_secs(8);
 /// In a large cluster it has this long for each process: all stop at once, and unloading LibTorch takes each 0.1 s of CPU.
@@ -127,6 +130,10 @@ pub enum Order {
     Stop,
     /// Die now, as from `kill -9`; what follows is as if it had died by itself.
     Kill,
+    /// Stop as usual, and start again.
+    Restart,
+    /// A stop is coming.
+    ExpectStop,
 }
 
 /// The board with the state of all processes. Each keeper writes its own.
@@ -145,6 +152,7 @@ pub struct Keeper {
 /// How one life of a process ended.
 enum End {
     Stopped,
+    Restarted,
     Died(String),
     /// It has said what is wrong, and would say the same again.
     Refused(String),
@@ -187,17 +195,20 @@ impl Keeper {
             let born = Instant::now();
             let (why, starts_max) = match self.live().await {
                 End::Stopped => return,
+                End::Restarted => continue,
                 End::Died(why) => (why, STARTS_MAX),
                 End::Refused(why) => (why, 1),
             };
             if born.elapsed() > BACKOFF_MAX {
                 backoff = BACKOFF_MIN;
             }
-            let hopeless = !self.ever_served && self.state().starts >= starts_max;
+            // A node says that it serves before it joins.
+            let was_refused = starts_max == 1 && self.state().starts == 1 && logs::log_tail(&self.spec.log).contains(REFUSED);
+            let hopeless = was_refused || !self.ever_served && self.state().starts >= starts_max;
             if hopeless || !self.spec.restart {
                 (self.say)(&format!("{} {why}; it is not started again", self.spec.name));
                 self.edit(|state| state.failed = Some(why));
-                while matches!(self.orders.recv().await, Some(Order::Kill)) {}
+                while self.orders.recv().await.is_some_and(|order| order != Order::Stop) {}
                 return;
             }
             (self.say)(&format!("{} {why}; starting it again in {:.1} s", self.spec.name, backoff.as_secs_f64()));
@@ -215,7 +226,7 @@ impl Keeper {
         loop {
             tokio::select! {
                 () = &mut pause => return false,
-                order = self.orders.recv() => if order != Some(Order::Kill) { return true },
+                order = self.orders.recv() => if order.is_none_or(|order| order == Order::Stop) { return true },
             }
         }
     }
@@ -236,6 +247,16 @@ impl Keeper {
                 status = life.child.wait() => break self.end(status),
                 order = self.orders.recv() => match order {
                     Some(Order::Kill) => drop(life.child.start_kill()),
+                    Some(Order::ExpectStop) => {
+                        if let Some(stdin) = &mut life.stdin {
+                            // A process that has ended is noticed by its exit.
+                            let _ = stdin.write_all(STOP_NOTICE).await;
+                        }
+                    }
+                    Some(Order::Restart) => {
+                        self.stop(life).await;
+                        break End::Restarted;
+                    }
                     Some(Order::Stop) | None => {
                         self.stop(life).await;
                         break End::Stopped;

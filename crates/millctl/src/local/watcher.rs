@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::crew::Crew;
+use super::process::Order;
 use super::specs::Specs;
 use super::{Place, State, port_guard};
 use crate::ask::Asker;
@@ -143,6 +144,8 @@ pub struct Watcher {
     linked: Option<u32>,
     /// When the certificates are next looked at.
     next_renewal: Instant,
+    /// The starts of the node for which the coordinators were last restarted, so that each of its lives does that once.
+    starts_at_reload: u32,
 }
 
 impl Watcher {
@@ -156,7 +159,12 @@ impl Watcher {
         let (view, seen) = watch::channel(View::default());
         let (gateways, listed) = watch::channel(Vec::new());
         let (board, crew) = (crew.board.subscribe(), Arc::downgrade(crew));
-        Ok((Self { place, specs, crew, board, view, gateways, asker, linked: None, next_renewal: Instant::now() }, seen, listed))
+        let next_renewal = Instant::now();
+        Ok((
+            Self { place, specs, crew, board, view, gateways, asker, linked: None, next_renewal, starts_at_reload: 1 },
+            seen,
+            listed,
+        ))
     }
 
     /// Runs until `stop`; gives the folder back, so that it is let go last.
@@ -180,7 +188,7 @@ impl Watcher {
                     self.linked = linked(&self.asker, &states);
                     self.follow(&view.members).await;
                     self.mark(view.auth_required);
-                    self.tell_standby(&view);
+                    self.mend_standby(&view, &states);
                     self.view.send_if_modified(|old| std::mem::replace(old, view.clone()) != view);
                 }
             }
@@ -207,9 +215,15 @@ impl Watcher {
         }
     }
 
-    /// A node that restarts after its files have changed is up, and serves nothing.
-    fn tell_standby(&self, view: &View) {
+    /// A node that restarts after its files have changed is up, and serves nothing. The coordinators then read the files again too.
+    fn mend_standby(&mut self, view: &View, states: &[State]) {
         for node in view.stranded.iter().filter(|node| !self.view.borrow().stranded.contains(node)) {
+            let restarted = states.iter().find(|state| state.name == *node && state.starts > self.starts_at_reload);
+            if let Some((state, crew)) = restarted.zip(self.crew.upgrade()) {
+                self.starts_at_reload = state.starts;
+                tell(&format!("{node} has restarted with other weights; restarting the coordinators to serve them"));
+                return crew.order_all(&[Role::Coordinator], Order::Restart);
+            }
             let remedy = format!("`millctl model switch {node}` serves its weights");
             tell(&format!("warning: {node} stands by, and the chosen weights have no node; {remedy}"));
         }

@@ -6,9 +6,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::fs::Permissions;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -44,6 +46,8 @@ pub(super) struct Rendezvous {
 pub(crate) struct Rings {
     pub(crate) outgoing: OnceLock<Outgoing>,
     pub(crate) incoming: OnceLock<Arc<Reader>>,
+    /// Why the dialer has none, although its peer is on this host.
+    pub(crate) failure: OnceLock<String>,
 }
 
 /// The ring that this side writes.
@@ -107,6 +111,10 @@ impl Rendezvous {
         let path = self.path(&secrets.name);
         let listener = UnixListener::bind(&path)?;
         let bound = self.dir.is_some().then(|| Bound(path));
+        if let Some(Bound(path)) = &bound {
+            // The directory's mode decides who may connect, and each end proves itself anyway.
+            std::fs::set_permissions(path, Permissions::from_mode(0o666))?;
+        }
 
         let (this, link) = (self.clone(), link.clone());
         tokio::spawn(async move {

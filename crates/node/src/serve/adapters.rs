@@ -1,6 +1,7 @@
 //! The threads that load LoRA adapters beside the engine, and the record of those that fail to load.
 
 mod copies;
+mod keeping;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -14,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 pub(super) use self::copies::Copies;
+pub(super) use self::keeping::Keeping;
 use super::event::Event;
 
 /// Loads at a time, so that one download does not hold up all others.
@@ -111,9 +113,9 @@ impl Worker {
             return self.loader.load(adapter);
         }
 
-        // A node that joined after the adapter was added has had no order to copy it.
+        // A node that joined after the adapter was added may not have copied it yet.
         if self.copies.find(adapter).is_none() {
-            self.copies.keep(adapter);
+            self.copies.keep(adapter, 0);
         }
         let Some(copy) = self.copies.find(adapter) else { return self.loader.load(adapter) };
         let Err(of_copy) = self.loader.load(&copy) else { return Ok(()) };

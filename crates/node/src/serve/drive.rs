@@ -1,6 +1,7 @@
 //! The drive loop of a node: waits for what happens, tells the machine (`millrace_core::node`), does what it wants done. It holds no policy.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -40,6 +41,8 @@ const LAST_WORD_WAIT_MAX: Duration = Duration::from_secs(1);
 const STATUS_INTERVAL_US: u64 = 50_000;
 /// The shortest time between two reports of the recent steps.
 const STEPS_INTERVAL_US: u64 = 2_000_000;
+/// The same for the tenants' stored KV.
+const STORED_INTERVAL_US: u64 = 5_000_000;
 
 /// The machine of a node, and what it acts through.
 pub(super) struct Drive {
@@ -56,6 +59,9 @@ pub(super) struct Drive {
     pub(super) masks: Option<MaskWorkers>,
     pub(super) images: Option<super::images::ImageWorkers>,
     pub(super) adapters: Option<super::adapters::AdapterWorkers>,
+    pub(super) keeping: Arc<super::adapters::Keeping>,
+    pub(super) engine_time: super::engine_time::EngineTime,
+    pub(super) stalls: super::stalls::Stalls,
     pub(super) adapter_failures: super::adapters::Failures,
     pub(super) spans: Spans,
     pub(super) storage: Storage,
@@ -92,6 +98,7 @@ impl Drive {
         let mut stopping = false;
         let mut status_due = Time(0);
         let mut steps_due = Time(0);
+        let mut stored_due = Time(0);
         loop {
             if self.read_group()?.is_some_and(|state| state.is_draining) {
                 shutdown.begin("another data-parallel rank is shutting down");
@@ -100,7 +107,12 @@ impl Drive {
             self.compute.collect();
             if self.now() >= status_due {
                 status_due = self.now().after(STATUS_INTERVAL_US);
+                if shutdown.is_expected() {
+                    self.tell(NodeInput::StopExpected)?;
+                }
                 self.observer.sweep(&self.node);
+                self.engine_time.retain(|attempt| self.node.knows(attempt));
+                self.report_missing_adapters();
                 self.report_adapters();
                 self.report_group();
                 self.report_stall();
@@ -111,6 +123,10 @@ impl Drive {
             if self.now() >= steps_due {
                 steps_due = self.now().after(STEPS_INTERVAL_US);
                 self.report_steps();
+            }
+            if self.now() >= stored_due {
+                stored_due = self.now().after(STORED_INTERVAL_US);
+                self.report_stored_kv();
             }
             if self.over {
                 return Ok(());
@@ -159,7 +175,26 @@ impl Drive {
 
     fn report_stall(&mut self) {
         let seconds = self.node.engine_stalled_s();
-        if std::mem::replace(&mut self.details.engine_stalled_s, seconds) != seconds {
+        let has_stalled = self.stalls.turn(self.now());
+        if (seconds, has_stalled) != (self.details.engine_stalled_s, self.details.has_stalled) {
+            self.details.engine_stalled_s = seconds;
+            self.details.has_stalled = has_stalled;
+            self.send_details();
+        }
+    }
+
+    fn report_missing_adapters(&mut self) {
+        let missing = self.keeping.missing();
+        if missing != self.details.missing_adapters {
+            self.details.missing_adapters = missing;
+            self.send_details();
+        }
+    }
+
+    fn report_stored_kv(&mut self) {
+        let stored = self.storage.stored_kv(&self.node);
+        if stored != self.details.stored_kv {
+            self.details.stored_kv = stored;
             self.send_details();
         }
     }
@@ -208,10 +243,13 @@ impl Drive {
     }
 
     fn publish_status(&self) {
+        let is_serving = self.node.joined().is_some() && self.node.is_ready();
+        let adapters_wait = if is_serving { self.keeping.check_ready() } else { None };
         let phase = match self.node.joined() {
             None => Phase::Joining,
             Some(_) if self.details.engine_stalled_s > 0 => Phase::Stalled { seconds: self.details.engine_stalled_s },
             Some(_) if self.node.is_standby() => Phase::Standby,
+            Some(_) if adapters_wait.is_some() => Phase::CopyingAdapters,
             Some(_) if self.node.is_ready() => Phase::Ready,
             Some(_) => Phase::Indexing,
         };
@@ -219,6 +257,7 @@ impl Drive {
         let load = Load { stale_frames: counts.stale_frames, resumes: counts.resumes, ..self.node.batch().load() };
         self.status.send_replace(Status {
             engine_phase: None,
+            adapters_wait,
             metrics: Some(self.observer.metrics.clone()),
             phase,
             load,
@@ -254,6 +293,7 @@ impl Drive {
                 let (version, data_connections) = (link.version(), link.lane_count());
                 if ours && replica.is_none() {
                     self.report_transport(&name, link.shares_memory());
+                    self.warnings.dialed(&name, link.shared_memory_failure());
                 }
                 self.links.insert(no, link);
                 match replica {
@@ -298,12 +338,18 @@ impl Drive {
                 self.report_adapters();
                 NodeInput::AdapterLoaded(digest, result)
             }
+            Event::AdapterCopied(digest) => {
+                self.adapter_failures.loaded(Instant::now(), digest, None);
+                self.report_adapters();
+                return Ok(());
+            }
             Event::Gpu(gpu) => {
                 self.details.gpu = gpu;
                 self.send_details();
                 return Ok(());
             }
-            Event::Node(input @ NodeInput::Stepped { .. }) => {
+            Event::Node(input @ NodeInput::Stepped { elapsed_us, .. }) => {
+                self.engine_time.ended(elapsed_us);
                 self.compute.stepped();
                 self.observer.metrics.step_times.lock().cpu_wait = self.compute.take_cpu_wait();
                 self.read_group()?;
@@ -356,6 +402,7 @@ impl Drive {
         if let Some(offload) = self.node.batch().kv_offload() {
             self.warnings.step_begun(self.now(), &step, offload);
         }
+        self.engine_time.begun(&step);
         if self.compute.begin(step) {
             return Ok(());
         }
@@ -370,7 +417,14 @@ impl Drive {
 
     fn act(&mut self, output: NodeOutput) -> Result<()> {
         match output {
-            NodeOutput::Send(no, frame) => self.send(no, frame),
+            NodeOutput::Send(no, mut frame) => {
+                match &mut frame {
+                    Frame::ScoredToken(scored) => scored.engine_us = self.engine_time.take(scored.token.attempt),
+                    Frame::Work(work, _) => self.engine_time.set_times(work.times),
+                    _ => {}
+                }
+                self.send(no, frame);
+            }
             NodeOutput::Dial(source) => self.dialer.dial(source.peer, source.role),
             NodeOutput::Close(no, why) => self.links.get(&no).into_iter().for_each(|link| link.close(why)),
             NodeOutput::Greet(node, epoch) => self.dialer.greet(node, epoch),

@@ -24,6 +24,8 @@ pub(super) enum Event {
     Gpu(Option<GpuDetails>),
     /// The load of an adapter has ended.
     AdapterLoaded(AdapterDigest, Option<AdapterFailure>),
+    /// The node has a copy of this adapter now, so an earlier failure to load it no longer counts.
+    AdapterCopied(AdapterDigest),
     /// Anything else, as the machine wants to hear it.
     Node(NodeInput),
 }

@@ -22,6 +22,9 @@ use millrace_net::endpoint::Endpoint;
 use super::process::resident_bytes_max;
 use crate::shutdown::Shutdown;
 
+const STANDING_BY: &str = "standing by: other weights serve, until the coordinators and each role have these or until \
+                           `millctl model switch`";
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Phase {
     #[default]
@@ -37,6 +40,8 @@ pub(super) enum Phase {
     Indexing,
     /// Its weights wait for a switch. `millctl join` knows this by the first words of its reason.
     Standby,
+    /// Another node may have the only copy of an adapter.
+    CopyingAdapters,
     Ready,
     /// A step takes far longer than it should.
     Stalled {
@@ -66,6 +71,8 @@ pub(super) struct Status {
     pub(super) phase: Phase,
     /// What the engine does while it loads, if it says so.
     pub(super) engine_phase: Option<&'static str>,
+    /// The reason for [`Phase::CopyingAdapters`].
+    pub(super) adapters_wait: Option<String>,
     pub(super) load: Load,
     pub(super) tiers: TierLoad,
     /// On a GPU: its pool, and the blocks that admitted sequences need there.
@@ -102,7 +109,8 @@ impl Probe for NodeProbe {
             phase @ (Phase::AwaitingWeights | Phase::FetchingWeights { .. }) => Err(phase.weights_progress().unwrap_or_default()),
             Phase::Joining => Err("not joined to the cluster yet".into()),
             Phase::Indexing => Err("indexing the stored KV".into()),
-            Phase::Standby => Err("standing by: the coordinators have other weights; `millctl model switch` serves these".into()),
+            Phase::Standby => Err(STANDING_BY.into()),
+            Phase::CopyingAdapters => Err(status.adapters_wait.clone().unwrap_or_default()),
             Phase::Failed => Err("exiting after a fatal error".into()),
             Phase::Stalled { seconds } => Err(format!("the engine has made no progress for {seconds} s")),
             Phase::Ready => Ok(()),

@@ -52,16 +52,11 @@ pub(super) struct Links {
     next: Arc<AtomicU64>,
     streams: StreamContext,
     probes: Probes,
-    adapter_copies: Arc<super::adapters::Copies>,
+    adapters: Arc<super::adapters::Keeping>,
 }
 
 impl Links {
-    pub(super) fn new(
-        endpoint: Endpoint,
-        hello: Hello,
-        streams: StreamContext,
-        adapter_copies: Arc<super::adapters::Copies>,
-    ) -> Self {
+    pub(super) fn new(endpoint: Endpoint, hello: Hello, streams: StreamContext, adapters: Arc<super::adapters::Keeping>) -> Self {
         let uplink_hello = watch::Sender::new(hello.clone());
         let probes = Probes::new(endpoint.clone());
         Self {
@@ -71,7 +66,7 @@ impl Links {
             next: Arc::new(AtomicU64::new(1)),
             streams,
             probes,
-            adapter_copies,
+            adapters,
         }
     }
 
@@ -97,25 +92,11 @@ impl Links {
             return;
         }
         while let Some(frame) = receiver.receive().await {
-            match frame {
-                Frame::Probe(order) => {
-                    tokio::spawn(self.clone().probe(order, link.clone()));
-                    continue;
-                }
-                Frame::CopyAdapter(order, adapter) => {
-                    let (copies, link) = (self.adapter_copies.clone(), link.clone());
-                    tokio::task::spawn_blocking(move || {
-                        link.send_frame(&Frame::AdapterCopied(order, copies.keep(&adapter))).is_ok()
-                    });
-                    continue;
-                }
-                // The node drops their KV.
-                Frame::AdaptersRemoved(ref digests) => {
-                    let (copies, digests) = (self.adapter_copies.clone(), digests.clone());
-                    tokio::task::spawn_blocking(move || copies.remove(&digests));
-                }
-                _ => {}
+            if let Frame::Probe(order) = frame {
+                tokio::spawn(self.clone().probe(order, link.clone()));
+                continue;
             }
+            let Some(frame) = self.adapters.take_frame(frame, &link) else { continue };
             if events.send(Event::Node(NodeInput::Frame(no, Box::new(frame)))).await.is_err() {
                 return;
             }
@@ -146,6 +127,7 @@ impl Links {
         match Link::accept(connection, &hello).await {
             Ok((link, receiver)) if matches!(link.peer().role, Role::Prefill | Role::Decode) => match offer {
                 _ if link.hello().is_for_probe() => self.probes.answer(link, receiver).await,
+                _ if link.hello().is_for_adapters() => self.adapters.serve(link, receiver).await,
                 _ if !link.hello().is_for_weights() => self.read(link, receiver, None).await,
                 Some(offer) => offer.serve(link, receiver).await,
                 None => link.close("this node offers no weights"),
@@ -306,7 +288,7 @@ mod tests {
             pages: crate::serve::pages::Pages::new(KvSlab::new(64, 1, 1).unwrap()),
             events: events_tx,
         };
-        let links = Links::new(own, hello("prefill-1"), streams, Arc::default());
+        let links = Links::new(own, hello("prefill-1"), streams, Arc::new(crate::serve::adapters::Keeping::new(Arc::default())));
         tokio::spawn(links.keep_uplinks(replicas[..1].to_vec(), told));
         assert_eq!(next(&mut events).await, (1, true), "the one of the command line");
         let list = |of: &[usize]| -> Vec<ReplicaAddress> {

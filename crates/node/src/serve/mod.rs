@@ -11,6 +11,7 @@ mod compat;
 mod compute;
 mod cpu_wait;
 mod drive;
+mod engine_time;
 mod event;
 pub mod follower;
 mod group;
@@ -28,6 +29,7 @@ pub mod process;
 mod receiving;
 mod replicas;
 mod sending;
+mod stalls;
 mod storage;
 #[cfg(test)]
 mod testing;
@@ -102,7 +104,9 @@ impl Config {
         let (events_tx, events) = mpsc::channel(event::EVENTS_MAX);
         let pages = pages::Pages::new(slab).with_head_of(engine.as_ref())?;
         let streams = receiving::StreamContext { gates: receiving::Gates::default(), pages, events: events_tx.clone() };
-        let dialer = links::Links::new(endpoint.clone(), hello, streams.clone(), self.adapter_copies.clone());
+        let keeping = Arc::new(adapters::Keeping::new(self.adapter_copies.clone()));
+        tokio::spawn(keeping.clone().run(endpoint.clone(), hello.for_adapters(), events_tx.clone()));
+        let dialer = links::Links::new(endpoint.clone(), hello, streams.clone(), keeping.clone());
         if let Some(digest) = engine.config_digest() {
             dialer.report_config(digest);
         }
@@ -144,6 +148,7 @@ impl Config {
         details.takes_standby = true;
         details.sampling_defaults = engine.sampling_defaults();
         details.tokenizer_content = engine.tokenizer_content();
+        details.template_digest = engine.template_digest();
         let warnings = warnings::Warnings::new(engine.warnings(), slab, self.model.layout.block_tokens);
         details.gpu = engine.gpu();
         details.warnings = warnings.current(Time(0));
@@ -153,6 +158,7 @@ impl Config {
         details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
         details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
         details.copies_adapters = cache.is_some();
+        details.shares_adapters = true;
         let adapters = cache.map(|cache| adapters::AdapterWorkers::new(cache, self.adapter_copies, events_tx.clone()));
         let compute = Compute::start(engine, events_tx, self.by_layer).context("starting the engine's thread")?;
         let drive = drive::Drive {
@@ -169,6 +175,9 @@ impl Config {
             masks,
             images,
             adapters,
+            keeping,
+            engine_time: engine_time::EngineTime::default(),
+            stalls: stalls::Stalls::default(),
             adapter_failures: adapters::Failures::default(),
             spans: sending::Spans::new(streams.clone(), offer.map(|offer| offer.kv.clone()).unwrap_or_default()),
             streams,

@@ -11,14 +11,17 @@ mod pool;
 mod tests;
 mod threads;
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, Result, ensure};
 use millrace_core::engine::Engine;
+use millrace_core::identity::Owner;
 use millrace_core::layout::Windows;
-use millrace_core::message::ModelIdentity;
-use millrace_core::node::NodeInput;
+use millrace_core::message::{ModelIdentity, StoredKv};
+use millrace_core::node::{Node, NodeInput};
 use millrace_core::tier::record::Format;
 use millrace_core::tier::{Job, Limits, Medium, NodeSizes, TierConfig};
 use millrace_storage::{Config, Driver};
@@ -34,6 +37,8 @@ use super::receiving::StreamContext;
 
 /// The files that the loads of one tier keep open. A history of 100,000 tokens of Llama 70B has about 530.
 const OPEN_FILES_MAX: u64 = 8192;
+/// The tenants whose stored KV a node reports.
+const STORED_TENANTS_MAX: usize = 1024;
 
 /// A node's tiers before their threads start.
 #[derive(Default)]
@@ -122,6 +127,25 @@ impl Storage {
         if let Some(tier) = self.0.iter().find(|tier| tier.medium() == medium) {
             tier.submit(job);
         }
+    }
+
+    /// The tenants that have the most KV in the tiers.
+    pub(super) fn stored_kv(&self, node: &Node) -> Vec<StoredKv> {
+        let mut tenants = BTreeMap::<Owner, StoredKv>::new();
+        for (owner, bytes) in node.disk_bytes_by_tenant() {
+            tenants.entry(owner).or_default().disk_bytes = bytes;
+        }
+        for (owner, bytes) in self.0.iter().flat_map(|tier| tier.driver().swept_bytes()) {
+            tenants.entry(owner).or_default().shared_bytes = bytes;
+        }
+        for (owner, stored) in &mut tenants {
+            stored.owner = *owner;
+        }
+
+        let mut largest = Vec::from_iter(tenants.into_values());
+        largest.sort_by_key(|stored| Reverse(stored.disk_bytes + stored.shared_bytes));
+        largest.truncate(STORED_TENANTS_MAX);
+        largest
     }
 }
 

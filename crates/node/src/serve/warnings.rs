@@ -1,4 +1,5 @@
-//! What the node itself finds slow, for `millctl doctor`: a shared pool without huge pages, and streamed KV that delays other sequences.
+//! What the node itself finds slow, for `millctl doctor`: a shared pool without huge pages, streamed KV that delays other sequences,
+//! and KV that takes QUIC within one host.
 
 use bytesize::ByteSize;
 use millrace_core::device::KvOffload;
@@ -24,6 +25,8 @@ pub(super) struct Warnings {
     slowed_tokens: u64,
     /// When streaming last slowed a token, and the longest upload since the warning began.
     slowed: Option<(Time, u64)>,
+    /// The last node of this host with which it failed to share memory, and why.
+    unshared: Option<(String, String)>,
 }
 
 impl Warnings {
@@ -34,7 +37,7 @@ impl Warnings {
             tracing::warn!("{what}; {cure}");
             lasting.push((what, cure));
         }
-        Self { lasting, block_tokens: block_tokens.into(), slowed_tokens: 0, slowed: None }
+        Self { lasting, block_tokens: block_tokens.into(), slowed_tokens: 0, slowed: None, unshared: None }
     }
 
     /// Counts the decoding sequences that wait in this step for the uploads of a sequence that is larger than the device.
@@ -56,6 +59,14 @@ impl Warnings {
         }
     }
 
+    /// The node has a new link to `peer`.
+    pub(super) fn dialed(&mut self, peer: &str, shared_memory_failure: Option<&str>) {
+        self.unshared.take_if(|(earlier, _)| earlier == peer);
+        if let Some(reason) = shared_memory_failure {
+            self.unshared = Some((peer.into(), reason.into()));
+        }
+    }
+
     /// The tokens that [`Self::step_begun`] has counted.
     pub(super) const fn slowed_tokens(&self) -> u64 {
         self.slowed_tokens
@@ -69,7 +80,11 @@ impl Warnings {
                         `millctl config set slo.tpot_ms=MS`";
             (what, cure.into())
         });
-        self.lasting.iter().cloned().chain(streaming).collect()
+        let unshared = self.unshared.as_ref().map(|(peer, reason)| {
+            let what = format!("it shares no memory with {peer} on the same host, so KV takes QUIC: {reason}");
+            (what, "let both nodes' users write to --kv-socket-dir, or accept it with --kv-transport quic".into())
+        });
+        self.lasting.iter().cloned().chain(streaming).chain(unshared).collect()
     }
 
     /// `None` unless streaming has slowed a token recently.

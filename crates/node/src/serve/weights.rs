@@ -225,7 +225,7 @@ async fn log_progress(status: watch::Receiver<Status>) {
 /// Other nodes wait for as long as this runs.
 async fn keep_claim(mut coordinators: Coordinators, mut status: watch::Receiver<Status>) {
     let listed = async {
-        if status.wait_for(|status| matches!(status.phase, Phase::Ready | Phase::Standby)).await.is_ok() {
+        if status.wait_for(|status| matches!(status.phase, Phase::Ready | Phase::Standby | Phase::CopyingAdapters)).await.is_ok() {
             sleep(CLAIM_LINGER).await;
         }
     };

@@ -5,6 +5,12 @@ use alloc::vec::Vec;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::{Hello, WeightsSource};
+use crate::ids::{Epoch, NodeId};
+
+/// The node number in the greeting of a link that is only for adapters' copies. No member has it.
+const SEEKS_ADAPTERS: NodeId = NodeId(u32::MAX - 2);
+
 /// Digest of an adapter's files. Nodes cache adapters by it, and it enters the block hashes.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AdapterDigest(pub [u8; 32]);
@@ -31,6 +37,34 @@ pub enum AdapterCopy {
     NotKept(String),
     /// The node cannot read the directory, or found other files in it.
     Unreadable(String),
+}
+
+/// The adapters that were added to a node's model at run time.
+#[doc(hidden)]
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AdapterList {
+    /// The log index that the coordinator has applied. 0 says that it has yet to catch up, and that its list will follow.
+    pub index: u64,
+    pub adapters: Vec<Adapter>,
+    /// The other nodes that may have copies.
+    pub peers: Vec<WeightsSource>,
+}
+
+impl Hello {
+    /// The greeting of a link that is only for adapters' copies.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_adapters(&self) -> Self {
+        Self { node: SEEKS_ADAPTERS, epoch: Epoch(0), model: None, ..self.clone() }
+    }
+
+    /// Whether it is such a greeting.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_for_adapters(&self) -> bool {
+        (self.node, self.epoch) == (SEEKS_ADAPTERS, Epoch(0))
+    }
 }
 
 /// What `vllm:lora_requests_info` reports of a node.

@@ -168,6 +168,9 @@ pub struct ScoredToken {
     /// With the same token: how long the node waited for loads before it.
     #[doc(hidden)]
     pub load_waits: super::LoadWaits,
+    /// The attempt's share of the node's measured step time since its last token there.
+    #[doc(hidden)]
+    pub engine_us: u32,
     pub(super) unsupported: Option<u16>,
 }
 
@@ -182,6 +185,7 @@ impl ScoredToken {
             short_loads: Vec::new(),
             retained_tokens: None,
             load_waits: super::LoadWaits::default(),
+            engine_us: 0,
             unsupported: None,
         }
     }

@@ -77,6 +77,32 @@ pub struct NodeDetails {
     /// The nodes to which its newest link sends KV through shared memory, and not over QUIC.
     #[doc(hidden)]
     pub shared_memory_peers: Vec<String>,
+    /// See [`crate::engine::Engine::template_digest`].
+    #[doc(hidden)]
+    pub template_digest: Option<[u8; 32]>,
+    /// The node takes [`Frame::AdapterList`](super::Frame::AdapterList), and gives its copies to other nodes.
+    #[doc(hidden)]
+    pub shares_adapters: bool,
+    /// The listed adapters of which it has no copy.
+    #[doc(hidden)]
+    pub missing_adapters: Vec<super::AdapterDigest>,
+    /// The tenants that have the most KV in its storage tiers.
+    #[doc(hidden)]
+    pub stored_kv: Vec<StoredKv>,
+    /// Its process has stood still lately, so a link that it lost says nothing about the network.
+    #[doc(hidden)]
+    pub has_stalled: bool,
+}
+
+/// One tenant's KV in the storage tiers of one node.
+#[doc(hidden)]
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredKv {
+    pub owner: crate::identity::Owner,
+    pub disk_bytes: u64,
+    /// What the node's last sweep found, whichever node wrote it.
+    pub shared_bytes: u64,
 }
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.

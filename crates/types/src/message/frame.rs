@@ -150,6 +150,21 @@ pub enum Frame {
     /// From a node: the rest of the [`Self::Work`] that follows.
     #[doc(hidden)]
     WorkDetails(WorkDetails),
+    /// From a coordinator: the adapters of which the node must have copies.
+    #[doc(hidden)]
+    AdapterList(super::AdapterList),
+    /// [`Self::CopyAdapter`], with the log index that the coordinator has applied.
+    #[doc(hidden)]
+    CopyAdapterAt(u64, super::Adapter, u64),
+    /// [`Self::AdaptersRemoved`], with the log index that the coordinator has applied.
+    #[doc(hidden)]
+    AdaptersRemovedAt(Vec<super::AdapterDigest>, u64),
+    /// Asks a node for a piece of its copy of an adapter: the number of the file, and the offset.
+    #[doc(hidden)]
+    AdapterRead(super::AdapterDigest, u8, u64),
+    /// The answer: the size of that file and some of its bytes, or `None` if the copy has no such file.
+    #[doc(hidden)]
+    AdapterPiece(Option<(u64, Vec<u8>)>),
 }
 
 crate::kinds! {
@@ -215,6 +230,12 @@ crate::kinds! {
     227 rev 1 since 4: (order, outcome) => { Self::AdapterCopied(order, outcome) }
     // Sent only to a node that has reported the tag 231.
     231 rev 1 since 4: (is_standby) => { Self::Standby(is_standby) }
+    // Sent only to a node that has reported the tag 262, or in answer to one of these.
+    260 rev 1 since 4: (list) => { Self::AdapterList(list) }
+    261 rev 1 since 4: (order, adapter, index) => { Self::CopyAdapterAt(order, adapter, index) }
+    262 rev 1 since 4: (digests, index) => { Self::AdaptersRemovedAt(digests, index) }
+    263 rev 1 since 4: (digest, file, offset) => { Self::AdapterRead(digest, file, offset) }
+    264 rev 1 since 4: (piece) => { Self::AdapterPiece(piece) }
     by Tagged;
     70 rev 1 since 4: Assignment
     71 rev 1 since 4: OpenTransfer
@@ -299,6 +320,8 @@ impl Frame {
             Self::Message(message) => message.may_send(role),
             Self::Probe(_) | Self::Successors(_) | Self::AdaptersRemoved(_) => matches!(role, Role::Coordinator),
             Self::CopyAdapter(..) | Self::Standby(_) | Self::QueueReport(_) => matches!(role, Role::Coordinator),
+            Self::AdapterList(_) | Self::CopyAdapterAt(..) | Self::AdaptersRemovedAt(..) => matches!(role, Role::Coordinator),
+            Self::AdapterRead(..) | Self::AdapterPiece(_) => matches!(role, Role::Prefill | Role::Decode),
             Self::AdapterCopied(..) | Self::WorkDetails(_) => matches!(role, Role::Prefill | Role::Decode),
             Self::HistoryOffer(..) | Self::HistoryTaken(..) => matches!(role, Role::Prefill | Role::Decode),
             Self::Probed(_) | Self::ProbeEcho(_) => matches!(role, Role::Prefill | Role::Decode),

@@ -114,6 +114,7 @@ tables! {
         170 optional: short_loads,
         181 optional: retained_tokens,
         192 optional: load_waits,
+        260 optional: engine_us,
     }
     NodeDetails {
         40 optional: ranks,
@@ -145,6 +146,11 @@ tables! {
         232 optional: sampling_defaults,
         240 optional: shared_memory_peers,
         250 optional: takes_queue_reports,
+        261 optional: template_digest,
+        262 optional: shares_adapters,
+        263 optional: missing_adapters,
+        264 optional: stored_kv,
+        265 optional: has_stalled,
     }
     CacheUse {
         162 optional: load,

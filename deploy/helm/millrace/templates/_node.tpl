@@ -31,9 +31,9 @@
 {{- end -}}
 {{- range $models }}{{ $pulls = or $pulls .huggingFace }}{{ end -}}
 {{- $volumes := include "millrace.nodeVolumes" (merge (dict "mountedModels" $models "downloadsAdapters" $downloadsAdapters) .) | trim -}}
-{{- /* A node can download or compute again whatever the chart puts in an emptyDir. */ -}}
+{{- /* A node can download, compute or copy again whatever the chart puts in an emptyDir. kv-sockets holds only sockets. */ -}}
 {{- $scratch := list -}}
-{{- range fromYamlArray $volumes }}{{ if hasKey . "emptyDir" }}{{ $scratch = append $scratch .name }}{{ end }}{{ end -}}
+{{- range fromYamlArray $volumes }}{{ if or (hasKey . "emptyDir") (eq .name "kv-sockets") }}{{ $scratch = append $scratch .name }}{{ end }}{{ end -}}
 metadata:
   {{- include "millrace.podMetadata" (set $this "scratchVolumes" $scratch) | nindent 2 }}
 spec:
@@ -228,6 +228,9 @@ spec:
 {{- end }}
 {{- with .maxLoraRank }}
 - --max-lora-rank={{ . }}
+{{- end }}
+{{- with .cacheSize }}
+- --lora-cache-size={{ . }}
 {{- end }}
 {{- end }}
 - --kv-cache-size={{ $values.kvCacheSize }}

@@ -147,8 +147,10 @@ so a GPU pool that still has them gets its own.
 {{- if $draft.huggingFace }}{{ $sizes = append $sizes $draft.downloadSize }}{{ end -}}
 {{- $volume := .disk.volume | default dict -}}
 {{- if and (hasKey $volume "emptyDir") (not (dig "emptyDir" "medium" "" $volume)) }}{{ $sizes = append $sizes .disk.size }}{{ end -}}
+{{- $nodeCache := .values.cacheVolume | default (dict "emptyDir" dict) -}}
+{{- if hasKey $nodeCache "emptyDir" }}{{ $sizes = append $sizes (dig "lora" "cacheSize" "" .model) }}{{ end -}}
 {{- $gib := 0 -}}
-{{- range $sizes }}{{ $gib = add $gib (include "millrace.gibFor" .) }}{{ end -}}
+{{- range compact $sizes }}{{ $gib = add $gib (include "millrace.gibFor" .) }}{{ end -}}
 {{- $gib -}}
 {{- end -}}
 

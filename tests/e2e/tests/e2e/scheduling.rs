@@ -113,7 +113,9 @@ async fn cluster_version(cluster: &Cluster) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn ci_priority_preempts_another_tenant_only_with_a_grant_which_outlives_a_restart() {
     let blocked = tempfile::tempdir().unwrap();
-    let (dir, env) = (blocked.path(), [("MILLRACE_CHECKSUM_BLOCK_DIR", blocked.path().to_str().unwrap())]);
+    let dir = blocked.path();
+    // Usage would raise the cluster version by itself.
+    let env = [("MILLRACE_CHECKSUM_BLOCK_DIR", dir.to_str().unwrap()), ("MILLRACE_PROTOCOL_MAX", "6")];
     let mut cluster = Cluster::start(Plan { kv_blocks: 32, ..plan(0, (0, 1), &env) }).await;
     assert_eq!(contend(&cluster, dir, 0, ["no key"; 2]).await, 1, "an open cluster");
     let (a, b) = (cluster.tenant("a").await, cluster.tenant("b").await);

@@ -177,6 +177,11 @@ fn limited(program: &str, protocol_max: &str) -> Command {
     command
 }
 
+/// As docs/upgrades.md says for a rollback to 0.8.0.
+fn with_way_back(program: &str) -> Command {
+    limited(program, "6")
+}
+
 pub fn current(program: &str) -> Command {
     Command::new(binary(program))
 }
@@ -205,7 +210,7 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     let tenants = millctl(&parts, "tenants list --fresh").await["tenants"].take();
     assert_eq!(tenants[0]["name"], "acme");
 
-    parts.launcher = current;
+    parts.launcher = with_way_back;
     for name in ["prefill-1", "decode-1", "coordinator-1", "coordinator-2"] {
         restart(&mut parts, name, &asked).await;
     }
@@ -213,7 +218,7 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     millctl(&parts, "config set slo.tpot_ms=57000").await;
     parts.launcher = previous;
     restart(&mut parts, "coordinator-2", &asked).await;
-    parts.launcher = current;
+    parts.launcher = with_way_back;
     restart(&mut parts, "coordinator-2", &asked).await;
     parts.kill(parts.find("coordinator-3").unwrap()).await.unwrap();
     millctl(&parts, "config set slo.ttft_ms=58000").await;
@@ -225,7 +230,7 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     for name in ["prefill-2", "decode-2", "coordinator-1"] {
         restart(&mut parts, name, &asked).await;
     }
-    assert_eq!(protocols(&parts).await, [Version::MAX.number(); 3]);
+    assert_eq!(protocols(&parts).await, [Version::V6.number(); 3]);
     if first_version == last_version {
         // Nothing was stored that the previous version cannot read.
         parts.launcher = previous;
@@ -240,6 +245,16 @@ async fn roll_from(previous: fn(&str) -> Command) -> u8 {
     }
     assert_eq!(upgraded, tenants);
     assert_eq!(millctl(&parts, "config diff --fresh").await["changes"].as_array().unwrap().len(), 2);
+
+    // The usage that the coordinators have kept for themselves enters the log once they all may write it.
+    parts.launcher = current;
+    for name in ["coordinator-1", "coordinator-2", "coordinator-3"] {
+        restart(&mut parts, name, &asked).await;
+    }
+    assert_eq!(protocols(&parts).await, [Version::MAX.number(); 3]);
+    reaches_version(&parts, Version::V7.number()).await;
+    let usage = millctl(&parts, "usage --by tenant").await;
+    assert!(usage["rows"][0]["requests"].as_u64() > Some(3 * asked.bodies.len() as u64), "{usage}");
     from
 }
 

@@ -6,6 +6,7 @@ use millrace_core::ids::Time;
 use millrace_core::message::{Frame, Hello, Join, ModelIdentity, NodeDetails, Role};
 use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, NodeSetup};
 
+use super::adapters::Copies;
 use super::{CONFIG, STEP_US};
 
 const SLOTS: u32 = 4096;
@@ -17,11 +18,12 @@ pub struct Pod {
     pub is_terminating: bool,
     pub has_exited: bool,
     pub inputs: Vec<NodeInput>,
+    pub copies: Copies,
     machine: Node,
 }
 
 impl Pod {
-    pub fn new(name: String, model: ModelIdentity, instance: u128, loaded: Time) -> Self {
+    pub fn new(name: String, role: Role, model: ModelIdentity, instance: u128, loaded: Time) -> Self {
         let batch = BatchConfig {
             block_tokens: model.layout.block_tokens,
             slots: SLOTS,
@@ -33,9 +35,9 @@ impl Pod {
             waiting_max: 1024,
             fingerprint: model.fingerprint(),
         };
-        let join = Join { name, role: Role::Decode, address: "127.0.0.1:9".into(), instance, pid: 1, model, slots: SLOTS };
+        let join = Join { name, role, address: "127.0.0.1:9".into(), instance, pid: 1, model, slots: SLOTS };
         let machine = Node::from_setup(NodeSetup::new(join.clone(), batch));
-        Self { join, loaded, is_terminating: false, has_exited: false, inputs: Vec::new(), machine }
+        Self { join, loaded, is_terminating: false, has_exited: false, inputs: Vec::new(), copies: Copies::default(), machine }
     }
 
     pub fn runs(&self, now: Time) -> bool {
@@ -44,7 +46,8 @@ impl Pod {
 
     /// The answer to `/readyz`.
     pub fn is_ready(&self) -> bool {
-        self.machine.is_ready() && !self.machine.is_standby() && !self.is_terminating && !self.has_exited
+        let is_running = !self.is_terminating && !self.has_exited;
+        self.machine.is_ready() && !self.machine.is_standby() && self.copies.is_ready && is_running
     }
 
     pub const fn weights(&self) -> u8 {
@@ -64,15 +67,22 @@ impl Pod {
         let hello = Hello { cluster: "sim".into(), name: self.join.name.clone(), instance: self.join.instance, node, epoch, model };
         let mut details = self.machine.details();
         details.takes_standby = true;
+        details.copies_adapters = true;
+        details.shares_adapters = true;
+        details.missing_adapters = self.copies.keeper.missing();
         (hello, details)
     }
 
     /// Does all that is due, and returns the frames to send.
     pub fn turn(&mut self, now: Time) -> Vec<(LinkNo, Frame)> {
         for input in std::mem::take(&mut self.inputs) {
+            if let NodeInput::Frame(_, frame) = &input {
+                self.copies.hear(now, frame);
+            }
             self.machine.feed(now, input);
         }
         self.machine.feed(now, NodeInput::Turn);
+        self.copies.is_ready = self.machine.joined().is_some() && self.copies.keeper.check_ready().is_none();
 
         let mut frames = Vec::new();
         while let Some(output) = self.machine.poll_output() {

@@ -1,6 +1,6 @@
 //! What an operator does, and what must hold meanwhile.
 //!
-//! - I26: routine work fails no request, and a rollout keeps half of the pool serving.
+//! - I26: routine work fails no request, and a rollout keeps half of each pool serving.
 //! - I27: a process is ready, and a request waits, only if the request would be served, and by the chosen weights.
 //! - I28: a slow or starved coordinator does no more harm than a dead one.
 //! - I29: a session's place ends with its requests.
@@ -11,6 +11,7 @@ use std::task::{Context, Waker};
 use millrace_control::failover::State;
 use millrace_control::leases::HEARING_WAIT_MAX;
 use millrace_core::cluster::{Command, Entry, NodeState};
+use millrace_core::message::Role;
 use millrace_core::version::Version;
 use millrace_log::Change;
 
@@ -22,7 +23,7 @@ use crate::event::ReplicaEvent;
 pub type Scenario = fn(u64);
 
 /// Every kind, with its name. Six seeds cover the variants of each.
-pub const SCENARIOS: [(&str, Scenario); 12] = [
+pub const SCENARIOS: [(&str, Scenario); 17] = [
     ("rollout", rollout),
     ("rollout without a GPU", rollout_without_a_gpu),
     ("wrong weights", wrong_weights),
@@ -35,19 +36,25 @@ pub const SCENARIOS: [(&str, Scenario); 12] = [
     ("learner without a quorum", learner_without_a_quorum),
     ("stalls", stalls),
     ("drain", drain),
+    ("pools at unlike speeds", pools_at_unlike_speeds),
+    ("pool without a GPU", pool_without_a_gpu),
+    ("adapter and replay", super::adapter_and_replay),
+    ("adapter in a rollout", super::adapter_in_a_rollout),
+    ("usage and restarts", super::usage_and_restarts),
 ];
 
 /// As the chart installs it.
 const fn chart(seed: u64) -> Shape {
     Shape {
         nodes: 4 + seed as usize % 3,
+        prefill_nodes: 0,
         has_other_model: seed.is_multiple_of(3),
         has_files: seed.is_multiple_of(2),
         weights_timeout_s: 0,
     }
 }
 
-const fn small(seed: u64) -> Shape {
+pub(super) const fn small(seed: u64) -> Shape {
     Shape { nodes: 2, ..chart(seed) }
 }
 
@@ -56,7 +63,7 @@ impl World {
         self.coordinators().map(|process| process.replica.cluster().version()).max().expect("a coordinator runs")
     }
 
-    fn ready_pods(&self, weights: u8) -> usize {
+    pub(super) fn ready_pods(&self, weights: u8) -> usize {
         self.pods.iter().filter(|pod| pod.is_ready() && pod.weights() == weights).count()
     }
 
@@ -80,7 +87,7 @@ impl World {
 pub fn rollout(seed: u64) {
     let mut world = World::new(seed, chart(seed));
     let load_s = [16, 2][seed as usize / 2 % 2];
-    let mut rollout = Rollout::new(world.now, world.shape.has_files.then_some(NEW), NEW, Some(load_s * SECOND_US));
+    let mut rollout = Rollout::new(&world, world.shape.has_files.then_some(NEW), NEW, Some(load_s * SECOND_US));
     world.run_with(20.0 + (world.shape.nodes as u64 * load_s) as f64, |world| rollout.step(world));
 
     let pods = (world.ready_pods(OLD), world.ready_pods(NEW));
@@ -90,16 +97,44 @@ pub fn rollout(seed: u64) {
 /// The same, but the first new pod stays pending.
 pub fn rollout_without_a_gpu(seed: u64) {
     let mut world = World::new(seed, chart(seed));
-    let mut rollout = Rollout::new(world.now, world.shape.has_files.then_some(NEW), NEW, None);
+    let mut rollout = Rollout::new(&world, world.shape.has_files.then_some(NEW), NEW, None);
     world.run_with(25.0, |world| rollout.step(world));
     assert_eq!((world.ready_pods(OLD), world.served_by), (world.shape.nodes, OLD), "I26: the old weights stop serving");
+}
+
+/// Two pools, of which either may be the larger.
+fn two_pools(seed: u64) -> (World, Role) {
+    let (prefill_nodes, nodes, slow) = [(4, 2, Role::Decode), (1, 4, Role::Prefill), (1, 1, Role::Decode)][seed as usize % 3];
+    (World::new(seed, Shape { nodes, prefill_nodes, ..chart(seed) }), slow)
+}
+
+/// One pool's pods take six times as long to load as the other's.
+pub fn pools_at_unlike_speeds(seed: u64) {
+    let (mut world, slow) = two_pools(seed);
+    let mut rollout = Rollout::new(&world, world.shape.has_files.then_some(NEW), NEW, Some(4 * SECOND_US));
+    rollout.other_pace = Some((slow, Some(24 * SECOND_US)));
+    world.run_with(70.0, |world| rollout.step(world));
+
+    let pods = (world.ready_pods(OLD), world.ready_pods(NEW));
+    assert_eq!((pods, world.served_by), ((0, world.shape.nodes + world.shape.prefill_nodes), NEW), "I26: a rollout does not end");
+}
+
+/// One pool's first new pod stays pending.
+pub fn pool_without_a_gpu(seed: u64) {
+    let (mut world, stuck) = two_pools(seed);
+    let mut rollout = Rollout::new(&world, world.shape.has_files.then_some(NEW), NEW, Some(2 * SECOND_US));
+    rollout.other_pace = Some((stuck, None));
+    world.run_with(30.0, |world| {
+        rollout.step(world);
+        assert_eq!(world.served_by, OLD, "I26: weights that lack a role serve");
+    });
 }
 
 /// The new pods have weights that the coordinators do not. Later the old pods die.
 pub fn wrong_weights(seed: u64) {
     let mut world = World::new(seed, Shape { has_files: true, ..chart(seed) });
     let version = world.cluster_version();
-    let mut rollout = Rollout::new(world.now, Some(OLD), WRONG, Some(2 * SECOND_US));
+    let mut rollout = Rollout::new(&world, Some(OLD), WRONG, Some(2 * SECOND_US));
     world.run_with(20.0, |world| {
         rollout.step(world);
         assert_eq!(world.ready_pods(WRONG), 0, "I27: a node with wrong weights is ready");

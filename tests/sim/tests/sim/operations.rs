@@ -61,3 +61,28 @@ fn sessions_end_under_stalls() {
 fn a_drain_of_the_last_node_switches_for_good() {
     (1..=6).for_each(operations::drain);
 }
+
+#[test]
+fn a_fast_pool_waits_for_a_slow_one() {
+    (1..=6).for_each(operations::pools_at_unlike_speeds);
+}
+
+#[test]
+fn a_pool_without_a_gpu_leaves_no_role_empty() {
+    (1..=6).for_each(operations::pool_without_a_gpu);
+}
+
+#[test]
+fn a_replayed_removal_deletes_no_adapter() {
+    (1..=6).for_each(operations::adapter_and_replay);
+}
+
+#[test]
+fn an_adapter_outlasts_the_replacement_of_every_pod() {
+    (1..=6).for_each(operations::adapter_in_a_rollout);
+}
+
+#[test]
+fn usage_counts_once_through_lost_answers_and_restarts() {
+    (1..=6).for_each(operations::usage_and_restarts);
+}

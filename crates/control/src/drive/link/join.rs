@@ -110,6 +110,7 @@ impl NodeLink {
         if self.takes_standby && !self.shared.gateway.is_wanted(node, epoch) {
             self.send(Frame::Standby(true));
         }
+        self.announce_adapters(now, node, epoch);
         self.answer_join(Message::Joined { node, epoch });
         Applied::Yes
     }

@@ -9,7 +9,7 @@ use super::{Policy, PolicyAnswer, PolicyError, no_tenant};
 use crate::cluster::{Answer, NAME_BYTES_MAX, TENANTS_MAX};
 use crate::identity::TenantKey;
 
-/// API keys of one tenant; one more pushes out the oldest.
+/// API keys of one tenant.
 pub const API_KEYS_MAX: usize = 4;
 /// Bytes of the name of a tenant that an operator makes.
 const TENANT_NAME_BYTES_MAX: usize = 63;
@@ -38,6 +38,16 @@ impl core::fmt::Debug for ApiKeyDigest {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         write!(f, "ApiKeyDigest({}..)", self.short())
     }
+}
+
+/// A change of one API key.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeyChange {
+    /// Adds a key, unless the tenant has [`API_KEYS_MAX`].
+    Add(ApiKeyDigest),
+    /// Revokes a key. One that the tenant does not have is no error, since the answer may have been lost.
+    Revoke(ApiKeyDigest),
 }
 
 /// How much a tenant may ask of each gateway; 0 is no limit.
@@ -152,6 +162,34 @@ impl Policy {
         tenant.api_keys.push(api_key);
         self.by_api_key.insert(api_key, name.to_string());
         Ok(PolicyAnswer::Done)
+    }
+
+    /// Refuses a new key for a tenant that has all that it may have.
+    #[doc(hidden)]
+    pub fn check_room_for_key(&self, name: &str, api_key: &ApiKeyDigest) -> Result<(), PolicyError> {
+        let keys = &self.tenants.get(name).ok_or_else(|| no_tenant(name))?.api_keys;
+        if keys.len() < API_KEYS_MAX || keys.contains(api_key) {
+            return Ok(());
+        }
+        let cure = format!("revoke one first with `millctl tenants revoke-key {name} DIGEST`");
+        Err(PolicyError::Full(format!("the tenant {name:?} has {API_KEYS_MAX} API keys already; {cure}")))
+    }
+
+    pub(in crate::cluster) fn change_keys(&mut self, name: &str, change: KeyChange) -> Result<PolicyAnswer, PolicyError> {
+        match change {
+            KeyChange::Add(api_key) => {
+                self.check_room_for_key(name, &api_key)?;
+                self.rotate(name, api_key, true)
+            }
+            KeyChange::Revoke(api_key) => {
+                let tenant = self.tenants.get_mut(name).ok_or_else(|| no_tenant(name))?;
+                if let Some(position) = tenant.api_keys.iter().position(|own| *own == api_key) {
+                    tenant.api_keys.remove(position);
+                    self.by_api_key.remove(&api_key);
+                }
+                Ok(PolicyAnswer::Done)
+            }
+        }
     }
 
     pub(super) fn delete(&mut self, name: &str) -> Result<PolicyAnswer, PolicyError> {

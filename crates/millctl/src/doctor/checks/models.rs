@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Findings, Topic};
-use crate::status::Served;
+use crate::status::{Node, Served};
 
 /// Adds what is wrong to `topic`, and returns the summary for when nothing is.
 pub(super) fn check(topic: &mut Topic, findings: &Findings) -> String {
@@ -15,13 +15,15 @@ pub(super) fn check(topic: &mut Topic, findings: &Findings) -> String {
     for node in findings.nodes().filter(|node| node.alive() && !node.model.fingerprint.is_empty()) {
         if !names.is_empty() && !prints.contains(node.model.fingerprint.as_str()) {
             if all().flat_map(|model| &model.loaded_weights).any(|loaded| loaded.fingerprint == node.model.fingerprint) {
-                standby.push(node.name.as_str());
+                standby.push(node);
                 continue;
             }
             let detail = format!("{} serves {} ({})", node.name, node.model.name, node.model.fingerprint);
             topic.bad(detail, "it gets no new requests: start it with a model of the coordinators, or finish replacing the model");
         }
     }
+    check_roles(topic, findings, &standby);
+    let standby = Vec::from_iter(standby.iter().map(|node| node.name.as_str()));
     let summary = match names.len() {
         0 | 1 => format!("one everywhere: {}", prints.pop_first().unwrap_or("unknown")),
         _ => format!("the same everywhere: {}", Vec::from_iter(names).join(", ")),
@@ -30,6 +32,20 @@ pub(super) fn check(topic: &mut Topic, findings: &Findings) -> String {
         summary
     } else {
         format!("{summary}; with other weights until `millctl model switch`: {}", standby.join(", "))
+    }
+}
+
+/// A role of which every node stands by serves nothing.
+fn check_roles(topic: &mut Topic, findings: &Findings, standby: &[&Node]) {
+    for (model, role) in BTreeSet::from_iter(standby.iter().map(|node| (&node.model.name, &node.kind))) {
+        let pool = Vec::from_iter(findings.nodes().filter(|node| node.alive() && node.model.name == *model && node.kind == *role));
+        if pool.iter().all(|node| standby.iter().any(|other| other.name == node.name)) {
+            let names = Vec::from_iter(pool.iter().map(|node| node.name.as_str())).join(", ");
+            topic.warn(
+                format_args!("every {role} node of {model} stands by with other weights: {names}"),
+                format_args!("start {role} nodes with the serving weights, or finish the rollout of the other role"),
+            );
+        }
     }
 }
 

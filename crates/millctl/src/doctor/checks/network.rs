@@ -35,7 +35,7 @@ pub(super) fn network(findings: &Findings) -> Vec<Check> {
     let mut topic = Topic::new("network");
     replicas(&mut topic, findings);
     let mut cuts = node_cuts(&findings.replicas);
-    cuts.retain(|(gateway, _)| !stalls(findings, gateway));
+    cuts.retain(|pair| !has_stalled_end(findings, pair));
     for group in groups(&mut topic, &cuts) {
         topic.bad(
             format_args!("{} has no link with {}, which other gateways reach", group.firsts(), group.seconds()),
@@ -52,15 +52,20 @@ pub(super) fn network(findings: &Findings) -> Vec<Check> {
 }
 
 /// A link closes while one of its ends stands still, which says nothing about the network.
-fn stalls(findings: &Findings, name: &str) -> bool {
-    findings.replicas.iter().any(|replica| replica.name == name && replica.member_json["frequent_stalls"].is_u64())
+fn has_stalled_end(findings: &Findings, (first, second): &Pair) -> bool {
+    let is_end = |name: &str| name == first || name == second;
+    findings.replicas.iter().any(|replica| {
+        let member = &replica.member_json;
+        // Release 0.8 reports only frequent stalls.
+        let has_stalled = member["has_stalled"] == true || member["frequent_stalls"].is_u64();
+        has_stalled && is_end(&replica.name) || list(&member["stalled_nodes"]).iter().filter_map(Value::as_str).any(is_end)
+    })
 }
 
-/// The pairs of replicas that have no link, although neither stalls nor has a full disk, on which its Raft thread waits.
+/// The pairs of replicas that have no link, although neither has stalled.
 pub(super) fn cut_replicas(findings: &Findings) -> BTreeSet<Pair> {
     let mut cuts = replica_cuts(&findings.replicas);
-    let is_full = |name: &str| findings.replicas.iter().any(|own| own.name == name && own.member_json["disk_full"] == true);
-    cuts.retain(|(first, second)| ![first, second].iter().any(|name| stalls(findings, name) || is_full(name)));
+    cuts.retain(|pair| !has_stalled_end(findings, pair));
     cuts
 }
 
@@ -121,6 +126,7 @@ fn traffic(topic: &mut Topic, findings: &Findings, faults: &BTreeMap<Pair, Fault
         let answer_probes = [&pair.0, &pair.1].iter().all(|node| findings.probes.nodes.contains_key(*node));
         let are_busy = probed.is_none() && answer_probes && !findings.probes.coverage.sampled;
         match seen.get("bytes_per_s").and_then(Value::as_u64) {
+            None if has_stalled_end(findings, &pair) => {}
             None if !findings.probes.paths.contains_key(&pair) => _ = unreachable.insert(pair),
             Some(rate) if !are_busy && probed.is_none_or(|probed| probed / RECOVERED_FACTOR < rate) => _ = slow.insert(pair, rate),
             _ => {}
@@ -203,9 +209,13 @@ mod tests {
             ["quorum: c-3 is cut off from the leader c-1, so it does not vote", "network: c-3 has no link with c-1, c-2"];
         assert_eq!(sick(&findings), expected);
 
-        for cause in [json!({"frequent_stalls": 9}), json!({"disk_full": true})] {
+        let sound = std::mem::replace(&mut findings.replicas[2].member_json, json!({"disk_full": true}));
+        assert_eq!(sick(&findings), expected, "links do not wait for the disk");
+        findings.replicas[2].member_json = sound;
+
+        for cause in [json!({"frequent_stalls": 9}), json!({"has_stalled": true})] {
             let sound = std::mem::replace(&mut findings.replicas[2].member_json, cause);
-            assert!(sick(&findings).is_empty(), "the cause is a finding of its own");
+            assert!(sick(&findings).is_empty(), "a stall closes links");
             findings.replicas[2].member_json = sound;
         }
 
@@ -255,6 +265,10 @@ mod tests {
         findings.replicas[1].member_json = json!({"failed_pairs": pairs});
         let slow = "network: the link from d-4 to d-3 is slow: KV came at 800.0 Mb/s, so it was computed instead";
         assert_eq!(sick(&findings), ["network: d-1 could not exchange KV with d-2 in the last minute", slow]);
+        findings.replicas[0].member_json = json!({"stalled_nodes": ["d-2"]});
+        assert_eq!(sick(&findings), [slow], "d-2 has stood still");
+        findings.replicas[0].member_json = json!({});
+
         findings.probes = measured(4, |_, _| passed(110_000_000)).await;
         assert_eq!(sick(&findings), [slow]);
         findings.probes = measured(4, |_, _| passed(900_000_000)).await;

@@ -45,6 +45,10 @@ impl Threads {
         self.0.driver.config().medium
     }
 
+    pub(super) fn driver(&self) -> &Driver {
+        &self.0.driver
+    }
+
     pub(super) fn submit(&self, job: Job) {
         let task = self.0.driver.prepare(job, &*self.0.pool);
         let mut queues = self.0.queues.lock();

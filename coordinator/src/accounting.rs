@@ -1,0 +1,119 @@
+//! Counts what requests use, and carries the sums into the log. The rules are in [`millrace_control::usage`].
+//!
+//! A gateway that stops keeps what the log lacks in a file, since its peers may be stopping too.
+
+mod bill;
+mod saved;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use millrace_control::gateway::Gateway;
+use millrace_control::usage::{Outbox, REPORT_INTERVAL, StorageMeter};
+use millrace_core::cluster::Entry;
+use millrace_core::cluster::usage::{Account, Amounts};
+use millrace_net::shutdown::Shutdown;
+use parking_lot::Mutex;
+use tracing::{debug, warn};
+
+pub(crate) use self::bill::{Bill, ChoiceBill};
+use crate::propose::Proposer;
+
+const DAY_S: u64 = 86_400;
+/// The pause before a report is proposed again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a stopping gateway waits for the log.
+const STOP_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// What an account has used since the last report. Its running requests hold it.
+type Row = Arc<Mutex<Amounts>>;
+
+pub(crate) struct Accounting {
+    proposer: Proposer,
+    file: PathBuf,
+    rows: Mutex<BTreeMap<Account, Row>>,
+    outbox: Mutex<Outbox>,
+    /// Held while reports are proposed, so that they stay in order.
+    reporting: tokio::sync::Mutex<()>,
+}
+
+/// Days since 1970, in UTC.
+pub(crate) fn today() -> u32 {
+    (SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / DAY_S) as u32
+}
+
+impl Accounting {
+    /// Takes up what an earlier process has left in the replica's directory.
+    pub(crate) fn open(proposer: Proposer, dir: &std::path::Path) -> Self {
+        let file = dir.join(saved::FILE);
+        let saved = saved::read(&file).unwrap_or_else(|error| {
+            warn!(file = %file.display(), error = format!("{error:#}"), "the usage of the last process cannot be read");
+            saved::set_aside(&file);
+            Vec::new()
+        });
+        let outbox = Mutex::new(Outbox::new(rand::random(), saved));
+        Self { proposer, file, rows: Mutex::default(), outbox, reporting: tokio::sync::Mutex::default() }
+    }
+
+    fn row(&self, account: Account) -> Row {
+        self.rows.lock().entry(account).or_default().clone()
+    }
+
+    /// Reports until shutdown.
+    pub(crate) async fn run(self: Arc<Self>, gateway: Gateway, shutdown: Shutdown) {
+        let mut storage = StorageMeter::default();
+        let mut is_saved = self.file.exists();
+        let mut pause = if is_saved { RETRY_INTERVAL } else { REPORT_INTERVAL };
+        loop {
+            let is_leader = self.proposer.raft.status().leader == Some(self.proposer.me.0);
+            for (account, amounts) in storage.count(Instant::now(), &gateway, is_leader) {
+                self.row(account).lock().add_all(&amounts);
+            }
+            if tokio::time::timeout(pause, shutdown.wait()).await.is_ok() {
+                return;
+            }
+
+            let reported = self.report().await;
+            pause = if reported.is_ok() { REPORT_INTERVAL } else { RETRY_INTERVAL };
+            match reported {
+                Ok(()) if is_saved => is_saved = std::fs::remove_file(&self.file).is_err(),
+                Ok(()) => {}
+                Err(reason) => debug!(reason, "usage waits for the log"),
+            }
+        }
+    }
+
+    /// Puts all that has been counted into the log.
+    pub(crate) async fn report(&self) -> Result<(), String> {
+        let _reporting = self.reporting.lock().await;
+        self.collect();
+        loop {
+            let Some(report) = self.outbox.lock().next_report() else { return Ok(()) };
+            self.proposer.propose_entry(Entry::Usage(report)).await?;
+            self.outbox.lock().committed();
+        }
+    }
+
+    /// Reports for the last time, and saves what the log has not confirmed.
+    pub(crate) async fn close(&self) {
+        let _ = tokio::time::timeout(STOP_WAIT_MAX, self.report()).await;
+        self.collect();
+        let reports = self.outbox.lock().seal_all();
+        if let Err(error) = saved::write(&self.file, &reports) {
+            warn!(file = %self.file.display(), error = format!("{error:#}"), "the last usage is lost");
+        }
+    }
+
+    fn collect(&self) {
+        let day = today();
+        let mut outbox = self.outbox.lock();
+        self.rows.lock().retain(|account, row| {
+            // Asked first, since a request may add to the row and end while it is being taken.
+            let is_in_use = Arc::strong_count(row) > 1;
+            outbox.add(day, account.clone(), &std::mem::take(&mut *row.lock()));
+            is_in_use
+        });
+    }
+}

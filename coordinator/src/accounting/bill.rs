@@ -1,0 +1,100 @@
+//! What one request adds to its account.
+//!
+//! A stream is counted token by token, so a gateway that resumes it counts only the rest. Any other response is counted at its end,
+//! because the proxy repeats a failed one from its start.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use millrace_control::types::Usage;
+use millrace_core::cluster::usage::{Account, Quantity};
+
+use super::{Accounting, Row};
+use crate::http::limits::Limiter;
+use crate::tenant::{Client, TenantId};
+
+pub(crate) struct Bill {
+    row: Row,
+    is_request_counted: AtomicBool,
+    engine_us: AtomicU64,
+    /// Set if the tenant has a limit on uncached tokens.
+    limited: Option<(Arc<Limiter>, TenantId)>,
+}
+
+/// One choice's part of a [`Bill`].
+pub(crate) struct ChoiceBill {
+    bill: Arc<Bill>,
+    is_streamed: bool,
+    /// False once it is counted, and for the further samples of a prompt.
+    owes_prompt: bool,
+    counted_output_tokens: u32,
+}
+
+impl Bill {
+    pub(crate) fn new(accounting: &Accounting, limiter: &Arc<Limiter>, client: &Client, model: &str, is_flex: bool) -> Arc<Self> {
+        let key = client.api_key.map(|digest| digest.short()).unwrap_or_default();
+        let is_limited = client.rates.uncached_tokens_per_minute > 0;
+        Arc::new(Self {
+            row: accounting.row(Account::new(&client.tenant, &key, model, is_flex)),
+            is_request_counted: AtomicBool::new(false),
+            engine_us: AtomicU64::new(0),
+            limited: is_limited.then(|| (limiter.clone(), client.id.clone())),
+        })
+    }
+
+    /// The bill of a choice of which another gateway has delivered, and counted, `given_tokens`.
+    pub(crate) fn choice(self: &Arc<Self>, is_streamed: bool, is_first_sample: bool, given_tokens: u32) -> ChoiceBill {
+        self.is_request_counted.fetch_or(given_tokens > 0, Relaxed);
+        let owes_prompt = is_first_sample && given_tokens == 0;
+        ChoiceBill { bill: self.clone(), is_streamed, owes_prompt, counted_output_tokens: given_tokens }
+    }
+
+    pub(crate) fn add_engine_us(&self, us: u64) {
+        self.engine_us.fetch_add(us, Relaxed);
+        self.row.lock().add(Quantity::EngineUs, us);
+    }
+
+    /// Of all choices so far.
+    pub(crate) fn engine_us(&self) -> u64 {
+        self.engine_us.load(Relaxed)
+    }
+
+    /// Takes tokens from the tenant's limit on uncached ones, or gives them back.
+    pub(crate) fn charge_uncached(&self, tokens: i64) {
+        if let Some((limiter, tenant)) = &self.limited {
+            limiter.charge_uncached(tenant, tokens);
+        }
+    }
+}
+
+impl std::fmt::Debug for Bill {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Bill").field("engine_us", &self.engine_us).finish_non_exhaustive()
+    }
+}
+
+impl ChoiceBill {
+    /// The choice has another token.
+    pub(crate) fn token(&mut self, so_far: &Usage) {
+        if self.is_streamed {
+            self.settle(so_far);
+        }
+    }
+
+    /// The choice has ended, or its client has left. One that had no token yet costs nothing.
+    pub(crate) fn settle(&mut self, usage: &Usage) {
+        if usage.prompt_tokens == 0 {
+            return;
+        }
+        let mut row = self.bill.row.lock();
+        if !self.bill.is_request_counted.swap(true, Relaxed) {
+            row.add(Quantity::Requests, 1);
+        }
+        if std::mem::take(&mut self.owes_prompt) {
+            row.add(Quantity::CachedTokens, usage.cached_tokens.into());
+            row.add(Quantity::UncachedTokens, usage.prompt_tokens.saturating_sub(usage.cached_tokens).into());
+        }
+        row.add(Quantity::OutputTokens, usage.completion_tokens.saturating_sub(self.counted_output_tokens).into());
+        self.counted_output_tokens = self.counted_output_tokens.max(usage.completion_tokens);
+    }
+}

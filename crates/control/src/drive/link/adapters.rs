@@ -1,0 +1,128 @@
+//! Tells a node which adapters it must have copies of, and which have been removed (`millrace_core::adapter_copies`).
+
+use std::time::{Duration, Instant};
+
+use millrace_core::cluster::{Cluster, Node};
+use millrace_core::ids::{Epoch, NodeId};
+use millrace_core::message::{Adapter, AdapterList, Frame, NodeDetails, WeightsSource};
+use millrace_core::version::Version;
+
+use super::NodeLink;
+
+/// A node that lacks a copy gets the list this often, since its peers change.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
+const PEERS_MAX: usize = 32;
+/// A longer path is left out, so that the longest list fits into one frame. The node then asks its peers.
+const SOURCE_BYTES_MAX: usize = 2048;
+
+/// What the node has said about adapters, and what it has been told.
+#[derive(Default)]
+pub(super) struct Adapters {
+    takes_indexes: bool,
+    takes_list: bool,
+    lacks_copies: bool,
+    /// The log index up to which it has heard of removals.
+    removals_told: u64,
+    /// The log index of its last list, and when that was sent.
+    listed: Option<(u64, Instant)>,
+    /// It has had a list, so an empty one would be news.
+    expects_list: bool,
+}
+
+impl Adapters {
+    pub(super) fn hear(&mut self, details: &NodeDetails) {
+        self.takes_indexes = details.shares_adapters;
+        self.takes_list = details.shares_adapters && details.copies_adapters;
+        self.lacks_copies = !details.missing_adapters.is_empty();
+    }
+}
+
+impl NodeLink {
+    /// Comes before `Joined`, or the node would be ready for a moment.
+    pub(super) fn announce_adapters(&mut self, now: Instant, node: NodeId, epoch: Epoch) {
+        if self.adapters.takes_list && !self.is_current(node, epoch) {
+            self.adapters.expects_list = self.send(Frame::AdapterList(AdapterList::default()));
+        }
+        self.send_adapter_list(now, node, epoch);
+    }
+
+    pub(super) fn send_adapter_list(&mut self, now: Instant, node: NodeId, epoch: Epoch) {
+        let cluster = self.shared.gateway.cluster.read();
+        let Some(node) = cluster.current(node, epoch).filter(|_| self.adapters.takes_list) else { return };
+        let is_due = |(index, sent): (u64, Instant)| {
+            index < cluster.adapters_changed() || self.adapters.lacks_copies && now >= sent + REPEAT_INTERVAL
+        };
+        if !self.adapters.listed.is_none_or(is_due) {
+            return;
+        }
+
+        let list = self.adapter_list(&cluster, node);
+        drop(cluster);
+        self.adapters.listed = Some((list.index, now));
+        self.adapters.expects_list |= self.adapters.lacks_copies || !list.adapters.is_empty();
+        if self.adapters.expects_list {
+            self.send(Frame::AdapterList(list));
+        }
+    }
+
+    pub(super) fn send_removed_adapters(&mut self, epoch: Epoch) {
+        let cluster = self.shared.gateway.cluster.read();
+        let mut removed: Vec<_> = cluster.adapters_removed_since(self.adapters.removals_told).collect();
+        let index = cluster.applied();
+        drop(cluster);
+        self.adapters.removals_told = index;
+
+        if !removed.is_empty() && self.version >= Version::V6 {
+            let declared = self.shared.gateway.nodes.details(&self.who.name, epoch).unwrap_or_default().adapters;
+            removed.retain(|digest| declared.iter().all(|adapter| adapter.digest != *digest));
+            self.send(if self.adapters.takes_indexes {
+                Frame::AdaptersRemovedAt(removed, index)
+            } else {
+                Frame::AdaptersRemoved(removed)
+            });
+        }
+    }
+
+    /// An adapter from the Hub needs no copy, since its commit does not change.
+    fn adapter_list(&self, cluster: &Cluster, node: &Node) -> AdapterList {
+        let mut list = AdapterList::default();
+        list.index = cluster.applied();
+        let model = self.served_name(node);
+        let copied =
+            cluster.adapters().iter().filter(|each| Some(each.model.as_str()) == model && each.adapter.source.starts_with('/'));
+        for Adapter { name, source, digest, .. } in copied.map(|each| &each.adapter) {
+            let source = if source.len() <= SOURCE_BYTES_MAX { source } else { "/" };
+            list.adapters.push(Adapter::new(name.clone(), source.to_owned(), *digest));
+        }
+
+        if !list.adapters.is_empty() {
+            list.peers = self.adapter_peers(cluster, node);
+        }
+        list
+    }
+
+    /// The oldest nodes of the model are the likeliest to have copies. One that has no link here may have them too.
+    fn adapter_peers(&self, cluster: &Cluster, node: &Node) -> Vec<WeightsSource> {
+        let is_peer =
+            |other: &&Node| other.state.alive() && other.node != node.node && self.served_name(other) == self.served_name(node);
+        let mut peers = Vec::from_iter(cluster.nodes().filter(is_peer));
+        let mut of_older_releases = Vec::new();
+        self.shared.gateway.nodes.each_details(&peers, |peer, details| {
+            if !details.shares_adapters {
+                of_older_releases.push(peer.node);
+            }
+        });
+        peers.retain(|peer| !of_older_releases.contains(&peer.node));
+        peers.sort_by_key(|peer| peer.epoch);
+        peers.truncate(PEERS_MAX);
+
+        // Nodes that start together ask different peers first.
+        let first = node.epoch.0 as usize % peers.len().max(1);
+        peers.rotate_left(first);
+        peers.iter().map(|peer| WeightsSource::new(peer.name.clone(), peer.epoch, peer.role, peer.address.clone())).collect()
+    }
+
+    fn served_name(&self, node: &Node) -> Option<&str> {
+        self.shared.gateway.models.of_node(&node.model).map(|served| served.name())
+    }
+}
