@@ -230,6 +230,10 @@ def disks() -> None:
     requests = [main_container(specs[f"Deployment/a-{role}"])["resources"]["requests"] for role in ROLES]
     expect([each["ephemeral-storage"] for each in requests], ["17Gi", "122Gi"])
 
+    node = main_container(specs_of("models.a.downloadSize=17GB,models.a.lora.cacheSize=3GiB")["Deployment/a-decode"])
+    check("--lora-cache-size=3GiB" in node["args"], node)
+    expect(node["resources"]["requests"]["ephemeral-storage"], "21Gi")
+
     pool = specs_of("decode.kvDisk.size=100GiB,decode.kvDisk.claim.size=120Gi")["StatefulSet/a-decode"]
     expect(pool["volumeClaimTemplates"][0]["spec"]["resources"]["requests"], {"storage": "120Gi"})
     check("ephemeral-storage" not in str(pool) and "SLOTS" not in str(pool), str(pool))
@@ -355,7 +359,14 @@ def tolerations() -> None:
 def cluster_autoscaler() -> None:
     """Only volumes in which a user keeps something stop the Cluster Autoscaler from removing a pod's machine."""
     groups = "decode.tensorParallelSize=2,decode.nnodes=2,decode.kvDisk.size=1GiB,huggingFace.peers=false"
-    for settings in ((), (groups,), (*OPTIONS, *NEWER_OPTIONS), (*OPTIONS, *NEWER_OPTIONS, "huggingFace.peers=false")):
+    sockets = "kvSharedMemory.volume.hostPath.path=/run/millrace"
+    for settings in (
+        (),
+        (groups,),
+        (sockets,),
+        (*OPTIONS, *NEWER_OPTIONS),
+        (*OPTIONS, *NEWER_OPTIONS, "huggingFace.peers=false"),
+    ):
         expect(blocking_volumes(*settings), {})
 
     kept = (

@@ -71,8 +71,10 @@ def deleted_adapter(release: Release) -> None:
 
 
 def answer(release: Release, model: str) -> list[int]:
-    fields = {"prompt": list(range(5, 45)), "max_tokens": OUTPUT_TOKENS, "ignore_eos": True, "return_token_ids": True}
-    status, response = release.complete(model=model, **fields)
+    prompt = list(range(5, 45))
+    status, response = release.complete(
+        model=model, prompt=prompt, max_tokens=OUTPUT_TOKENS, ignore_eos=True, return_token_ids=True
+    )
     check(status == 200, f"a request failed: {status} {response}")
     return list(response["choices"][0]["token_ids"])
 

@@ -56,7 +56,9 @@ class Accounting(ClusterTest):
             told = list(pool.map(lambda call: chat(self.cluster.url, keys[call[0]], call[1]), calls))
         expected = {"acme": sum(told[:20], Counter()), "beta": sum(told[20:], Counter())}
         self.assertGreater(expected["acme"]["cached_tokens"], 0)
-        step_us = 1e6 * sum(self.cluster.metric(role, "millrace_node_step_seconds_sum") for role in ("prefill", "decode"))
+        step_us = 1e6 * sum(
+            self.cluster.metric(role, "millrace_node_step_seconds_sum") for role in ("prefill", "decode")
+        )
         self.assertAlmostEqual(sum(each["engine_us"] for each in told) / step_us, 1, delta=0.05)
 
         # All at once, so that some find no quorum for their last report.
@@ -79,7 +81,9 @@ class Accounting(ClusterTest):
 
             self.cluster.wait("its own usage", lambda: [row["requests"] for row in own_rows()] == [20])
             self.assertEqual(own_rows()[0]["tenant"], "beta")
-        self.assertEqual(client.fetch(f"{self.cluster.url}/v1/usage?tenant=acme", None, client.bearer(keys["beta"]))[0], 400)
+        self.assertEqual(
+            client.fetch(f"{self.cluster.url}/v1/usage?tenant=acme", None, client.bearer(keys["beta"]))[0], 400
+        )
 
     def test_a_killed_gateway_has_reported_by_itself_and_stored_kv_counts(self):
         self.start(f"--kv-shared={self.cluster.folder}/shared --kv-shared-size=1MB --kv-write-delay=0")
@@ -89,7 +93,9 @@ class Accounting(ClusterTest):
         def rows():
             return client.ask(f"{self.gateways[1]}/v1/usage?by=tenant", headers=client.bearer(key))["rows"]
 
-        self.cluster.wait("a report", lambda: any(row["requests"] == 20 and row["shared_kv_gib_hours"] for row in rows()))
+        self.cluster.wait(
+            "a report", lambda: any(row["requests"] == 20 and row["shared_kv_gib_hours"] for row in rows())
+        )
         self.cluster.stop("coordinator-1")
         self.cluster.wait("a leader", lambda: self.cluster.query("cluster status")["quorum"])
         self.assertEqual(self.usage("tenant"), {"acme": expected})

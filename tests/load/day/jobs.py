@@ -31,6 +31,8 @@ MUST_SAY = {
 MAY_ALWAYS_SAY = "^engines: decode-slow is slow"
 MAY_SAY = {
     "fill_raft_disk": "coordinator-2 .*entries behind",
+    # The fine-tune has only decode nodes.
+    "switch_weights": "^models: every prefill node of large stands by",
     "stalls": "^elections: |^quorum: there is none",
 }
 

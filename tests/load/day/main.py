@@ -1,7 +1,7 @@
 """A cluster's day in about 40 minutes: agents, chats and batches, while an operator does every routine job.
 
 Two tenants use two models on unlike mock nodes, behind a proxy and three gateways. Agents replay recorded sessions, and
-one client reads nothing until the end. `millctl doctor` runs after each job and during each fault. Afterwards new
+one client reads nothing for minutes. `millctl doctor` runs after each job and during each fault. Afterwards new
 prompts fill the gateways' caches, until their memory is level.
 
 It exits with 1 if a request fails or is wrong, if more than 1 % of the history is computed again, if `doctor` misses a

@@ -27,6 +27,8 @@ PAUSE_MAX_S = 600
 TRACE_BLOCK_TOKENS = 64
 BATCH_LINES, BATCH_OUTPUT_TOKENS, BATCH_PAUSE_S = 300, 24, 200
 UNREAD_TOKENS = 30_000
+# A client may pause for 10 minutes.
+UNREAD_S = 540
 CLIENTS_MAX = 512
 # A history is a text with this letter after each message, and so has one letter for each token.
 END = mock_text.text_of([mock_text.SEPARATOR])
@@ -108,8 +110,13 @@ class Traffic:
             self.add(self.agent, number)
 
     def add_unread_stream(self) -> None:
-        """Its client reads nothing until the end."""
-        self.add(self.send, Chat("unread", LETTERS + END, UNREAD_TOKENS), self.is_over)
+        """From now on, a client always has a stream of which it reads nothing."""
+
+        def pause_again_and_again() -> None:
+            while not self.is_over.is_set():
+                self.send(Chat("unread", LETTERS + END, UNREAD_TOKENS), UNREAD_S)
+
+        self.add(pause_again_and_again)
 
     def finish(self) -> None:
         self.is_over.set()
@@ -120,7 +127,7 @@ class Traffic:
     def add(self, work: Callable[..., Any], *arguments: object) -> None:
         self.clients.append(self.pool.submit(work, *arguments))
 
-    def send(self, chat: Chat, may_read: threading.Event | None = None) -> Record:
+    def send(self, chat: Chat, pause_s: float = 0) -> Record:
         body = {**chat.body(), "stream": True, "stream_options": {"include_usage": True}, "millrace_timings": True}
         headers = client.bearer(self.cluster.keys[chat.tenant])
         if chat.session:
@@ -130,8 +137,7 @@ class Traffic:
         try:
             with client.send_ok(f"{self.cluster.url}/v1/chat/completions", body, headers) as response:
                 record.fingerprint = response.headers["x-millrace-fingerprint"]
-                if may_read:
-                    may_read.wait()
+                self.is_over.wait(pause_s)
                 for line in response:
                     if line.startswith(b"data: {"):
                         read_event(record, json.loads(line[5:]))
