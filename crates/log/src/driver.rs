@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
-use raft::{Config, INVALID_ID, Raft, RawNode, ReadOnlyOption, Ready, SnapshotStatus, StateRole};
+use raft::{Config, INVALID_ID, ProgressState, Raft, RawNode, ReadOnlyOption, Ready, SnapshotStatus, StateRole};
 use tokio::sync::{mpsc, watch};
 
 use super::background::{Background, Received, Spawn};
@@ -38,6 +38,8 @@ const ROUND_BYTES_MAX: usize = 8 << 20;
 const HEARTBEAT_TICKS: usize = 4;
 /// Entry bytes of one append message, as raft-rs counts them before it batches.
 pub(super) const APPEND_BYTES_MAX: u64 = 1 << 20;
+/// The same for a probe, which has at least one entry.
+const PROBE_BYTES_MAX: u64 = 16 << 10;
 /// Append messages in flight to one follower; one that is far behind gets them all at once. The queue of its thread is made for so many
 /// (`handle`), and its link ends when 64 MiB wait.
 pub(super) const INFLIGHT_MAX: usize = 32;
@@ -525,7 +527,8 @@ impl<M: StateMachine> Driver<M> {
 
     pub fn send(&mut self, messages: Vec<Message>) {
         let raft = &self.node.raft;
-        for message in messages.into_iter().filter_map(|message| anchored(raft, message)).flat_map(message::split) {
+        let messages = messages.into_iter().filter_map(|message| anchored(raft, message));
+        for message in messages.map(|message| shorten_probe(raft, message)).flat_map(message::split) {
             let (to, is_snapshot) = (message.to, message.get_msg_type() == MessageType::MsgSnapshot);
             let sent = match is_snapshot {
                 true => self.ship.try_send(ShipInput::Send(message)).is_ok(),
@@ -613,6 +616,18 @@ fn anchored(raft: &Raft<Store>, mut message: Message) -> Option<Message> {
         message.index = before;
     }
     Some(message)
+}
+
+/// Limits an append to a follower that has yet to accept one. raft-rs repeats it after every heartbeat, so a follower with a full disk
+/// would get its backlog a dozen times a second, and queries on the same link would time out behind that.
+fn shorten_probe(raft: &Raft<Store>, mut message: Message) -> Message {
+    let is_probed = raft.prs().get(message.to).is_some_and(|progress| progress.state == ProgressState::Probe);
+    if is_probed && message.get_msg_type() == MessageType::MsgAppend {
+        let mut entries = message.take_entries().into_vec();
+        raft::util::limit_size(&mut entries, Some(PROBE_BYTES_MAX));
+        message.set_entries(entries.into());
+    }
+    message
 }
 
 fn next_due(due: Instant, now: Instant, tick: Duration) -> Instant {

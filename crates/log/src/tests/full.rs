@@ -42,6 +42,29 @@ async fn a_follower_with_a_full_disk_lags_and_catches_up() {
     assert!(!handle.status().disk_full);
 }
 
+/// The leader repeats its probe after every heartbeat, on the link that also carries the follower's answers to queries.
+#[tokio::test]
+async fn a_follower_with_a_full_disk_is_not_sent_its_backlog_again_and_again() {
+    let cluster = Cluster::start();
+    let late = cluster.leader().await.status().id % REPLICAS + 1;
+    cluster.disk(late).fill(0);
+    let mut acknowledged = Vec::new();
+    for i in 0..400 {
+        let command = vec![i as u8; 4000];
+        acknowledged.push((cluster.commit(&command).await, command));
+    }
+    assert!(cluster.handle(late).status().disk_full);
+
+    *cluster.faults.tapped.lock().unwrap() = Some(Vec::new());
+    pause(1000).await;
+    let sizes = Vec::from_iter(cluster.faults.tapped.lock().unwrap().take().unwrap().iter().map(Vec::len));
+    let probes = Vec::from_iter(sizes.into_iter().filter(|bytes| *bytes > 4000));
+    assert!(probes.len() > 1 && probes.iter().all(|bytes| *bytes < 20_000), "{probes:?}");
+
+    cluster.disk(late).free();
+    cluster.agree_on(&acknowledged).await;
+}
+
 #[tokio::test]
 async fn a_leader_with_a_full_disk_hands_over() {
     let cluster = Cluster::start();
