@@ -119,6 +119,8 @@ struct World {
     /// Frames between coordinators, with their arrival.
     flights: VecDeque<(Time, usize, LinkNo, Frame)>,
     raft_delay_us: u64,
+    /// A coordinator that hears no other.
+    deaf_host: Option<usize>,
     proxy: Proxy,
     /// Each has the session id of its index plus one.
     agents: Vec<Agent>,
@@ -148,6 +150,7 @@ impl World {
             last_link: 0,
             flights: VecDeque::new(),
             raft_delay_us: 0,
+            deaf_host: None,
             proxy: Proxy::default(),
             agents: Vec::new(),
             are_agents_active: true,
@@ -375,6 +378,7 @@ impl World {
         for (link, frame) in frames {
             let Some(to) = self.links.get(&link).and_then(|ends| ends.iter().copied().find(|end| *end != from)) else { continue };
             match (from, to) {
+                (End::Host(_), End::Host(host)) if self.deaf_host == Some(host) => {}
                 (End::Host(_), End::Host(host)) => self.flights.push_back((self.now.after(self.raft_delay_us), host, link, frame)),
                 (End::Pod(_), End::Host(host)) => self.tell_host(host, link, frame),
                 (_, End::Pod(pod)) => self.pods[pod].inputs.push(NodeInput::Frame(link, Box::new(frame))),

@@ -40,6 +40,7 @@ impl Copies {
                     }
                 }
             }
+            Frame::AdaptersRemoved(_) => panic!("I33: a removal lacks its log index"),
             _ => {}
         }
     }
@@ -130,11 +131,11 @@ pub fn adapter_and_replay(seed: u64) {
     let follower = (1..VOTERS).find(|host| *host != leader).expect("two hosts follow");
     world.kill(follower, Some(2 * SECOND_US));
     world.add_adapter();
-    world.raft_delay_us = SECOND_US / 10;
+    world.deaf_host = Some(follower);
     world.run_with(6.0, |world| assert_eq!(world.copies(), world.shape.nodes, "I33: a replay deletes a copy"));
 
-    world.raft_delay_us = 0;
-    world.run_for(1.0);
+    world.deaf_host = None;
+    world.run_for(2.0);
     world.change_adapters(remove());
     assert_eq!(world.copies(), 0, "I33: a removed adapter has a copy");
 }

@@ -18,6 +18,7 @@ const SOURCE_BYTES_MAX: usize = 2048;
 /// What the node has said about adapters, and what it has been told.
 #[derive(Default)]
 pub(super) struct Adapters {
+    has_details: bool,
     takes_indexes: bool,
     takes_list: bool,
     lacks_copies: bool,
@@ -31,6 +32,7 @@ pub(super) struct Adapters {
 
 impl Adapters {
     pub(super) fn hear(&mut self, details: &NodeDetails) {
+        self.has_details = true;
         self.takes_indexes = details.shares_adapters;
         self.takes_list = details.shares_adapters && details.copies_adapters;
         self.lacks_copies = !details.missing_adapters.is_empty();
@@ -66,6 +68,10 @@ impl NodeLink {
     }
 
     pub(super) fn send_removed_adapters(&mut self, epoch: Epoch) {
+        // A node ignores a removal without an index, so the frame has to suit it.
+        if !self.adapters.has_details {
+            return;
+        }
         let cluster = self.shared.gateway.cluster.read();
         let mut removed: Vec<_> = cluster.adapters_removed_since(self.adapters.removals_told).collect();
         let index = cluster.applied();
