@@ -127,6 +127,17 @@ def overloaded(now):
     return {**bucket(now, 0), "ttft_us": {962_000: 1}, "arrivals": 600, "requests": 1, "running": 1, **waits}
 
 
+def usage():
+    """Seven tenants over the last ten of thirty days. Tenant N uses N hours a day."""
+    days = [f"2027-01-{day}" for day in range(21, 31)]
+    rows = [
+        {"day": day, "tenant": f"team-{number}", "engine_us": number * 3600e6, "requests": 100 * (8 - number)}
+        for day in days
+        for number in range(1, 8)
+    ]
+    return {"since": "2027-01-01", "until": days[-1], "rows": rows}
+
+
 class Page(unittest.TestCase):
     is_overloaded = False
 
@@ -169,6 +180,8 @@ class Page(unittest.TestCase):
             route.fulfill(json={"now_ms": now, "history": history})
         elif path.partition("?")[0] == "ui/cache":
             route.fulfill(json=cache_report(1000 * int(path.partition("period_s=")[2] or 3 * 86_400)))
+        elif path == "ui/usage":
+            route.fulfill(json=usage())
         elif path.startswith("ui/requests/"):
             route.fulfill(json={"requests": [details(request(now, 29))]})
         elif path == "v1/chat/completions":
@@ -232,6 +245,15 @@ class Page(unittest.TestCase):
         expect(page.locator("#load")).to_have_text("0 running · 0 waiting")
         expect(ttft).to_have_text(re.compile(r"^\d+ ms$"))
         expect(page.locator("#notice")).not_to_contain_text("wait")
+
+    def test_usage_has_a_bar_for_each_day_and_names_the_largest_tenants(self):
+        page = self.open(1440, 900)
+        legend = page.locator("#usage .legend > span")
+        expect(legend).to_have_text(["team-7 70 h", "team-6 60 h", "team-5 50 h", "team-4 40 h", "(others) 60 h"])
+        expect(page.locator("#usage .days > div")).to_have_count(30)
+        expect(page.locator("#usage .days > div > div")).to_have_count(10 * 5)
+        page.get_by_label("Quantity").select_option(label="Requests")
+        expect(legend.first).to_have_text("team-1 7K")
 
     def test_an_adapter_is_named_and_can_be_asked(self):
         page, name = self.open(1440, 900), f"sql (adapter of {MODEL})"
