@@ -164,7 +164,15 @@ impl EventStream {
         if let Some((keeper, last)) = reply.keeper.take().zip(events.last_mut()) {
             keeper.keep_streamed(reply.head.id, reply.writer.as_mut(), last).await;
         }
-        self.group(Some(Note::End { choice, timed: self.reply.timings }), events)
+        self.engine_time() + &self.group(Some(Note::End { choice, timed: self.reply.timings }), events)
+    }
+
+    /// The comment before the end of the last choice. Clients stop reading at the events that follow.
+    fn engine_time(&self) -> String {
+        if !self.open.is_empty() {
+            return String::new();
+        }
+        format!(": {} {}\n\n", super::ENGINE_TIME_HEADER, self.reply.count.bill.engine_us())
     }
 
     fn failure(&mut self, mut error: ApiError) -> String {
@@ -188,8 +196,7 @@ impl EventStream {
         self.is_over = true;
         let (usage, end_mark) = self.reply.writer.close(&self.reply.head, self.reply.total);
         let usage = usage.map(|usage| self.group(Some(Note::Close), vec![usage])).unwrap_or_default();
-        let engine_time = format!(": {} {}\n\n", super::ENGINE_TIME_HEADER, self.reply.count.bill.engine_us());
-        usage + &engine_time + &self.group(end_mark.is_none().then_some(OVER), Vec::from_iter(end_mark))
+        usage + &self.group(end_mark.is_none().then_some(OVER), Vec::from_iter(end_mark))
     }
 
     /// Events that a proxy passes on together, after the note that says what they mean.

@@ -288,7 +288,9 @@ impl Models {
         };
         let remedy = match field {
             "chat template" => "; give it the template of the served model",
-            "tokenizer" if is_same_template.is_some() => "; give it tokenizer.json and the special tokens of the served model",
+            "tokenizer" if is_same_template.is_some() => {
+                "; that includes the end tokens, so compare tokenizer.json and eos_token_id"
+            }
             "tokenizer" => "; that includes the chat template, so give it the tokenizer files and the template of the served model",
             "config" => "; that includes the end tokens, so compare config.json and eos_token_id in generation_config.json",
             _ => "",

@@ -48,7 +48,8 @@ fn events(text: &str) -> Vec<Value> {
         assert_eq!(name, data["type"].as_str());
         data
     };
-    text.split_terminator("\n\n").filter(|event| !matches!(*event, "data: [DONE]" | ": ping")).map(event).collect()
+    let has_json = |event: &&str| !matches!(*event, "data: [DONE]" | ": ping") && !event.starts_with(": x-millrace-engine-us ");
+    text.split_terminator("\n\n").filter(has_json).map(event).collect()
 }
 
 /// A streamed request in each API that must call the tool `plot` with `schema`.
