@@ -618,6 +618,31 @@ fn a_queued_turn_keeps_its_room_when_its_copy_is_cancelled() {
 }
 
 #[test]
+fn a_queued_turn_keeps_its_room_when_its_copy_has_reached_a_node() {
+    let mut cluster = Cluster::new();
+    for chain in 1..=9 {
+        cluster.start(first(chain));
+    }
+    let original = cluster.send(first(10));
+    let turn = cluster.gateways[0].turn(original.1).unwrap();
+    let report = SessionReport::new(turn.owner, turn.announcement().unwrap(), None);
+    let mut relayed = CacheUse::default();
+    relayed.queued_turns.push(QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 });
+    cluster.broadcast(&relayed);
+
+    let held = [1, 2].map(|gateway| cluster.send(Ask { gateway, ..first(10 + gateway as u64) }));
+    let copy = cluster.send(Ask { gateway: 1, ..first(10) });
+    cluster.report(copy, None);
+    cluster.report(copy, Some(0));
+    cluster.close(copy);
+    for _ in 0..15 {
+        cluster.broadcast(&relayed);
+        cluster.pass(2 * SECOND);
+    }
+    assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 2]);
+}
+
+#[test]
 fn a_session_that_leaves_a_slow_gateway_keeps_its_place_until_it_could_be_heard_of() {
     let mut cluster = Cluster::new();
     for chain in 1..=9 {

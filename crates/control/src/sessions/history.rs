@@ -182,8 +182,9 @@ impl History {
             Source::Node(_, Some(request)) => self.ended_here.is_some_and(|(ended, _)| ended == request),
             Source::Node(_, None) => self.ended_here.is_some_and(|(_, turn)| turn == report.record.turn),
             Source::Relay => {
-                // A later turn that no node has had may be a copy of this one.
-                let is_settled = report.record.turn == self.last.record.turn || self.last.waited.is_none();
+                // A later turn may be a copy of this one, unless a node has had it with a longer prompt.
+                let is_extended = self.last.waited.is_none() && prompt_blocks(&self.last.record) > prompt_blocks(&report.record);
+                let is_settled = report.record.turn == self.last.record.turn || is_extended;
                 report.order() < self.last.order() && is_settled
             }
         }
