@@ -643,6 +643,19 @@ fn a_queued_turn_keeps_its_room_when_its_copy_has_reached_a_node() {
 }
 
 #[test]
+fn a_turn_that_was_announced_in_a_stall_is_announced_again_at_once() {
+    let mut cluster = Cluster::full();
+    cluster.capacity.is_stale = true;
+    cluster.send(first(11));
+    cluster.pass(TICK);
+
+    cluster.capacity.is_stale = false;
+    let (now, weights) = (cluster.now + TICK, BTreeMap::from([(arrival("a").owner, 1)]));
+    cluster.gateways[0].update(now, cluster.capacity, &weights, |_| 0);
+    assert_eq!([now, now + TICK].map(|now| cluster.gateways[0].take_queued_turns(now).len()), [1, 0]);
+}
+
+#[test]
 fn a_session_that_leaves_a_slow_gateway_keeps_its_place_until_it_could_be_heard_of() {
     let mut cluster = Cluster::new();
     for chain in 1..=9 {
