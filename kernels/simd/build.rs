@@ -34,7 +34,14 @@ fn missing_features() -> Vec<&'static str> {
     features.into_iter().filter(|(_, is_present)| !is_present).map(|(name, _)| name).collect()
 }
 
-#[cfg(not(target_arch = "x86_64"))]
+#[cfg(target_arch = "aarch64")]
+fn missing_features() -> Vec<&'static str> {
+    use std::arch::is_aarch64_feature_detected as has;
+    let features = [("dotprod", has!("dotprod")), ("i8mm", has!("i8mm"))];
+    features.into_iter().filter(|(_, is_present)| !is_present).map(|(name, _)| name).collect()
+}
+
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 fn missing_features() -> Vec<&'static str> {
     Vec::new()
 }

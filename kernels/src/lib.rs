@@ -28,6 +28,6 @@ pub use millrace_simd::{
     Norm, attention, chunk, convert, delta, element, elementwise, indexer, isa, logits, low_rank, mamba, matrix, peak, product,
     rope, team,
 };
-pub use product::{Into, Precision, Products};
+pub use product::{Into, Matmul, Precision, Products};
 pub use slab::{CellRef, KvSlab, Place, SlabError};
 pub use team::Team;

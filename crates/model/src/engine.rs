@@ -7,6 +7,8 @@ mod launch;
 mod passes;
 mod pooling;
 mod scoring;
+#[cfg(test)]
+mod section_tests;
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;

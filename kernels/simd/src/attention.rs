@@ -6,6 +6,8 @@
 //! do not depend on what else is in the batch. A long context is cut into parts at fixed positions, whoever computes them, and the
 //! parts are merged in order. Rows that share a part read it once, and keep their bits (`cascade`).
 
+#[cfg(target_arch = "x86_64")]
+mod avx2;
 mod cascade;
 mod numbers;
 mod registers;
@@ -136,6 +138,16 @@ impl HeadRange {
     #[must_use]
     pub const fn all(shape: &DecodeShape) -> Self {
         Self { first: 0, count: shape.kv_heads, total: shape.kv_heads }
+    }
+
+    /// Some of these heads, counted from the first.
+    ///
+    /// # Panics
+    /// When they are not among them.
+    #[must_use]
+    pub fn slice(self, heads: Range<usize>) -> Self {
+        assert!(heads.end <= self.count, "KV heads {heads:?} of {}", self.count);
+        Self { first: self.first + heads.start, count: heads.len(), ..self }
     }
 
     /// Which of a cell's runs of `block_tokens` vectors holds the keys (`part` 0) or the values (1) of one of these heads.
@@ -285,21 +297,42 @@ pub fn merge_with_sinks(
     sinks: Option<&[f32]>,
     out: &mut [f32],
 ) -> Result<(), AttentionError> {
+    merge_heads(isa, shape, parts, sinks, 0..shape.heads, out)
+}
+
+/// As [`merge_with_sinks`] for some of the query heads, so that threads can share a token. `out`: `[heads.len(), value_dim]`.
+///
+/// # Errors
+/// As [`merge_with_sinks`].
+pub fn merge_heads(
+    isa: Isa,
+    shape: &DecodeShape,
+    parts: &[f32],
+    sinks: Option<&[f32]>,
+    heads: Range<usize>,
+    out: &mut [f32],
+) -> Result<(), AttentionError> {
     shape.check_sinks(sinks)?;
-    let expected = shape.heads * shape.value_dim();
+    if heads.is_empty() || heads.end > shape.heads {
+        return Err(AttentionError::Heads { heads: heads.end, kv_heads: shape.kv_heads });
+    }
+    let expected = heads.len() * shape.value_dim();
     if out.len() != expected {
         return Err(AttentionError::Query { got: out.len(), expected });
     }
     if parts.is_empty() || !parts.len().is_multiple_of(shape.part_numbers()) {
         return Err(AttentionError::Query { got: parts.len(), expected: shape.part_numbers() });
     }
-    run(isa, Merge { shape, parts, sinks, out });
+    let sinks = sinks.map(|sinks| &sinks[heads.clone()]);
+    run(isa, Merge { shape, parts, heads, sinks, out });
     Ok(())
 }
 
 struct Merge<'a> {
     shape: &'a DecodeShape,
     parts: &'a [f32],
+    heads: Range<usize>,
+    /// Of those heads.
     sinks: Option<&'a [f32]>,
     out: &'a mut [f32],
 }
@@ -308,8 +341,11 @@ impl Kernel for Merge<'_> {
     /// Plain code: all that is wanted of the instruction set is the width of its vectors.
     #[inline(always)]
     fn run<S: Simd>(self, _: S) {
-        let (heads, value_dim) = (self.shape.heads, self.shape.value_dim());
-        let parts = self.parts.chunks_exact(self.shape.part_numbers()).map(|part| part.split_at(heads * value_dim));
+        let (heads, value_dim) = (self.heads.len(), self.shape.value_dim());
+        let parts = self.parts.chunks_exact(self.shape.part_numbers()).map(|part| {
+            let (sums, running) = part.split_at(self.shape.heads * value_dim);
+            (&sums[self.heads.start * value_dim..], &running[2 * self.heads.start..])
+        });
         // Of each head: the largest score, and the sum of exponentials.
         let mut merged = vec![[f32::NEG_INFINITY, 0.0]; heads];
         for (_, running) in parts.clone() {

@@ -12,7 +12,7 @@ use crate::lanes::{Kernel, Simd, run, silu};
 use crate::matrix::{Matrix, Part};
 use crate::multiply::{Block, Fetch, Multiply, NO_BLOCK, load};
 use crate::product::{Into, Products, ROWS_BLOCK, fetch, forms, halves};
-use crate::rows::{Forms, Norm, Rows, TILE_ROWS};
+use crate::rows::{Forms, Input, Norm, Rows, TILE_ROWS};
 use crate::team::Parts;
 
 /// Rows that go through both products at once: with more, what is between does not stay in the caches.
@@ -51,7 +51,8 @@ impl Products {
     /// Fills what is between the products.
     fn gate(&mut self, hidden: &[f32], norm: Norm<'_>, gate_up: &Matrix, width: usize) {
         let Self { team, isa, rows, between, .. } = self;
-        rows.fill(team, *isa, hidden, gate_up, Some(norm), Forms::HALVES);
+        let input = Input { x: hidden, picked: None, matrix: gate_up, forms: Forms::HALVES };
+        let rows = &rows.fill(team, *isa, &[input], Some(norm))[0];
         let out = &Parts::new(between.room(rows.count(), width));
         let [gate, up] = gate_up.parts.as_slice() else { panic!("a gate of {} sources", gate_up.parts.len()) };
         assert_eq!(gate.rows, up.rows);
@@ -75,7 +76,7 @@ thread_local! {
 /// One step of the second product, 32 outputs of the gate, for up to [`ROWS_BLOCK`] rows.
 struct Item<'a> {
     isa: Isa,
-    rows: &'a Rows,
+    rows: &'a Rows<'a>,
     gate_up: [&'a Part; 2],
     step: usize,
     /// The step that comes after it.

@@ -22,6 +22,15 @@ pub enum Isa {
     Avx512Dot,
     /// The same with AMX tiles for bfloat16, which the system lets this process use.
     Amx,
+    /// NEON, which every 64-bit ARM processor has.
+    #[cfg(target_arch = "aarch64")]
+    Neon,
+    /// The same with `sdot`: dot products of signed bytes.
+    #[cfg(target_arch = "aarch64")]
+    NeonDot,
+    /// The same with `usdot` and `bfdot`: dot products of unsigned by signed bytes, and of bfloat16.
+    #[cfg(target_arch = "aarch64")]
+    NeonI8mm,
 }
 
 impl Isa {
@@ -35,7 +44,11 @@ impl Isa {
     /// Whether it has dot products of bfloat16.
     #[must_use]
     pub fn has_bf16(self) -> bool {
-        self >= Self::Avx512Dot
+        #[cfg(target_arch = "aarch64")]
+        if self == Self::NeonI8mm {
+            return true;
+        }
+        matches!(self, Self::Avx512Dot | Self::Amx)
     }
 
     /// Whether its integer kernels sum four products of bytes in 32 bits. The others first add two in 16 bits, which saturate.
@@ -43,15 +56,18 @@ impl Isa {
         match self {
             Self::Avx2 => false,
             Self::Avx512 => Feature::Avx512Vnni.is_usable(),
-            Self::Portable | Self::Avx2Dot | Self::Avx512Dot | Self::Amx => true,
+            _ => true,
         }
     }
 
     /// Every set this machine can run, weakest first.
     #[must_use]
     pub fn available() -> Vec<Self> {
-        use Isa::{Amx, Avx2, Avx2Dot, Avx512, Avx512Dot, Portable};
-        [Portable, Avx2, Avx2Dot, Avx512, Avx512Dot, Amx].into_iter().filter(|isa| isa.is_available()).collect()
+        #[cfg(not(target_arch = "aarch64"))]
+        let all = [Self::Portable, Self::Avx2, Self::Avx2Dot, Self::Avx512, Self::Avx512Dot, Self::Amx];
+        #[cfg(target_arch = "aarch64")]
+        let all = [Self::Portable, Self::Neon, Self::NeonDot, Self::NeonI8mm];
+        all.into_iter().filter(|isa| isa.is_available()).collect()
     }
 
     /// Whether this machine can run it.
@@ -64,6 +80,12 @@ impl Isa {
             Self::Avx512 => Feature::Avx512.is_usable(),
             Self::Avx512Dot => Feature::Avx512Bf16.is_usable(),
             Self::Amx => Feature::Amx.is_usable(),
+            #[cfg(target_arch = "aarch64")]
+            Self::Neon => Feature::Neon.is_usable(),
+            #[cfg(target_arch = "aarch64")]
+            Self::NeonDot => Feature::DotProd.is_usable(),
+            #[cfg(target_arch = "aarch64")]
+            Self::NeonI8mm => Feature::I8mm.is_usable(),
         }
     }
 }

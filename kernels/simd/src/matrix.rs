@@ -48,7 +48,8 @@ impl Format {
     /// What `isa` multiplies fastest of the formats whose source is bfloat16.
     #[must_use]
     pub fn for_bf16(isa: Isa) -> Self {
-        if isa.has_bf16() { Self::Bf16 } else { Self::Int16 }
+        // NEON multiplies int16 no faster than f32.
+        if isa.has_bf16() || cfg!(target_arch = "aarch64") { Self::Bf16 } else { Self::Int16 }
     }
 
     /// Bytes of 32 numbers, in a file and here.

@@ -33,6 +33,7 @@ pub(crate) enum Fetch<'a> {
     /// Its own panels, some steps before it reads them.
     Own,
     /// What a later product reads, into the second-level cache: [`LATER_LINES`] of each for every step.
+    #[cfg_attr(not(target_arch = "x86_64"), expect(dead_code, reason = "only AMX reads it"))]
     Later([&'a [Line]; 2]),
 }
 
@@ -95,8 +96,14 @@ fn by_lanes<S: Simd>(s: S, a: [&[Line]; 2], b: [&[Line]; 2], c: &mut Block) {
     assert!(lines.is_multiple_of(LANES) && [a[1], b[0], b[1]].iter().all(|x| x.len() == lines));
     let tiles = if std::ptr::eq(a[0], a[1]) { 1 } else { 2 };
     for (tile, c) in a.into_iter().zip(c).take(tiles) {
-        add_pairs::<S, 8>(s, tile, b, c, 0);
-        add_pairs::<S, 8>(s, tile, b, c, 8);
+        if const { S::ROWS >= 8 } {
+            add_pairs::<S, 8>(s, tile, b, c, 0);
+            add_pairs::<S, 8>(s, tile, b, c, 8);
+            continue;
+        }
+        for first in (0..LANES).step_by(2) {
+            add_pairs::<S, 2>(s, tile, b, c, first);
+        }
     }
 }
 

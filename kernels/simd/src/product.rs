@@ -12,9 +12,10 @@
 //! | NVFP4 | f32 | up to `bytes_rows_max` rows int16; above, as quantised |
 //! | FP8, or groups that are not whole blocks | f32 | bf16; with AMX f32 up to `bytes_rows_max` rows |
 //!
-//! Where no instruction multiplies pairs of bfloat16, f32 stands for it, and int16 is the faster format ([`Format::for_bf16`]).
+//! Where no instruction multiplies pairs of bfloat16, f32 stands for it, and on x86 int16 is the faster format ([`Format::for_bf16`]).
 
 mod ahead;
+mod batch;
 mod bytes;
 mod floats;
 mod grouped;
@@ -24,6 +25,7 @@ mod nvfp4;
 use std::cell::RefCell;
 use std::ops::Range;
 
+pub use self::batch::Matmul;
 use self::floats::{Halves, Plain, Widened};
 use self::grouped::Grouped;
 use self::int16::Int16;
@@ -34,7 +36,7 @@ use crate::lanes::{Kernel, LANES, Simd, claim, run, silu};
 use crate::matrix::integer::Q8_0;
 use crate::matrix::{BLOCK, Format, InF32, InHalves, Matrix, Part};
 use crate::multiply::{Fetch, LATER_LINES, Later, Multiply, NO_BLOCK, load};
-use crate::rows::{Forms, Norm, Rows, TILE_ROWS};
+use crate::rows::{Forms, Norm, RowBuffers, Rows, TILE_ROWS};
 use crate::team::{Parts, Team};
 
 /// Rows that one item of work has at most: of 2,048 columns they are half of a second-level cache of 2 MiB.
@@ -74,9 +76,9 @@ pub struct Products {
     pub(crate) team: Team,
     pub(crate) isa: Isa,
     pub(crate) precision: Precision,
-    pub(crate) rows: Rows,
+    pub(crate) rows: RowBuffers,
     /// What is between two products, as the second reads it.
-    pub(crate) between: Rows,
+    pub(crate) between: RowBuffers,
 }
 
 impl Products {
@@ -84,7 +86,7 @@ impl Products {
     #[must_use]
     pub fn new(threads: usize, isa: Isa, precision: Precision) -> Self {
         let isa = if isa.is_available() { isa } else { Isa::Portable };
-        Self { team: Team::new(threads), isa, precision, rows: Rows::default(), between: Rows::default() }
+        Self { team: Team::new(threads), isa, precision, rows: RowBuffers::default(), between: RowBuffers::default() }
     }
 
     /// The threads.
@@ -104,32 +106,17 @@ impl Products {
     /// # Panics
     /// When the lengths do not fit, or [`Into::SwiGlu`] meets a matrix that is not two sources of equal size.
     pub fn multiply(&mut self, x: &[f32], norm: Option<Norm<'_>>, matrix: &Matrix, out: Into<'_>) {
-        let count = x.len() / matrix.columns();
-        let (kind, data) = match out {
-            Into::Set(data) => (Kind::Set, data),
-            Into::Add(data) => (Kind::Add, data),
-            Into::SwiGlu(data) => (Kind::SwiGlu, data),
-        };
-        let pairs = kind.pairs(matrix);
-        let mixed = kind == Kind::SwiGlu && !matrix.parts[0].is_like(&matrix.parts[1]);
-        let forms = forms(self.isa, matrix, count, self.precision, mixed);
-        self.rows.fill(&self.team, self.isa, x, matrix, norm, forms);
-        let width = if kind == Kind::SwiGlu { matrix.rows() / 2 } else { matrix.rows() };
-        assert_eq!(data.len(), count * width, "{count} rows of {width} outputs");
-        let Self { team, isa, rows, precision, .. } = self;
-        let (isa, precision, out) = (*isa, *precision, &Parts::new(data));
-        Call { isa, rows, matrix, precision, mixed, kind, width, out }.run(team, pairs);
+        self.multiply_all(norm, vec![Matmul::new(x, matrix, out)]);
     }
 
     /// `out += between W^T`, in bfloat16.
     pub(crate) fn add_halves(&mut self, matrix: &Matrix, out: &mut [f32]) {
-        let Self { team, isa, between: rows, precision, .. } = self;
-        assert_eq!(out.len(), rows.count() * matrix.rows());
+        assert!(out.len().is_multiple_of(matrix.rows()));
+        let rows = &self.between.rows_from(0, out.len() / matrix.rows(), matrix.columns().div_ceil(BLOCK));
         let (kind, width, out) = (Kind::Add, matrix.rows(), &Parts::new(out));
         // Whoever filled the rows has decided, maybe for more rows than these.
-        let precision = Precision { bytes_rows_max: 0, ..*precision };
-        let call = Call { isa: *isa, rows, matrix, precision, mixed: false, kind, width, out };
-        call.run(team, kind.pairs(matrix));
+        let precision = Precision { bytes_rows_max: 0, ..self.precision };
+        batch::run_all(&self.team, &[Call { isa: self.isa, rows, matrix, precision, mixed: false, kind, width, out }]);
     }
 }
 
@@ -187,7 +174,7 @@ impl Kind {
 /// One product.
 struct Call<'a> {
     isa: Isa,
-    rows: &'a Rows,
+    rows: &'a Rows<'a>,
     matrix: &'a Matrix,
     precision: Precision,
     mixed: bool,
@@ -200,12 +187,6 @@ struct Call<'a> {
 pub(crate) type Pair<'a> = [(&'a Part, usize); 2];
 
 impl Call<'_> {
-    /// All of it, in items of a pair of panels and a block of rows.
-    fn run(&self, team: &Team, pairs: usize) {
-        let items = pairs * self.rows.count().div_ceil(ROWS_BLOCK);
-        team.each(items, 1, |item| self.item(item % pairs, item / pairs * ROWS_BLOCK, (item + 1) % pairs));
-    }
-
     fn pair(&self, mut index: usize) -> Pair<'_> {
         let parts = &self.matrix.parts;
         if self.kind == Kind::SwiGlu {
@@ -221,10 +202,9 @@ impl Call<'_> {
         unreachable!("an item of a product is one of its pairs")
     }
 
-    /// One pair of panels for up to [`ROWS_BLOCK`] rows from `first` on. `next`: the pair that this thread probably has after it.
-    fn item(&self, pair: usize, first: usize, next: usize) {
-        let last = self.rows.count().min(first + ROWS_BLOCK);
-        let (pair, next) = (self.pair(pair), self.pair(next));
+    /// One pair of panels for up to [`ROWS_BLOCK`] rows. `next`: the pair that this thread probably has after it.
+    fn item(&self, pair: usize, Range { start: first, end: last }: Range<usize>, next: Pair<'_>) {
+        let pair = self.pair(pair);
         let (part, panel) = pair[0];
         let width = if self.kind == Kind::SwiGlu { LANES } else { 2 * LANES };
         let outputs = part.first + panel * LANES..part.first + part.rows.min(panel * LANES + width);

@@ -61,21 +61,60 @@ impl Norm<'_> {
     }
 }
 
-/// Prepared rows.
+/// The activations of one matmul.
+#[derive(Clone, Copy)]
+pub(crate) struct Input<'a> {
+    /// `[rows, columns]`.
+    pub(crate) x: &'a [f32],
+    /// The rows of `x` that are multiplied; `None` for all.
+    pub(crate) picked: Option<&'a [usize]>,
+    /// It gives the columns and their order.
+    pub(crate) matrix: &'a Matrix,
+    pub(crate) forms: Forms,
+}
+
+impl Input<'_> {
+    fn count(&self) -> usize {
+        self.picked.map_or(self.x.len() / self.matrix.columns(), <[usize]>::len)
+    }
+
+    fn row(&self, row: usize) -> &[f32] {
+        let columns = self.matrix.columns();
+        &self.x[self.picked.map_or(row, |picked| picked[row]) * columns..][..columns]
+    }
+
+    /// Whether both are prepared alike, as the inputs of one token's experts are.
+    fn is_like(&self, other: &Self) -> bool {
+        let has_same_rows = std::ptr::eq(self.x, other.x) && self.picked == other.picked;
+        has_same_rows && self.forms == other.forms && self.matrix.order == other.matrix.order
+    }
+}
+
+/// The memory of [`Rows`], for one matmul or several.
 #[derive(Default)]
-pub(crate) struct Rows {
+pub(crate) struct RowBuffers {
+    plain: Vec<f32>,
+    halves: Vec<Line>,
+    int16: Vec<Line>,
+    group_scales: Vec<f32>,
+    bytes: Vec<ByteBlock>,
+}
+
+/// The prepared rows of one matmul.
+#[derive(Clone, Copy)]
+pub(crate) struct Rows<'a> {
     count: usize,
     steps: usize,
     /// `[rows, steps * 32]`.
-    plain: Vec<f32>,
+    plain: &'a [f32],
     /// `[tiles of 16 rows, steps, 16 rows]` lines of 32 bfloat16.
-    halves: Vec<Line>,
+    halves: &'a [Line],
     /// `[rows, steps]` lines of 32 int16.
-    int16: Vec<Line>,
+    int16: &'a [Line],
     /// `[rows, groups]`: what those are multiplied by.
-    group_scales: Vec<f32>,
+    group_scales: &'a [f32],
     /// `[tiles of 4 rows, steps, 4 rows]`. The last tile has only the rows that are left.
-    bytes: Vec<ByteBlock>,
+    bytes: &'a [ByteBlock],
 }
 
 /// 32 activations in int8, with all that a matmul needs of them in one cache line.
@@ -93,7 +132,86 @@ pub(crate) struct ByteBlock {
     pub(crate) half_offsets: [i32; 2],
 }
 
-impl Rows {
+impl RowBuffers {
+    /// Prepares all `inputs` in one parallel section, through `norm` if there is one.
+    ///
+    /// # Panics
+    /// When the lengths do not fit, or the inputs differ in their columns.
+    pub(crate) fn fill(&mut self, team: &Team, isa: Isa, inputs: &[Input<'_>], norm: Option<Norm<'_>>) -> Vec<Rows<'_>> {
+        let Some(columns) = inputs.first().map(|input| input.matrix.columns()) else { return Vec::new() };
+        assert!(columns > 0 && norm.is_none_or(|norm| norm.fits(columns)));
+        assert!(inputs.iter().all(|input| input.matrix.columns() == columns && input.x.len().is_multiple_of(columns)));
+        let steps = columns.div_ceil(BLOCK);
+
+        // Each input gets a run of rows in the buffers, unless it can share that of the one before it.
+        let any = |has: fn(Forms) -> bool| inputs.iter().any(|input| has(input.forms));
+        let alignment = if any(|forms| forms.halves) { TILE_ROWS } else { 1 };
+        let mut runs: Vec<Run> = Vec::with_capacity(inputs.len());
+        let mut rows = 0;
+        let mut items = 0;
+        for (index, input) in inputs.iter().enumerate() {
+            if index > 0 && input.is_like(&inputs[index - 1]) {
+                runs.push(runs[index - 1]);
+                continue;
+            }
+            items += input.count();
+            runs.push(Run { first_row: rows, items_end: items });
+            rows += input.count().next_multiple_of(alignment);
+        }
+
+        let rows_in = |has: fn(Forms) -> bool| if any(has) { rows } else { 0 };
+        grow(&mut self.plain, rows_in(|forms| forms.plain) * steps * BLOCK, 0.0);
+        grow(&mut self.halves, rows_in(|forms| forms.halves) * steps, Line([0; 16]));
+        grow(&mut self.int16, rows_in(|forms| forms.int16) * steps, Line([0; 16]));
+        grow(&mut self.group_scales, rows_in(|forms| forms.int16) * steps.div_ceil(GROUP_STEPS), 0.0);
+        grow(&mut self.bytes, rows_in(|forms| forms.bytes) * steps, ByteBlock::default());
+
+        let (plain, halves) = (&Parts::new(&mut self.plain), &Parts::new(&mut self.halves));
+        let (int16, group_scales) = (&Parts::new(&mut self.int16), &Parts::new(&mut self.group_scales));
+        let bytes = &Parts::new(&mut self.bytes);
+        team.each(items, ALONE_MAX / columns, |item| {
+            let index = runs.partition_point(|run| run.items_end <= item);
+            let input = &inputs[index];
+            let Run { first_row, items_end } = runs[index];
+            let count = input.count();
+            let row = item + count - items_end;
+            let place = Place { first_row, row, count, steps, forms: input.forms, plain, halves, int16, group_scales, bytes };
+            SCRATCH.with_borrow_mut(|scratch| {
+                run(isa, Prepare { x: input.row(row), norm, order: input.matrix.order.as_deref(), place, scratch });
+            });
+        });
+        inputs.iter().zip(runs).map(|(input, run)| self.rows_from(run.first_row, input.count(), steps)).collect()
+    }
+
+    /// Room for `count` rows of `columns` in bfloat16: `[tiles of 16 rows, steps, 16 rows]` lines, which stand as they stood.
+    pub(crate) fn room(&mut self, count: usize, columns: usize) -> &mut [Line] {
+        let lines = count.next_multiple_of(TILE_ROWS) * columns.div_ceil(BLOCK);
+        grow(&mut self.halves, lines, Line([0; 16]));
+        &mut self.halves[..lines]
+    }
+
+    /// `count` rows of so many `steps`, from the buffers' row `first` on. A form that they lack is empty, or has other rows.
+    pub(crate) fn rows_from(&self, first: usize, count: usize, steps: usize) -> Rows<'_> {
+        Rows {
+            count,
+            steps,
+            plain: self.plain.get(first * steps * BLOCK..).unwrap_or_default(),
+            halves: self.halves.get(first * steps..).unwrap_or_default(),
+            int16: self.int16.get(first * steps..).unwrap_or_default(),
+            group_scales: self.group_scales.get(first * steps.div_ceil(GROUP_STEPS)..).unwrap_or_default(),
+            bytes: self.bytes.get(first * steps..).unwrap_or_default(),
+        }
+    }
+}
+
+/// Where an input is in the buffers, and where its items end.
+#[derive(Clone, Copy)]
+struct Run {
+    first_row: usize,
+    items_end: usize,
+}
+
+impl Rows<'_> {
     /// How many.
     pub(crate) fn count(&self) -> usize {
         self.count
@@ -102,39 +220,6 @@ impl Rows {
     /// Blocks of each.
     pub(crate) fn steps(&self) -> usize {
         self.steps
-    }
-
-    /// Takes `x`, `[rows, columns]`, through `norm` if there is one, in `forms` and in the column order of `matrix`.
-    ///
-    /// # Panics
-    /// When the lengths do not fit.
-    pub(crate) fn fill(&mut self, team: &Team, isa: Isa, x: &[f32], matrix: &Matrix, norm: Option<Norm<'_>>, forms: Forms) {
-        let (columns, order) = (matrix.columns(), matrix.order.as_deref());
-        assert!(columns > 0 && x.len().is_multiple_of(columns) && norm.is_none_or(|norm| norm.fits(columns)));
-        let (count, steps) = (x.len() / columns, columns.div_ceil(BLOCK));
-        (self.count, self.steps) = (count, steps);
-        grow(&mut self.plain, if forms.plain { count * steps * BLOCK } else { 0 }, 0.0);
-        grow(&mut self.halves, if forms.halves { count.next_multiple_of(TILE_ROWS) * steps } else { 0 }, Line([0; 16]));
-        grow(&mut self.int16, if forms.int16 { count * steps } else { 0 }, Line([0; 16]));
-        grow(&mut self.group_scales, if forms.int16 { count * steps.div_ceil(GROUP_STEPS) } else { 0 }, 0.0);
-        grow(&mut self.bytes, if forms.bytes { count * steps } else { 0 }, ByteBlock::default());
-        let (plain, halves) = (&Parts::new(&mut self.plain), &Parts::new(&mut self.halves));
-        let (int16, group_scales) = (&Parts::new(&mut self.int16), &Parts::new(&mut self.group_scales));
-        let bytes = &Parts::new(&mut self.bytes);
-        team.each(count, ALONE_MAX / columns, |row| {
-            let place = Place { row, count, steps, forms, plain, halves, int16, group_scales, bytes };
-            SCRATCH.with_borrow_mut(|scratch| {
-                run(isa, Prepare { x: &x[row * columns..][..columns], norm, order, place, scratch });
-            });
-        });
-    }
-
-    /// Room for `count` rows of `columns` in bfloat16: `[tiles of 16 rows, steps, 16 rows]` lines, which stand as they stood.
-    pub(crate) fn room(&mut self, count: usize, columns: usize) -> &mut [Line] {
-        (self.count, self.steps) = (count, columns.div_ceil(BLOCK));
-        let lines = count.next_multiple_of(TILE_ROWS) * self.steps();
-        grow(&mut self.halves, lines, Line([0; 16]));
-        &mut self.halves[..lines]
     }
 
     pub(crate) fn plain(&self, row: usize) -> &[f32] {
@@ -186,6 +271,9 @@ thread_local! {
 
 /// Where a row goes.
 struct Place<'a> {
+    /// The buffers' row at which its input begins.
+    first_row: usize,
+    /// Within its input, which has `count`.
     row: usize,
     count: usize,
     steps: usize,
@@ -211,9 +299,10 @@ impl Kernel for Prepare<'_> {
     #[allow(unsafe_code)]
     fn run<S: Simd>(self, s: S) {
         let Self { x, norm, order, place, scratch } = self;
-        let Place { row, steps, forms, .. } = place;
-        let (first, stride) = byte_row(row, place.count, steps);
-        let own_bytes = (first..).step_by(stride).take(if forms.bytes { steps } else { 0 });
+        let Place { first_row, steps, forms, .. } = place;
+        let (first, stride) = byte_row(place.row, place.count, steps);
+        let row = first_row + place.row;
+        let own_bytes = (first_row * steps + first..).step_by(stride).take(if forms.bytes { steps } else { 0 });
         // Other threads have read what stood there, and stores would wait for each line.
         for at in own_bytes.clone() {
             // SAFETY: this row's own block, and each row comes once.

@@ -75,6 +75,18 @@ pub struct Team {
     members: Vec<JoinHandle<()>>,
     /// Held during a call.
     busy: Mutex<()>,
+    sections: AtomicUsize,
+    items: AtomicUsize,
+}
+
+/// The work that a [`Team`] was given to divide. Few items in a section leave cores idle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SectionCounts {
+    /// Parallel sections.
+    pub sections: usize,
+    /// The work items of them all.
+    pub items: usize,
 }
 
 /// What caller and members see.
@@ -124,7 +136,12 @@ impl Team {
             thread::Builder::new().name(format!("kernel {member}")).spawn(move || shared.serve(member)).ok()
         };
         let members = (1..threads.min(TEAM_MAX)).map_while(start).collect();
-        Self { shared, members, busy: Mutex::new(()) }
+        Self { shared, members, busy: Mutex::new(()), sections: AtomicUsize::new(0), items: AtomicUsize::new(0) }
+    }
+
+    /// The parallel sections of [`Self::each`] and [`Self::chunks`] since this was last called.
+    pub fn take_counts(&self) -> SectionCounts {
+        SectionCounts { sections: self.sections.swap(0, Ordering::Relaxed), items: self.items.swap(0, Ordering::Relaxed) }
     }
 
     /// Members, the caller included.
@@ -177,6 +194,8 @@ impl Team {
         if items <= alone.max(1) {
             return (0..items).for_each(work);
         }
+        self.sections.fetch_add(1, Ordering::Relaxed);
+        self.items.fetch_add(items, Ordering::Relaxed);
         let shares = Shares::new(items, self.threads());
         self.call(&|member| shares.of(member).for_each(&work), WaitFor::Joined);
     }
@@ -312,6 +331,10 @@ unsafe impl<T: Send> Sync for Parts<'_, T> {}
 impl<'a, T> Parts<'a, T> {
     pub(crate) fn new(data: &'a mut [T]) -> Self {
         Self { start: data.as_mut_ptr(), len: data.len(), borrow: PhantomData }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len
     }
 
     /// One part.

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use half::{bf16, f16};
-use millrace_kernels::{Format, Into, Isa, Matrix, Norm, Packer, Precision, Products, Source};
+use millrace_kernels::{Format, Into, Isa, Matmul, Matrix, Norm, Packer, Precision, Products, Source};
 
 const FORMATS: [Format; 6] = [Format::F32, Format::Bf16, Format::Int16, Format::Q8_0, Format::Q4_0, Format::Q4_1];
 const EXACT: Precision = Precision { exact: true, bytes_rows_max: 0 };
@@ -232,6 +232,24 @@ fn a_row_has_the_same_bits_in_any_company_on_any_threads() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn matmuls_that_share_a_section_have_the_bits_that_each_has_alone() {
+    let mut noise = Noise(12);
+    for (format, isa) in FORMATS.into_iter().flat_map(|format| Isa::available().into_iter().map(move |isa| (format, isa))) {
+        let cases = [(1, 75), (70, 40), (5, 96)].map(|(count, outputs)| case(format, count, outputs, 96, &mut noise));
+        let mut outs = cases.each_ref().map(|case| vec![f32::NAN; case.want.len()]);
+        let mut picked = vec![f32::NAN; 2 * cases[2].outputs];
+        let matmuls = cases.iter().zip(&mut outs).map(|(case, out)| Matmul::new(&case.x, &case.matrix, Into::Set(out)));
+        let of_rows = Matmul::new(&cases[2].x, &cases[2].matrix, Into::Set(&mut picked)).of_rows(&[4, 1]);
+
+        let mut products = Products::new(3, isa, FEW_BYTES);
+        products.multiply_all(None, matmuls.chain([of_rows]).collect());
+        assert!(products.team().take_counts().sections <= 2, "one prepares the rows, and one multiplies");
+        assert_eq!(outs, cases.each_ref().map(|case| case.run(isa, FEW_BYTES, 1)), "{format:?} {isa:?}");
+        assert_eq!(picked, [&outs[2][4 * 96..], &outs[2][96..2 * 96]].concat(), "{format:?} {isa:?}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Attention of a step over paged KV: stores the new keys and values, then attends row by row.
 //!
-//! A row of a few tokens runs the paged kernel on the cells in place, its context cut into parts that threads share; a part that
+//! A row of a few tokens runs the paged kernel on the cells in place, its context cut into parts and its heads into slices, which threads share; a part that
 //! several tokens see is read once (`cascade`). A longer row goes through our own
 //! kernel for chunks where there are vectors for it and the activations are bfloat16. Elsewhere it gathers keys and
 //! values of a KV head into one tensor and calls LibTorch's scaled dot product attention, heads shared by our threads: LibTorch's own spin long
@@ -8,11 +8,12 @@
 //! kernel, because the order of sums of both others depends on the chunk. All read only what stands in the cells, and of a layer with a window only
 //! from where the window begins. A latent is one KV head whose values are the first numbers of its keys.
 
+mod decode;
+
 use std::ops::Range;
-use std::sync::OnceLock;
 
 use millrace_checkpoint::spec::{AttentionShape, CachePages, KvShard, Layer};
-use millrace_kernels::attention::{HeadRange, Heads, RowSums, SharedPart, merge_with_sinks, shared_part};
+use millrace_kernels::attention::HeadRange;
 use millrace_kernels::slab::CellRef;
 use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, Team};
 use tch::{Device, Tensor};
@@ -22,12 +23,10 @@ use crate::cpu::cascade::{Jobs, Part};
 use crate::tensors::Sdpa;
 use crate::{Compute, Dtype, ModelError, tensors};
 
-/// Tokens of a step whose keys and values one thread stores alone.
-const STORED_ALONE_MAX: usize = 16;
+/// Numbers of keys and values that one thread stores alone.
+const STORED_ALONE_MAX: usize = 768;
 /// A row of up to so many tokens goes through the paged kernel. The chunk kernel copies the context, and computes 32 tokens for any fewer.
 const SINGLES_MAX: usize = 8;
-/// Tokens whose parts one thread merges alone.
-const MERGED_ALONE_MAX: usize = 8;
 /// How many numbers there may be of parts at a time, beside those of one token: a long chunk that goes token by token has gigabytes of them.
 const PARTS_MAX: usize = 1 << 22;
 
@@ -81,8 +80,8 @@ pub(crate) struct LayerStep<'a> {
     pub(crate) sinks: Option<&'a [f32]>,
 }
 
-/// The rows of `width` numbers that have these indices, which ascend.
-pub(crate) fn rows_of(numbers: &mut [f32], width: usize, indices: impl Iterator<Item = usize>) -> impl Iterator<Item = &mut [f32]> {
+/// The rows of `width` elements that have these indices, which ascend.
+fn rows_of<T>(numbers: &mut [T], width: usize, indices: impl Iterator<Item = usize>) -> impl Iterator<Item = &mut [T]> {
     let (mut rows, mut next) = (numbers.chunks_exact_mut(width), 0);
     indices.map(move |index| {
         let row = rows.nth(index - next).expect("each row comes once, in order");
@@ -292,28 +291,31 @@ impl Attention {
             return;
         }
         let LayerStep { batch, qkv, slab, team, .. } = *step;
-        let (block, width, cached) =
-            (self.form.shape.block_tokens, self.qkv_width(), self.form.shape.heads * self.form.shape.head_dim);
-        let alone = if batch.tokens > STORED_ALONE_MAX { 1 } else { batch.written.len() };
-        team.each(batch.written.len(), alone, |index| {
+        let Form { shape, range, new_parts, cell_bytes, .. } = self.form;
+        let DecodeShape { heads, kv_heads, head_dim, block_tokens, element, .. } = shape;
+        let (width, vector_bytes) = (self.qkv_width(), shape.vector_bytes());
+
+        // Threads share the cells, or the KV heads of a single cell. Two rows can have the same cell, so each locks it by itself.
+        let is_parallel = batch.tokens * new_parts * kv_heads * head_dim > STORED_ALONE_MAX;
+        let cells_alone = if is_parallel { 1 } else { usize::MAX };
+        let heads_alone = if is_parallel && batch.written.len() == 1 { 1 } else { usize::MAX };
+        team.each(batch.written.len(), cells_alone, |index| {
             let (row, positions) = &batch.written[index];
             let placed = &batch.rows[*row];
             let first = placed.first + positions.start - placed.row.start as usize;
-            let (slot, page) = step.page(placed.row, positions.start / block);
+            let (slot, page) = step.page(placed.row, positions.start / block_tokens);
             let mut cell = slab.write(slot, page);
-            for (position, token) in positions.clone().zip(qkv[first * width..].chunks_exact(width)) {
-                self.store_token(&mut cell, position % block, &token[cached..]);
-            }
-        });
-    }
 
-    /// `kv`: keys then values of one token, `[2 kv_heads, head_dim]`, or its latent, which is the order of the cell's outer sides.
-    fn store_token(&self, cell: &mut [u8], offset: usize, kv: &[f32]) {
-        let (block, bytes) = (self.form.shape.block_tokens, self.form.shape.vector_bytes());
-        for (index, numbers) in kv.chunks_exact(self.form.shape.head_dim).enumerate() {
-            let run = self.form.range.run(index / self.form.shape.kv_heads, index % self.form.shape.kv_heads);
-            self.form.shape.element.write(numbers, &mut cell[(run * block + offset) * bytes..][..bytes]);
-        }
+            // A token has its keys and then its values, which is the order of the cell's runs.
+            let own_runs = (0..new_parts * kv_heads).map(|vector| range.run(vector / kv_heads, vector % kv_heads));
+            let mut runs: Vec<_> = rows_of(&mut cell[..cell_bytes], block_tokens * vector_bytes, own_runs).collect();
+            team.chunks(&mut runs, 1, heads_alone, |vector, run| {
+                let places = run[0].chunks_exact_mut(vector_bytes).skip(positions.start % block_tokens);
+                for (place, token) in places.zip(first..first + positions.len()) {
+                    element.write(&qkv[token * width + (heads + vector) * head_dim..][..head_dim], place);
+                }
+            });
+        });
     }
 
     /// Attention of every row over its cells; `out`: `[tokens, heads, value_dim]`.
@@ -360,60 +362,6 @@ impl Attention {
             }
         }
         Ok(())
-    }
-
-    /// The singles, turn by turn: the parts of their contexts, then each token's merged in order. `room` is for the parts, whatever stands there.
-    fn singles(&self, step: &LayerStep<'_>, room: &mut Vec<f32>, out: &mut [f32]) -> Result<(), ModelError> {
-        let numbers = self.form.shape.part_numbers();
-        let failed: OnceLock<AttentionError> = OnceLock::new();
-        let note = |result: Result<(), AttentionError>| result.unwrap_or_else(|error| drop(failed.set(error)));
-        let singles = &step.batch.singles;
-        let mut singles: Vec<_> =
-            singles.iter().zip(rows_of(out, self.out_width(), singles.iter().map(|single| single.token))).collect();
-        for turn in &step.batch.turns {
-            room.resize(room.len().max(turn.parts.len() * numbers), 0.0);
-            let (parts, begin) = (&mut room[..turn.parts.len() * numbers], turn.parts.start);
-            self.run_jobs(step, turn, parts, &note);
-            step.team.chunks(&mut singles[turn.singles.clone()], 1, MERGED_ALONE_MAX, |_, merged| {
-                let (single, out) = &mut merged[0];
-                let own = (single.parts.start - begin) * numbers..(single.parts.end - begin) * numbers;
-                note(merge_with_sinks(Isa::best(), &self.form.shape, &parts[own], step.sinks, out));
-            });
-        }
-        failed.into_inner().map_or(Ok(()), |error| Err(error.into()))
-    }
-
-    /// Fills the `parts` of a turn. Shared jobs are a call of their own, so that each thread's share of a call is about as much work.
-    fn run_jobs(&self, step: &LayerStep<'_>, turn: &Turn, parts: &mut [f32], note: &(impl Fn(Result<(), AttentionError>) + Sync)) {
-        let (shape, Jobs { order, shared }) = (&self.form.shape, &turn.jobs);
-        let mut parts: Vec<_> = parts.chunks_exact_mut(shape.part_numbers()).collect();
-        let row = |index: &usize| {
-            let token = step.batch.single_of(turn.parts.start + index).token;
-            (&step.qkv[token * self.qkv_width()..][..shape.heads * shape.head_dim], std::mem::take(&mut parts[*index]))
-        };
-        let mut rows: Vec<RowSums<'_>> = order.iter().map(row).collect();
-        let part = |at: usize| order.get(at).map(|index| turn.parts.start + index);
-        let job =
-            |at: usize, rows: &mut [RowSums<'_>]| note(self.job(step, turn.parts.start + order[at], part(at + rows.len()), rows));
-        let (mut rest, mut jobs) = (&mut rows[..], Vec::with_capacity(shared.len()));
-        for size in shared {
-            jobs.push((order.len() - rest.len(), rest.split_off_mut(..*size).expect("each part is in one job")));
-        }
-        step.team.chunks(&mut jobs, 1, 1, |_, shared| job(shared[0].0, shared[0].1));
-        let first_alone = order.len() - rest.len();
-        step.team.chunks(rest, 1, 1, |at, alone| job(first_alone + at, alone));
-    }
-
-    /// Part `index` of the batch for all `rows` that share it. Part `next`, mostly this thread's next, is prefetched.
-    fn job(&self, step: &LayerStep<'_>, index: usize, next: Option<usize>, rows: &mut [RowSums<'_>]) -> Result<(), AttentionError> {
-        let (batch, slab, form) = (step.batch, step.slab, &self.form);
-        let Part { cells, context, .. } = batch.part(index, form);
-        let cells: Vec<_> = cells.map(|cell| step.cell(batch.single_of(index).row, cell, form)).collect();
-        let pages = next.map(|next| batch.part(next, form).cells.map(move |cell| step.page(batch.single_of(next).row, cell)));
-        let ahead: Vec<_> =
-            pages.into_iter().flatten().take(form.shape.part_blocks()).map(|(slot, page)| slab.place(slot, page)).collect();
-        let heads = Heads::new(&form.shape, form.range, self.model.softcap.map(|cap| cap as f32));
-        shared_part(Isa::best(), heads, &SharedPart::new(&cells, context, &ahead), rows)
     }
 
     /// Some query heads of one KV head for one row of several tokens: `[some, tokens, value_dim]`.

@@ -4,14 +4,16 @@
 //! `modeling_deepseek_v2.py`, `modeling_deepseek_v3.py`. Scores are computed in f32 whatever the engine's type, and a token's experts are summed in
 //! the order of their numbers, so its neighbours change nothing.
 
+mod grouped;
+
 use millrace_checkpoint::{Experts as Shape, Groups, Router, Score};
 use millrace_kernels::{Into, Norm, Team, elementwise};
 use tch::{Device, Kind, Tensor};
 
+use self::grouped::Pairs;
 use crate::backend::Row;
 use crate::backend::exchange::{Exchange, Routed};
 use crate::backend::weights::{BranchNorms, Bytes, GatedMlp, Moe, ROUTER_SUM_EPS};
-use crate::cpu::attend::rows_of;
 use crate::cpu::feed::Exit;
 use crate::cpu::linear::Linear;
 use crate::cpu::matmul::{Between, Multiplier, sized};
@@ -20,8 +22,6 @@ use crate::{ModelError, tensors};
 
 /// For each of the router's experts its tokens, with their weights.
 type Chosen = [Vec<(usize, f32)>];
-/// An expert with its tokens and their weights, and whether those multiply its input.
-type Weighted<'a> = ((&'a GatedMlp<Cpu>, &'a Vec<(usize, f32)>), bool);
 
 impl Bytes for Vec<GatedMlp<Cpu>> {
     fn bytes(&self) -> usize {
@@ -46,21 +46,36 @@ impl Moe<Cpu> {
             return self.add_latent((hidden, &chosen), (norm, projections, exit), multiplier, between);
         }
         let ([gated, own, sum], width) = (between, self.router.columns());
-        // A gated shared expert is one more expert, chosen by every token.
-        let shared_weights = self.shared_gate.as_ref().map(|(gate, key)| {
-            let logits = multiplier.route(hidden, norm, (gate, *key));
-            scores(Score::Sigmoid, &logits).into_iter().enumerate().collect::<Vec<_>>()
-        });
-        // So is one whose output cannot go straight to `hidden`.
-        let shared_weights =
-            shared_weights.or_else(|| (!exit.is_direct()).then(|| (0..hidden.len() / width).map(|token| (token, 1.0)).collect()));
-        let shared = self.shared.as_ref().zip(shared_weights.as_ref()).map(|shared| (shared, false));
         let sum = sized(sum, hidden.len());
-        self.mix((&chosen, shared), (hidden, Some(norm)), multiplier, ([gated, own], sum))?;
-        if let (Some(shared), None) = (&self.shared, &shared_weights) {
-            shared.add(hidden, norm, multiplier, gated)?;
+        self.mix(&chosen, (hidden, Some(norm)), multiplier, ([gated, own], sum))?;
+        match &self.shared {
+            Some(shared) if self.shared_gate.is_none() && exit.is_direct() => shared.add(hidden, norm, multiplier, gated)?,
+            Some(shared) => self.add_weighted(shared, (hidden, norm), multiplier, ([gated, own], sum))?,
+            None => {}
         }
         exit.add(hidden, (sum, width), multiplier)
+    }
+
+    /// `sum += weight * shared(norm(hidden))`, for a shared expert that has a gate, or whose output cannot go straight to `hidden`.
+    fn add_weighted(
+        &self,
+        shared: &GatedMlp<Cpu>,
+        (hidden, norm): (&[f32], Norm<'_>),
+        multiplier: &mut Multiplier,
+        ([gated, own], sum): ([&mut Vec<f32>; 2], &mut [f32]),
+    ) -> Result<(), ModelError> {
+        let logits = self.shared_gate.as_ref().map(|(gate, key)| multiplier.route(hidden, norm, (gate, *key)));
+        let weights = logits.map(|logits| scores(Score::Sigmoid, &logits));
+        let own = sized(own, hidden.len());
+        let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
+        multiplier.multiply(gated, None, &shared.down, Into::Set(own))?;
+
+        let width = self.router.columns();
+        multiplier.products.team().chunks(sum, width, ALONE_MAX / width, |token, sum| {
+            let weight = weights.as_ref().map_or(1.0, |weights| weights[token]);
+            sum.iter_mut().zip(&own[token * width..]).for_each(|(sum, x)| *sum += weight * x);
+        });
+        Ok(())
     }
 
     /// As [`Self::add`], where each branch is summed over the ranks and normalised before the two join.
@@ -74,7 +89,7 @@ impl Moe<Cpu> {
         let (shared, width) = (self.shared.as_ref().expect("one branch is the shared expert"), self.router.columns());
         let both = sized(both, 2 * hidden.len());
         let (routed, dense) = both.split_at_mut(hidden.len());
-        self.mix((chosen, None), (hidden, Some(norms.routed_input.get())), multiplier, ([gated, own], routed))?;
+        self.mix(chosen, (hidden, Some(norms.routed_input.get())), multiplier, ([gated, own], routed))?;
         let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
         multiplier.multiply(gated, None, &shared.down, Into::Set(dense))?;
         exit.group.map_or(Ok(()), |group| group.all_reduce_f32(both))?;
@@ -97,7 +112,7 @@ impl Moe<Cpu> {
         let (sum, latents) = sized(all, hidden.len() + 2 * latent_len).split_at_mut(hidden.len());
         let (latent, routed) = latents.split_at_mut(latent_len);
         multiplier.multiply(hidden, Some(norm), into, Into::Set(latent))?;
-        self.mix((chosen, None), (latent, None), multiplier, ([gated, own], routed))?;
+        self.mix(chosen, (latent, None), multiplier, ([gated, own], routed))?;
         multiplier.multiply(routed, None, back, Into::Set(sum))?;
         if let Some(shared) = &self.shared {
             let gated = shared.gate(hidden, Some(norm), multiplier, gated)?;
@@ -135,24 +150,24 @@ impl Moe<Cpu> {
         self.exchange.iter().try_for_each(|exchange| self.exchanged((exchange, &none), multiplier, [gated, own]).map(drop))
     }
 
-    /// [`Self::sum`] of the `chosen` experts, on whichever data-parallel rank they are, and of a shared one.
-    fn mix<'a>(
-        &'a self,
-        (chosen, shared): (&'a Chosen, Option<Weighted<'a>>),
+    /// [`Self::sum`] of the `chosen` experts, on whichever data-parallel rank they are.
+    fn mix(
+        &self,
+        chosen: &Chosen,
         (hidden, norm): (&[f32], Option<Norm<'_>>),
         multiplier: &mut Multiplier,
         ([gated, own], sum): ([&mut Vec<f32>; 2], &mut [f32]),
     ) -> Result<(), ModelError> {
         let Some(exchange) = &self.exchange else {
-            return self.sum(self.routed(chosen).chain(shared), (hidden, norm), multiplier, ([gated, own], sum));
+            self.sum(chosen, (hidden, norm), multiplier, ([gated, own], sum));
+            return Ok(());
         };
         let (width, mut x) = (self.experts[0].gate_up.matrix.columns(), hidden.to_vec());
         if let Some(norm) = norm {
             x.chunks_exact_mut(width).for_each(|token| elementwise::norm(multiplier.products.isa(), norm, token));
         }
         let routed = self.exchanged((exchange, &by_token(chosen, &x, width)?), multiplier, [gated, own])?;
-        self.sum(shared.into_iter(), (hidden, norm), multiplier, ([gated, own], sum))?;
-        elementwise::add(sum, &tensors::to_f32(&routed)?);
+        sum.copy_from_slice(&tensors::to_f32(&routed)?);
         Ok(())
     }
 
@@ -165,48 +180,32 @@ impl Moe<Cpu> {
         exchange.run(tokens, |all| {
             let (x, chosen) = (tensors::to_f32(&all.x)?, by_expert(all, &self.shape)?);
             let mut sum = vec![0.0; x.len()];
-            self.sum(self.routed(&chosen), (&x, None), multiplier, ([gated, own], &mut sum))?;
+            self.sum(&chosen, (&x, None), multiplier, ([gated, own], &mut sum));
             tensors::from_f32(&sum, &all.x.size(), Kind::Float, Device::Cpu)
         })
     }
 
-    /// This rank's routed experts.
-    fn routed<'a>(&'a self, chosen: &'a Chosen) -> impl Iterator<Item = Weighted<'a>> {
-        self.experts.iter().zip(&chosen[self.first_expert..]).map(|expert| (expert, self.weighted_input))
-    }
-
-    /// `sum` = the weighted outputs of these experts for `norm(hidden)`. `gated` and `own` are scratch.
-    fn sum<'a>(
+    /// `sum` = the weighted outputs of this rank's `chosen` experts for `norm(hidden)`. `gated` and `own` are scratch.
+    fn sum(
         &self,
-        weighted: impl Iterator<Item = Weighted<'a>>,
+        chosen: &Chosen,
         (hidden, norm): (&[f32], Option<Norm<'_>>),
         multiplier: &mut Multiplier,
         ([gated, own], sum): ([&mut Vec<f32>; 2], &mut [f32]),
-    ) -> Result<(), ModelError> {
-        let (width, isa) = (self.experts[0].gate_up.matrix.columns(), multiplier.products.isa());
-        let alone = ALONE_MAX / width;
-        multiplier.products.team().chunks(sum, width, alone, |_, sum| sum.fill(0.0));
-        for ((expert, tokens), weighted_input) in weighted.filter(|((_, tokens), _)| !tokens.is_empty()) {
-            // What its tokens are, then what it says of them.
-            let own = sized(own, tokens.len() * width);
-            multiplier.products.team().chunks(own, width, alone, |index, own| {
-                own.copy_from_slice(&hidden[tokens[index].0 * width..][..width]);
-                if weighted_input {
-                    norm.into_iter().for_each(|norm| elementwise::norm(isa, norm, own));
-                    own.iter_mut().for_each(|x| *x *= tokens[index].1);
-                }
-            });
-            let of_pass = multiplier.lora.select_routed(tokens);
-            let gated = expert.gate(own, norm.filter(|_| !weighted_input), multiplier, gated)?;
-            multiplier.multiply(gated, None, &expert.down, Into::Set(own))?;
-            multiplier.lora.restore(of_pass);
-            let mut sums: Vec<_> = rows_of(sum, width, tokens.iter().map(|(token, _)| *token)).collect();
-            multiplier.products.team().chunks(&mut sums, 1, alone, |index, sum| {
-                let (weight, said) = (if weighted_input { 1.0 } else { tokens[index].1 }, &own[index * width..][..width]);
-                sum[0].iter_mut().zip(said).for_each(|(sum, x)| *sum += weight * x);
-            });
+    ) {
+        let width = self.experts[0].gate_up.matrix.columns();
+        multiplier.products.team().chunks(sum, width, ALONE_MAX / width, |_, sum| sum.fill(0.0));
+        for pairs in Pairs::of(&self.experts, &chosen[self.first_expert..], multiplier.products.team().threads()) {
+            let own = sized(own, pairs.len() * width);
+            let gated = if self.weighted_input {
+                pairs.weigh_inputs((hidden, norm), multiplier, own);
+                pairs.gate(grouped::Input::ByPair(own), multiplier, gated)
+            } else {
+                pairs.gate(grouped::Input::ByToken(hidden, norm), multiplier, gated)
+            };
+            pairs.down(gated, multiplier, own);
+            pairs.add_outputs(own, !self.weighted_input, multiplier.products.team(), sum);
         }
-        Ok(())
     }
 }
 

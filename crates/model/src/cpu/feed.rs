@@ -85,10 +85,39 @@ pub(crate) fn project_add(
     exit.add(hidden, (out, linear.matrix.rows()), multiplier)
 }
 
+/// The activation of a gated MLP, without its weights, which other threads cannot share.
+#[derive(Clone, Copy)]
+pub(crate) struct Gate {
+    activation: Activation,
+    stored: GateUp,
+    /// The matmul kernels can apply it themselves.
+    pub(crate) fuses: bool,
+}
+
+impl Gate {
+    /// Activates one token's outputs of the first matmul.
+    pub(crate) fn apply(self, isa: Isa, both: &[f32], out: &mut [f32]) {
+        let Self { activation, stored, fuses } = self;
+        let width = out.len();
+        match stored {
+            _ if fuses => elementwise::swiglu(isa, both, width, out),
+            // The comparison keeps a NaN, which `max` would hide.
+            _ if activation == Activation::Relu2 => {
+                out.iter_mut().zip(both).for_each(|(out, x)| *out = if *x < 0.0 { 0.0 } else { x * x });
+            }
+            GateUp::Interleaved => activate(isa, activation, both.as_chunks().0.iter().map(|&[gate, up]| (gate, up)), out),
+            _ => activate(isa, activation, both.iter().copied().zip(both[width..].iter().copied()), out),
+        }
+    }
+}
+
 impl GatedMlp<Cpu> {
-    /// Whether the matmul kernels can apply the activation themselves.
     fn fuses(&self) -> bool {
         self.activation == Activation::Silu && self.stored == GateUp::Separate && self.gate_up.bias.is_none()
+    }
+
+    pub(crate) fn activation(&self) -> Gate {
+        Gate { activation: self.activation, stored: self.stored, fuses: self.fuses() }
     }
 
     /// `hidden += mlp(norm(hidden))`; `gated` is room for what is between the products.
@@ -123,23 +152,12 @@ impl GatedMlp<Cpu> {
             multiplier.multiply(x, norm, &self.gate_up, Into::SwiGlu(gated))?;
             return Ok(gated);
         }
-        if self.activation == Activation::Relu2 {
-            let up = sized(gated, len);
-            multiplier.multiply(x, norm, &self.gate_up, Into::Set(up))?;
-            // The comparison keeps a NaN, which `max` would hide.
-            let square = |x: &mut f32| *x = if *x < 0.0 { 0.0 } else { *x * *x };
-            multiplier.products.team().chunks(up, width, ALONE_MAX / width, |_, up| up.iter_mut().for_each(square));
-            return Ok(up);
-        }
-        let (gated, both) = sized(gated, 3 * len).split_at_mut(len);
+        let outputs = self.gate_up.matrix.rows();
+        let (gated, both) = sized(gated, len + len / width * outputs).split_at_mut(len);
         multiplier.multiply(x, norm, &self.gate_up, Into::Set(both))?;
-        let (isa, activation, stored) = (multiplier.products.isa(), self.activation, self.stored);
+        let (isa, gate) = (multiplier.products.isa(), self.activation());
         multiplier.products.team().chunks(gated, width, ALONE_MAX / width, |token, out| {
-            let both = &both[2 * token * width..][..2 * width];
-            match stored {
-                GateUp::Interleaved => activate(isa, activation, both.as_chunks().0.iter().map(|&[gate, up]| (gate, up)), out),
-                _ => activate(isa, activation, both.iter().copied().zip(both[width..].iter().copied()), out),
-            }
+            gate.apply(isa, &both[token * outputs..][..outputs], out);
         });
         Ok(gated)
     }

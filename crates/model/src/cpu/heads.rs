@@ -5,9 +5,12 @@ use millrace_kernels::{Into, Norm, elementwise};
 use crate::ModelError;
 use crate::backend::weights::{self, Heads};
 use crate::backend::{Collective, Row};
+use crate::cpu::Cpu;
 use crate::cpu::matmul::Multiplier;
 use crate::cpu::rope::Angles;
-use crate::cpu::{ALONE_MAX, Cpu};
+
+/// Numbers of queries, keys and values that one thread normalises and rotates alone.
+const ROTATED_ALONE_MAX: usize = 4096;
 
 /// The tokens of a pass, as a layer's heads need them.
 #[derive(Clone, Copy)]
@@ -45,20 +48,26 @@ impl Heads<Cpu> {
         if norms.is_none() && value_norm.is_none() && angles.is_none() {
             return Ok(());
         }
-        let width = (heads + 2 * kv_heads) * head_dim;
-        let (isa, queries, turned) = (multiplier.products.isa(), heads * head_dim, (heads + kv_heads) * head_dim);
-        multiplier.products.team().chunks(qkv, width, ALONE_MAX / width, |token, all| {
-            let (heads, values) = all.split_at_mut(turned);
+
+        // With fewer tokens than threads, each token is an item for each KV head.
+        let (team, isa) = (multiplier.products.team(), multiplier.products.isa());
+        let vectors = heads + 2 * kv_heads;
+        let is_divided = qkv.len() < team.threads() * vectors * head_dim && vectors.is_multiple_of(*kv_heads);
+        let item_vectors = if is_divided { vectors / kv_heads } else { vectors };
+        team.chunks(qkv, item_vectors * head_dim, ROTATED_ALONE_MAX / (item_vectors * head_dim), |item, all| {
+            let (token, first) = (item * item_vectors / vectors, item * item_vectors % vectors);
+            let numbers_before = |vector: usize| vector.saturating_sub(first).min(item_vectors) * head_dim;
+            let (rotated, values) = all.split_at_mut(numbers_before(heads + kv_heads));
             value_norm.iter().for_each(|norm| elementwise::norm(isa, norm.get(), values));
             if let Some([query, key]) = norms {
-                let (queries, keys) = heads.split_at_mut(queries);
+                let (queries, keys) = rotated.split_at_mut(numbers_before(*heads));
                 elementwise::norm(isa, query.get(), queries);
                 elementwise::norm(isa, key.get(), keys);
             }
             match angles {
                 None => {}
-                Some(angles) if angles.dim() == *head_dim => angles.turn(token, heads),
-                Some(angles) => heads.chunks_exact_mut(*head_dim).for_each(|head| angles.turn(token, &mut head[..angles.dim()])),
+                Some(angles) if angles.dim() == *head_dim => angles.turn(token, rotated),
+                Some(angles) => rotated.chunks_exact_mut(*head_dim).for_each(|head| angles.turn(token, &mut head[..angles.dim()])),
             }
         });
         Ok(())

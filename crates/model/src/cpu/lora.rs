@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use millrace_checkpoint::lora::{EMBEDDING_KEY, LoraDelta};
 use millrace_kernels::low_rank::LowRank;
-use millrace_kernels::{Matrix, Norm, Products, elementwise};
+use millrace_kernels::{Isa, Matrix, Norm, Products, elementwise};
 use tch::{Device, Kind, Tensor};
 
 use crate::backend::Row;
@@ -58,21 +58,16 @@ impl Lora {
         Ok(())
     }
 
-    /// Until [`Self::restore`] gets the result, matmuls see only an expert's tokens, which are in order.
-    pub(crate) fn select_routed(&mut self, routed: &[(usize, f32)]) -> Vec<Run<Weights>> {
-        let place = |token: usize| routed.partition_point(|(other, _)| *other < token);
-        let own = |run: &Run<Weights>| Run { tokens: place(run.tokens.start)..place(run.tokens.end), weights: run.weights.clone() };
-        let runs = self.runs.iter().map(own).filter(|run| !run.tokens.is_empty()).collect();
-        std::mem::replace(&mut self.runs, runs)
-    }
-
-    pub(crate) fn restore(&mut self, runs: Vec<Run<Weights>>) {
-        self.runs = runs;
-    }
-
     /// Whether any token's adapter changes this matmul.
     pub(crate) fn adapts(&self, linear: &Linear) -> bool {
         self.runs.iter().any(|run| run.weights.matmuls.contains_key(&linear.key))
+    }
+
+    /// Adds to `out` the part of `norm(x)` times the matrix of this key that the adapter of the pass's `token` has.
+    pub(crate) fn add_token(&self, isa: Isa, (key, token): (u64, usize), (x, norm): (&[f32], Option<Norm<'_>>), out: &mut [f32]) {
+        if let Some(deltas) = self.weights_of(token).and_then(|weights| weights.matmuls.get(&key)) {
+            add_deltas(isa, deltas, (x, norm), out);
+        }
     }
 
     /// Adds the adapter's part of the embedding of the pass's token `index`, which has this `id`.
@@ -128,8 +123,12 @@ impl Lora {
 
     /// Of [`Weights::others`], for a token of the pass.
     fn delta(&self, key: u64, token: usize) -> Option<&LoraDelta> {
+        self.weights_of(token)?.others.get(&key)
+    }
+
+    fn weights_of(&self, token: usize) -> Option<&Weights> {
         let run = self.runs.get(self.runs.partition_point(|run| run.tokens.end <= token))?;
-        run.weights.others.get(&key).filter(|_| run.tokens.contains(&token))
+        run.tokens.contains(&token).then_some(&*run.weights)
     }
 
     /// Adds to `out` the adapters' part of `norm(x)` times the matrix of this key.
@@ -154,14 +153,18 @@ impl Lora {
         }
         products.team().chunks(&mut tasks, 1, 1, |_, task| {
             let (x, deltas, out) = &mut task[0];
-            let normed = norm.map(|norm| {
-                let mut normed = x.to_vec();
-                elementwise::norm(isa, norm, &mut normed);
-                normed
-            });
-            deltas.iter().for_each(|(first_output, pair)| pair.add(isa, normed.as_deref().unwrap_or(x), out, *first_output));
+            add_deltas(isa, deltas, (x, norm), out);
         });
     }
+}
+
+fn add_deltas(isa: Isa, deltas: &[(usize, LowRank)], (x, norm): (&[f32], Option<Norm<'_>>), out: &mut [f32]) {
+    let normed = norm.map(|norm| {
+        let mut normed = x.to_vec();
+        elementwise::norm(isa, norm, &mut normed);
+        normed
+    });
+    deltas.iter().for_each(|(first_output, pair)| pair.add(isa, normed.as_deref().unwrap_or(x), out, *first_output));
 }
 
 fn add_scaled(out: &mut [f32], scale: f32, row: &[f32]) {

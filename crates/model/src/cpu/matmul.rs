@@ -46,9 +46,9 @@ impl Choice {
     }
 }
 
-/// Whether LibTorch multiplies bfloat16 number by number, as it does with AVX2: that takes seconds, and there is nothing to compare.
+/// Whether LibTorch multiplies bfloat16 number by number, as with AVX2 and on older ARM: that takes seconds, and there is nothing to compare.
 pub(crate) fn libtorch_lacks_bf16(isa: Isa) -> bool {
-    matches!(isa, Isa::Avx2 | Isa::Avx2Dot)
+    matches!(isa, Isa::Avx2 | Isa::Avx2Dot) || cfg!(target_arch = "aarch64") && !isa.has_bf16()
 }
 
 /// What a layer has between its products: written before it is read, and kept from step to step.

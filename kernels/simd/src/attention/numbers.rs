@@ -120,9 +120,14 @@ impl<T: Widened> Numbers for T {
 
     #[inline(always)]
     fn scores<S: Simd, const G: usize>(s: S, dim: usize, query: &[f32], keys: &[T], ahead: Place) -> [S::V; G] {
+        #[cfg(target_arch = "x86_64")]
+        if const { S::IS_AVX2 && G == super::row::WIDE_GROUP } {
+            return super::avx2::scores::<T, S, G>(s, dim, query, keys, ahead);
+        }
         let folded = match const { vectors_at_once::<S>(G) } {
             4 if const { has_usual_loops::<S>(G) } && dim == USUAL_DIM => dots::<T, S, G, 4>(s, USUAL_DIM, query, keys, ahead),
             2 if const { has_usual_loops::<S>(G) } && dim == USUAL_DIM => dots::<T, S, G, 2>(s, USUAL_DIM, query, keys, ahead),
+            1 if const { has_usual_loops::<S>(G) } && dim == USUAL_DIM => dots::<T, S, G, 1>(s, USUAL_DIM, query, keys, ahead),
             4 => dots::<T, S, G, 4>(s, dim, query, keys, ahead),
             2 => dots::<T, S, G, 2>(s, dim, query, keys, ahead),
             _ => dots::<T, S, G, 1>(s, dim, query, keys, ahead),
@@ -160,6 +165,10 @@ impl<T: Widened> Numbers for T {
             }
         }
         let values = Values { weights: &stored, shrink, tiles, ahead };
+        #[cfg(target_arch = "x86_64")]
+        if const { S::IS_AVX2 && G == super::row::WIDE_GROUP } {
+            return super::avx2::add_values(s, dim, &values, out);
+        }
         if const { has_usual_loops::<S>(G) } && (dim, value_dim) == (USUAL_DIM, USUAL_DIM) {
             return values.add_all(s, (USUAL_DIM, USUAL_DIM), out);
         }

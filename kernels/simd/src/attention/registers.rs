@@ -15,7 +15,7 @@ pub(super) const USUAL_DIM: usize = 128;
 
 /// Whether that is done for so many heads. Fewer wait for memory anyway, and each instance takes time to compile.
 pub(super) const fn has_usual_loops<S: Simd>(heads: usize) -> bool {
-    heads >= 4 && vectors_at_once::<S>(heads) > 1
+    heads >= 4 && (vectors_at_once::<S>(heads) > 1 || S::IS_AVX2)
 }
 
 /// How many keys, or registers of a value, are multiplied side by side with so many heads, so that all sums stay in registers.

@@ -8,7 +8,7 @@ use crate::slab::Place;
 /// Query heads computed together, so that their sums stay in registers.
 const GROUP: usize = 4;
 /// The same where there are registers for it. Widening a key then costs each head half as much.
-const WIDE_GROUP: usize = 8;
+pub(super) const WIDE_GROUP: usize = 8;
 /// Bytes that memory gives at a time.
 pub(super) const LINE_BYTES: usize = 64;
 /// Tiles between two steps of the softmax: enough that their exponentials do not wait for one another.
@@ -192,12 +192,13 @@ fn group_span<T: Numbers, S: Simd>(
     out: &mut [f32],
 ) {
     let (query_len, value_dim) = (T::query_len(shape.head_dim), shape.value_dim());
-    let is_wide = const { !T::PAIRED && S::ROWS >= WIDE_GROUP } && running.len().is_multiple_of(WIDE_GROUP);
+    let has_avx2_loops = S::IS_AVX2 && matches!((shape.head_dim, value_dim), (64, 64) | (128, 128));
+    let is_wide = !T::PAIRED && (S::ROWS >= WIDE_GROUP || has_avx2_loops) && running.len().is_multiple_of(WIDE_GROUP);
     let heads = if is_wide { WIDE_GROUP } else { GROUP };
     let parts = query.chunks(heads * query_len).zip(running.chunks_mut(heads)).zip(out.chunks_mut(heads * value_dim));
     for ((query, running), out) in parts {
         match running.len() {
-            WIDE_GROUP if const { !T::PAIRED && S::ROWS >= WIDE_GROUP } => {
+            WIDE_GROUP if const { !T::PAIRED && (S::ROWS >= WIDE_GROUP || S::IS_AVX2) } => {
                 step::<T, S, WIDE_GROUP>(s, (shape, softcap), query, tiles, ahead, running, out);
             }
             1 => step::<T, S, 1>(s, (shape, softcap), query, tiles, ahead, running, out),

@@ -13,16 +13,23 @@ pub(crate) enum Feature {
     Avx512Vnni,
     Avx512Bf16,
     Amx,
+    Neon,
+    DotProd,
+    /// With BF16.
+    I8mm,
 }
 
 /// As in /proc/cpuinfo, and in the order of the variants.
-const NAMES: [(&str, Feature); 6] = [
+const NAMES: [(&str, Feature); 9] = [
     ("avx2", Feature::Avx2),
     ("avx_vnni", Feature::AvxVnni),
     ("avx512f", Feature::Avx512),
     ("avx512_vnni", Feature::Avx512Vnni),
     ("avx512_bf16", Feature::Avx512Bf16),
     ("amx_bf16", Feature::Amx),
+    ("asimd", Feature::Neon),
+    ("asimddp", Feature::DotProd),
+    ("i8mm", Feature::I8mm),
 ];
 
 /// `MILLRACE_HIDE_CPU_FEATURES` has a name that is not a feature.
@@ -40,7 +47,6 @@ pub fn check_hidden_features() -> Result<(), UnknownFeature> {
 
 impl Feature {
     /// Whether this build has its kernels. See `build.rs`.
-    #[cfg(target_arch = "x86_64")]
     pub(crate) const fn is_compiled(self) -> bool {
         !match self {
             Self::Avx2 => cfg!(omitted = "avx2"),
@@ -48,6 +54,9 @@ impl Feature {
             Self::Avx512 => cfg!(omitted = "avx512f"),
             Self::Avx512Vnni => cfg!(omitted = "avx512vnni"),
             Self::Avx512Bf16 | Self::Amx => cfg!(omitted = "avx512bf16"),
+            Self::Neon => false,
+            Self::DotProd => cfg!(omitted = "dotprod"),
+            Self::I8mm => cfg!(omitted = "i8mm"),
         }
     }
 
@@ -57,24 +66,38 @@ impl Feature {
         USABLE.get_or_init(|| NAMES.map(|(_, feature)| feature.detect()))[self as usize]
     }
 
-    #[cfg(target_arch = "x86_64")]
     fn detect(self) -> bool {
-        use std::arch::is_x86_feature_detected as has;
         let is_hidden = hidden().as_ref().is_ok_and(|hidden| hidden.contains(&self));
-        !is_hidden
-            && self.is_compiled()
-            && match self {
-                Self::Avx2 => has!("avx2") && has!("fma") && has!("f16c"),
-                Self::AvxVnni => Self::Avx2.detect() && has!("avxvnni"),
-                Self::Avx512 => Self::Avx2.detect() && has!("avx512f") && has!("avx512bw") && has!("avx512dq") && has!("avx512vl"),
-                Self::Avx512Vnni => Self::Avx512.detect() && has!("avx512vnni"),
-                Self::Avx512Bf16 => Self::Avx512Vnni.detect() && has!("avx512bf16") && has!("avx512vbmi"),
-                Self::Amx => Self::Avx512Bf16.detect() && crate::tiles::permitted(),
-            }
+        !is_hidden && self.is_compiled() && self.is_present()
     }
 
-    #[cfg(not(target_arch = "x86_64"))]
-    fn detect(self) -> bool {
+    #[cfg(target_arch = "x86_64")]
+    fn is_present(self) -> bool {
+        use std::arch::is_x86_feature_detected as has;
+        match self {
+            Self::Avx2 => has!("avx2") && has!("fma") && has!("f16c"),
+            Self::AvxVnni => Self::Avx2.detect() && has!("avxvnni"),
+            Self::Avx512 => Self::Avx2.detect() && has!("avx512f") && has!("avx512bw") && has!("avx512dq") && has!("avx512vl"),
+            Self::Avx512Vnni => Self::Avx512.detect() && has!("avx512vnni"),
+            Self::Avx512Bf16 => Self::Avx512Vnni.detect() && has!("avx512bf16") && has!("avx512vbmi"),
+            Self::Amx => Self::Avx512Bf16.detect() && crate::tiles::permitted(),
+            Self::Neon | Self::DotProd | Self::I8mm => false,
+        }
+    }
+
+    #[cfg(target_arch = "aarch64")]
+    fn is_present(self) -> bool {
+        use std::arch::is_aarch64_feature_detected as has;
+        match self {
+            Self::Neon => true,
+            Self::DotProd => Self::Neon.detect() && has!("dotprod"),
+            Self::I8mm => Self::DotProd.detect() && has!("i8mm") && has!("bf16"),
+            _ => false,
+        }
+    }
+
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    fn is_present(self) -> bool {
         false
     }
 }

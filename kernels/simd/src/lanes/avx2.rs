@@ -138,6 +138,7 @@ impl<const DOT: bool> Simd for Avx2<DOT> {
     const BYTE_ROWS: usize = 2;
     const BYTE_ROWS_ALONE: usize = 4;
     const EXPANDED_ROWS_MIN: usize = 12;
+    const IS_AVX2: bool = true;
 
     avx2! {
         add(a: Self::V, b: Self::V) -> Self::V = _mm256_add_ps(a, b);

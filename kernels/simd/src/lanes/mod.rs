@@ -1,4 +1,4 @@
-//! Sixteen floats at a time, in the registers of three instruction sets.
+//! Sixteen floats at a time, in the registers of each instruction set.
 //!
 //! A value of a type that implements [`Simd`] proves that this machine runs its instructions, so the methods are safe. They are
 //! `inline(always)`: they must end up in a function that is compiled for the set ([`run`]), else they are slow calls.
@@ -8,19 +8,23 @@
 mod avx2;
 #[cfg(target_arch = "x86_64")]
 mod avx512;
+#[cfg(target_arch = "aarch64")]
+mod neon;
 mod portable;
 
 use crate::buffer::Line;
-#[cfg(target_arch = "x86_64")]
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 use crate::isa::Feature;
 use crate::isa::Isa;
 #[cfg(target_arch = "x86_64")]
 pub(crate) use avx2::Avx2;
 #[cfg(target_arch = "x86_64")]
 pub(crate) use avx512::Avx512;
+#[cfg(target_arch = "aarch64")]
+pub(crate) use neon::Neon;
 pub(crate) use portable::Portable;
 
-/// Numbers handled together: one AVX-512 register, two of AVX2.
+/// Numbers handled together: one AVX-512 register, two of AVX2, four of NEON.
 pub(crate) const LANES: usize = 16;
 
 /// 1.5 * 2^23: added to a number of at most 22 bits it leaves the nearest whole one, ties to even, in the low bits, two's complement.
@@ -46,6 +50,10 @@ pub(crate) trait Simd: Copy {
     const INT16_PREFETCH_LINES: usize = 0;
     /// Whether one instruction multiplies and sums pairs of bfloat16.
     const PAIRS: bool = false;
+    /// Whether [`Self::dot_q8`] takes 128 off each weight, because the set multiplies only signed bytes.
+    const CENTERS_Q8: bool = false;
+    /// Whether it is AVX2, for which decode attention has loops of its own.
+    const IS_AVX2: bool = false;
     /// The same float in each lane.
     fn splat(self, x: f32) -> Self::V;
     /// Floats from memory.
@@ -280,7 +288,7 @@ fn halve<S: Simd>(s: S, x: S::V, f: impl Fn(f32, f32) -> f32) -> f32 {
 
 /// Work that is compiled once for each instruction set.
 pub(crate) trait Kernel {
-    /// Whether it has integer dot products. Only such kernels are compiled for AVX-VNNI, and for AVX-512 with VNNI but without BF16.
+    /// Whether it has integer dot products. Only such kernels are compiled for AVX-VNNI, for `sdot` without BF16, and for AVX-512 with VNNI but without BF16.
     const INTEGER: bool = false;
     /// Whether it is chosen only where [`Isa::has_bf16`]. Such kernels are not compiled for the other vector sets.
     const BF16: bool = false;
@@ -354,8 +362,51 @@ pub(crate) fn run<K: Kernel>(isa: Isa, kernel: K) {
     kernel.run(Portable);
 }
 
+/// Runs `kernel` on `isa`, or on the portable target where the machine lacks it.
+#[cfg(target_arch = "aarch64")]
+pub(crate) fn run<K: Kernel>(isa: Isa, kernel: K) {
+    #[target_feature(enable = "dotprod,i8mm,bf16")]
+    fn neon_i8mm<K: Kernel>(s: Neon<true, true>, kernel: K) {
+        kernel.run(s);
+    }
+    #[target_feature(enable = "dotprod")]
+    fn neon_dot<K: Kernel>(s: Neon<true, false>, kernel: K) {
+        kernel.run(s);
+    }
+    #[inline(never)]
+    fn neon<K: Kernel>(s: Neon<false, false>, kernel: K) {
+        kernel.run(s);
+    }
+    match isa {
+        Isa::NeonI8mm => {
+            if const { Feature::I8mm.is_compiled() }
+                && let Some(s) = Neon::<true, true>::new()
+            {
+                // SAFETY: the token proves all of the features that the function is compiled for; it has no other demand.
+                return unsafe { neon_i8mm(s, kernel) };
+            }
+        }
+        Isa::NeonDot | Isa::Neon => {
+            if const { K::INTEGER && Feature::DotProd.is_compiled() }
+                && isa == Isa::NeonDot
+                && let Some(s) = Neon::<true, false>::new()
+            {
+                // SAFETY: as above.
+                return unsafe { neon_dot(s, kernel) };
+            }
+            if const { !K::BF16 }
+                && let Some(s) = Neon::<false, false>::new()
+            {
+                return neon(s, kernel);
+            }
+        }
+        _ => {}
+    }
+    kernel.run(Portable);
+}
+
 /// Runs `kernel`.
-#[cfg(not(target_arch = "x86_64"))]
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 pub(crate) fn run<K: Kernel>(_isa: Isa, kernel: K) {
     kernel.run(Portable);
 }
@@ -369,7 +420,12 @@ pub(crate) fn prefetch_line(address: *const u8) {
         // SAFETY: SSE is in every x86-64; a prefetch reads nothing, and one of an address without memory does nothing.
         unsafe { _mm_prefetch::<_MM_HINT_T1>(address.cast()) };
     }
-    #[cfg(not(target_arch = "x86_64"))]
+    #[cfg(target_arch = "aarch64")]
+    // SAFETY: every ARM processor has `prfm`, which reads nothing and never faults.
+    unsafe {
+        std::arch::asm!("prfm pldl2keep, [{}]", in(reg) address.addr(), options(nomem, nostack, preserves_flags));
+    }
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let _ = address;
 }
 
@@ -398,7 +454,12 @@ pub(crate) fn prefetch_line_l1(address: *const u8) {
         // SAFETY: as in `prefetch_line`.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
     }
-    #[cfg(not(target_arch = "x86_64"))]
+    #[cfg(target_arch = "aarch64")]
+    // SAFETY: every ARM processor has `prfm`, which reads nothing and never faults.
+    unsafe {
+        std::arch::asm!("prfm pldl1keep, [{}]", in(reg) address.addr(), options(nomem, nostack, preserves_flags));
+    }
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let _ = address;
 }
 
@@ -414,7 +475,13 @@ pub(crate) fn claim<T>(what: &mut [T]) {
             std::arch::asm!("prefetchw byte ptr [{}]", in(reg) what.as_mut_ptr().cast::<u8>().add(at), options(nomem, nostack, preserves_flags));
         }
     }
-    #[cfg(not(target_arch = "x86_64"))]
+    #[cfg(target_arch = "aarch64")]
+    for at in (0..size_of_val(what)).step_by(64) {
+        let address = what.as_ptr().cast::<u8>().wrapping_add(at);
+        // SAFETY: as in `prefetch_line`.
+        unsafe { std::arch::asm!("prfm pstl1keep, [{}]", in(reg) address, options(nomem, nostack, preserves_flags)) };
+    }
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let _ = what;
 }
 

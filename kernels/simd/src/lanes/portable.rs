@@ -1,6 +1,6 @@
 //! The lanes as plain arrays, for every machine.
 //!
-//! On x86-64 they are only a fallback and the tests' reference, so the long operations are calls there: unrolled into every tile,
+//! They are only a fallback and the tests' reference, so the long operations are calls: unrolled into every tile,
 //! they take longer to compile than any other instruction set.
 
 use half::f16;
@@ -83,14 +83,12 @@ impl Simd for Portable {
         x.map(|x| f32::from_bits((x.to_bits() << 23).wrapping_add(127 << 23)))
     }
 
-    #[cfg_attr(target_arch = "x86_64", inline(never))]
-    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
+    #[inline(never)]
     fn load_f16(self, from: &[u16; LANES]) -> Self::V {
         from.map(|bits| f16::from_bits(bits).to_f32())
     }
 
-    #[cfg_attr(target_arch = "x86_64", inline(never))]
-    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
+    #[inline(never)]
     fn load_fp8(self, from: &[u8; LANES]) -> Self::V {
         from.map(fp8_over_256)
     }
@@ -120,8 +118,7 @@ impl Simd for Portable {
         x.map(f32::from_bits)
     }
 
-    #[cfg_attr(target_arch = "x86_64", inline(never))]
-    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
+    #[inline(never)]
     fn lookup(self, x: Self::I, table: &[u8; 16]) -> Self::I {
         x.map(|x| u32::from_le_bytes(x.to_le_bytes().map(|byte| table[usize::from(byte & 15)])))
     }
@@ -151,8 +148,7 @@ impl Simd for Portable {
         x.map(|x| ((x >> (8 * J)) & 0xff) as f32)
     }
 
-    #[cfg_attr(target_arch = "x86_64", inline(never))]
-    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
+    #[inline(never)]
     fn dot_bytes(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
         let x = x.to_le_bytes().map(|x| i32::from(x as i8));
         std::array::from_fn(|i| {
@@ -161,8 +157,7 @@ impl Simd for Portable {
         })
     }
 
-    #[cfg_attr(target_arch = "x86_64", inline(never))]
-    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
+    #[inline(never)]
     fn dot_int16(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
         let low = |w: u32, x: u32| i32::from(w as i16) * i32::from(x as i16);
         std::array::from_fn(|i| sum[i].wrapping_add_signed(low(w[i], x)).wrapping_add_signed(low(w[i] >> 16, x >> 16)))
@@ -183,14 +178,12 @@ impl Simd for Portable {
         x.map(|x| f32::from_bits(x & 0xffff_0000))
     }
 
-    #[cfg_attr(target_arch = "x86_64", inline(never))]
-    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
+    #[inline(never)]
     fn halves(self, low: Self::V, high: Self::V) -> Self::I {
         std::array::from_fn(|i| u32::from(round(low[i]).to_bits()) | u32::from(round(high[i]).to_bits()) << 16)
     }
 
-    #[cfg_attr(target_arch = "x86_64", inline(never))]
-    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
+    #[inline(never)]
     fn narrow(self, first: Self::V, second: Self::V) -> Self::I {
         std::array::from_fn(|i| {
             let from = if i < LANES / 2 { &first } else { &second };

@@ -142,6 +142,7 @@ fn dot_products_of_extreme_bytes_are_exact<S: Simd>(s: S) {
         for w in [0, 1, 127, 128, 255] {
             let paired = u32::from_le_bytes([x, x.signum(), x.signum(), x].map(|byte| byte as u8));
             let got = s.largest(s.floats(s.dot_q8(s.splat_word(5), s.splat_word(word(w)), paired)));
+            let w = if S::CENTERS_Q8 { w - 128 } else { w };
             assert_eq!(got, (5 + 256 * x.signum() * w) as f32);
         }
         let got = s.largest(s.floats(s.dot_q6(s.splat_word(5), [s.splat_word(word(63)); 2], [word(x); 2])));
@@ -179,5 +180,11 @@ fn every_instruction_set() {
         Avx512::<false>::new().into_iter().for_each(all);
         Avx512::<false, true>::new().into_iter().for_each(all);
         Avx512::<true>::new().into_iter().for_each(all);
+    }
+    #[cfg(target_arch = "aarch64")]
+    {
+        all(Neon::<false, false>::new().expect("every ARM processor has NEON"));
+        Neon::<true, false>::new().into_iter().for_each(all);
+        Neon::<true, true>::new().into_iter().for_each(all);
     }
 }

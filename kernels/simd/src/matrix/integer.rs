@@ -76,7 +76,12 @@ pub(super) const fn fields(bits: usize, quad: usize) -> (Field, [Option<Field>; 
 impl Field {
     #[inline(always)]
     fn read<S: Simd>(self, s: S, lines: &[Line]) -> S::I {
-        s.masked(s.shift_right(s.words(&lines[self.line].0), self.shift), self.mask)
+        let words = s.words(&lines[self.line].0);
+        match (self.shift, self.mask) {
+            (0, mask) => s.masked(words, mask),
+            (4, 0x0f0f_0f0f) => s.high_nibbles(words),
+            (shift, mask) => s.masked(s.shift_right(words, shift), mask),
+        }
     }
 }
 

@@ -148,6 +148,7 @@ impl<const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usiz
         let (mut offsets, mut dots) = ([0; R], [[s.splat_word(0); P]; R]);
         for r in 0..R {
             offsets[r] = match Self::SCALING {
+                _ if const { F == Q8_0 && S::CENTERS_Q8 } => 0,
                 Scaling::Zero(index) => self.x[r].offsets[index],
                 Scaling::Halves => self.x[r].half_offsets[FROM / 4],
                 Scaling::Min => 0,

@@ -10,7 +10,7 @@ use crate::rows::{Rows, TILE_ROWS};
 /// f32 by f32.
 #[derive(Clone, Copy)]
 pub(super) struct Plain<'a> {
-    pub(super) rows: &'a Rows,
+    pub(super) rows: &'a Rows<'a>,
     pub(super) panels: [&'a [Line]; 2],
 }
 
@@ -112,7 +112,7 @@ impl Inner for Widened<'_> {
 /// bfloat16 by bfloat16.
 #[derive(Clone, Copy)]
 pub(super) struct Halves<'a> {
-    pub(super) rows: &'a Rows,
+    pub(super) rows: &'a Rows<'a>,
     pub(super) panels: [&'a [Line]; 2],
     pub(super) item: &'a Item<'a>,
 }
