@@ -175,6 +175,7 @@ impl Admin {
         "kv_offload": details.kv_offload.is_some(),
         "context_flags": details.context_flags,
         "shared_memory_peers": details.shared_memory_peers,
+        "cpu_placement": details.cpu_placement,
         "warnings": Vec::from_iter(details.warnings.iter().map(|(warning, cure)| json!({"warning": warning, "cure": cure}))),
             "adapter_failures": adapter_failures,
             "missing_adapters": self.missing_adapters(&details),

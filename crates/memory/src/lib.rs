@@ -2,7 +2,7 @@
 //!
 //! A failed allocation aborts the process and a full cgroup gets it killed, so code asks here before it allocates a size that a client
 //! has chosen. Limits and usage are read from the kernel each time, because both change while the process runs. The crate
-//! also has the shared memory that carries KV between two processes.
+//! also has the shared memory that carries KV between two processes, and the one reader of the machine's cores and NUMA nodes.
 
 mod allocator;
 mod budget;
@@ -11,6 +11,8 @@ mod fair_cache;
 mod limit;
 #[doc(hidden)]
 pub mod ring;
+#[doc(hidden)]
+pub mod topology;
 
 #[doc(hidden)]
 pub use allocator::{fit_allocator_to_limits, keep_request_buffers};

@@ -78,11 +78,26 @@ impl Limit {
         tightest.less(MARGIN_BYTES + SET_ASIDE_BYTES.load(Relaxed))
     }
 
-    /// The machine's physical memory. `None` where the system does not tell.
+    /// The machine's physical memory, or that of the NUMA nodes that a cpuset allows. `None` where the system does not tell.
     #[must_use]
     pub fn machine() -> Option<Self> {
         let text = proc("meminfo");
-        Some(Self { name: "the machine's memory", bytes: kib(&text, "MemTotal:")?, free_bytes: kib(&text, "MemAvailable:")? })
+        let whole =
+            Self { name: "the machine's memory", bytes: kib(&text, "MemTotal:")?, free_bytes: kib(&text, "MemAvailable:")? };
+        Some(whole.within_numa_nodes(&crate::topology::allowed_meminfos()))
+    }
+
+    /// A NUMA node has no `MemAvailable`, so its free memory is added up with what the kernel can drop.
+    fn within_numa_nodes(self, meminfos: &[String]) -> Self {
+        // Each line begins with `Node N`.
+        let lines = || meminfos.iter().flat_map(|text| text.lines()).filter_map(|line| line.splitn(3, ' ').nth(2));
+        let sum = |name: &str| lines().filter_map(|line| kib(line, name)).sum::<u64>();
+        let bytes = sum("MemTotal:");
+        if !(1..self.bytes).contains(&bytes) {
+            return self;
+        }
+        let free_bytes: u64 = ["MemFree:", "Active(file):", "Inactive(file):", "SReclaimable:"].map(sum).iter().sum();
+        Self { name: "the allowed NUMA nodes' memory", bytes, free_bytes: free_bytes.min(self.free_bytes) }
     }
 
     /// The lowest limit of the process's cgroup and its ancestors, if any has one.
@@ -198,6 +213,14 @@ mod tests {
         assert_eq!(free(9000, "anon_thp 7\nanon 1000\nfile 7000\nshmem 500\n"), 7500);
         assert_eq!(free(900, "anon 1000\n"), 0);
         assert_eq!(free(9000, "rss 1\nshmem 1\ntotal_rss 2000\ntotal_shmem 100\n"), 6900);
+    }
+
+    #[test]
+    fn a_cpuset_limits_the_machine_to_its_numa_nodes() {
+        let machine = Limit::new("the machine's memory", 100 << 10).less(10 << 10);
+        let node = |id| format!("Node {id} MemTotal:   25 kB\nNode {id} MemFree:  4 kB\nNode {id} Inactive(file): 6 kB\n");
+        let allowed = Limit { name: "the allowed NUMA nodes' memory", bytes: 50 << 10, free_bytes: 20 << 10 };
+        assert_eq!((machine.within_numa_nodes(&[node(1), node(12)]), machine.within_numa_nodes(&[])), (allowed, machine));
     }
 
     #[test]

@@ -194,7 +194,12 @@ fn engines(Findings { replicas, probes, .. }: &Findings) -> Vec<Check> {
         resources::checks(members, &living),
         delays::checks(members),
     ];
-    ranks(&living).into_iter().chain(kv_transport(&living)).chain(checks.into_iter().flatten()).collect()
+    ranks(&living)
+        .into_iter()
+        .chain(cpu_placement(&living))
+        .chain(kv_transport(&living))
+        .chain(checks.into_iter().flatten())
+        .collect()
 }
 
 /// The findings about the GPUs of `nodes`, each with its cure, for the output of `serve`.
@@ -207,6 +212,18 @@ fn ranks(living: &[&Value]) -> Option<Check> {
     let split: Vec<String> =
         living.iter().filter_map(|node| Some(format!("{}: {}", node["name"].as_str()?, super::nodes::ranks(node)?))).collect();
     (!split.is_empty()).then(|| Check { name: "ranks".into(), verdict: Verdict::Ok, detail: split.join("; "), cure: None })
+}
+
+/// Lists the threads, CPUs and NUMA nodes of each node's ranks, once for nodes that are placed alike.
+fn cpu_placement(living: &[&Value]) -> Option<Check> {
+    let mut groups = std::collections::BTreeMap::<&str, Vec<&str>>::new();
+    for (placement, name) in living.iter().filter_map(|node| node["cpu_placement"].as_str().zip(node["name"].as_str())) {
+        groups.entry(placement).or_default().push(name);
+    }
+    // A node of an older release reports none.
+    groups.remove("");
+    let lines = Vec::from_iter(groups.iter().map(|(placement, names)| format!("{}: {placement}", names.join(", "))));
+    (!lines.is_empty()).then(|| Check { name: "cpus".into(), verdict: Verdict::Ok, detail: lines.join("; "), cure: None })
 }
 
 /// Lists the nodes that have sent KV through shared memory. A cluster that has only used QUIC has no such check.

@@ -238,6 +238,13 @@ fn folder_of(library: &str, mappings: &str) -> Option<PathBuf> {
     Some(found.next()?.parent()?.to_owned())
 }
 
+/// The PCI address of a GPU. `None` if the driver does not tell: opening the device then says why.
+#[doc(hidden)]
+#[must_use]
+pub fn pci_address(ordinal: usize) -> Option<String> {
+    cuda::device_pci_address(ordinal).ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

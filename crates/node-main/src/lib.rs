@@ -3,6 +3,7 @@
 
 mod command_line;
 mod core_dumps;
+mod placement;
 mod start;
 
 use std::process::ExitCode;
@@ -34,11 +35,11 @@ pub fn decode() -> ExitCode {
 
 fn run(role: Role, flags: NodeCommandLine) -> ExitCode {
     core_dumps::leave_out_memory();
-    let NodeCommandLine { node: Shared(node), limits, pool_size, engine, hosts, .. } = flags.of_process();
-    let node = limits.apply(node, pool_size != PoolSize::Unstated);
+    let NodeCommandLine { node: Shared(node), limits, pool_size, engine, binding, hosts, .. } = flags.of_process();
+    let mut node = limits.apply(node, pool_size != PoolSize::Unstated);
     let overrides = engine.hf_overrides.clone().unwrap_or_default();
     let ranks = usize::from(engine.parallel.tensor_parallel_size) * usize::from(engine.parallel.pipeline_parallel_size);
-    if let Err(code) = start::watch(role, &node) {
+    if let Err(code) = start::watch(role, &node).and_then(|()| placement::apply(role, &mut node, &binding, (&engine, &hosts))) {
         return code;
     }
     let compute = ComputeArgs::from(engine);
@@ -55,7 +56,7 @@ fn run(role: Role, flags: NodeCommandLine) -> ExitCode {
         });
     }
     let mut node = limits.on_device(node, default_step);
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = millrace_options::placement::Topology::of_process().parallelism();
     node.data_connections.get_or_insert(millrace_options::defaults::data_connections(cores, ranks));
     run_node(role, &node, &hosts, |links| {
         start::begin(&links, &node);

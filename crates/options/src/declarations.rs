@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use clap::builder::Resettable;
 use clap::{Arg, ArgMatches, Args, Command};
 
+use crate::placement::{BindFlags, variable};
 use crate::{EngineFlags, HostFlags, LimitFlags, NodeFlags, PoolSize};
 
 static NODE: LazyLock<Command> = LazyLock::new(|| NodeCommandLine::augment_args(Command::new("node")));
@@ -25,6 +26,10 @@ pub struct NodeCommandLine {
     /// How the model is computed.
     #[command(flatten, next_help_heading = "Engine")]
     pub engine: EngineFlags,
+    /// The CPUs that the ranks run on.
+    #[command(flatten, next_help_heading = "CPU binding")]
+    #[doc(hidden)]
+    pub binding: BindFlags,
     /// The hosts that the ranks run on.
     #[command(flatten, next_help_heading = "Several hosts")]
     pub hosts: HostFlags,
@@ -35,10 +40,15 @@ impl NodeCommandLine {
     #[must_use]
     pub fn of_process(mut self) -> Self {
         let rank = crate::DataRank::of(&self.engine.parallel, self.hosts.node_rank.into(), self.hosts.nnodes.into());
+        let usage = |reason: String| -> ! { clap::Error::raw(clap::error::ErrorKind::ValueValidation, reason + "\n").exit() };
         if let Some(Err(reason)) = rank.map(|rank| rank.apply(&mut self.node.0, &mut self.hosts)) {
-            clap::Error::raw(clap::error::ErrorKind::ValueValidation, reason + "\n").exit();
+            usage(reason);
         }
         self.engine.parallel.data_rank = rank;
+
+        if self.pool_size == PoolSize::Unstated && self.engine.device.cuda.is_none() {
+            self.pool_size = PoolSize::of_cpu_variable(variable).unwrap_or_else(|reason| usage(reason));
+        }
         self
     }
 }

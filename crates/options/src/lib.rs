@@ -16,6 +16,8 @@ mod help;
 mod hosts;
 mod limits;
 mod node;
+#[doc(hidden)]
+pub mod placement;
 mod pool;
 mod prices;
 mod speculative;

@@ -13,6 +13,7 @@ use millrace_types::layout::Dtype;
 use crate::TierOptions;
 use crate::declarations::with_defaults;
 use crate::defaults::{CPU_STEP, PROMPT_STEP_MS, WAITING, step_help};
+use crate::placement::{self, BindFlags, Topology};
 
 /// As `--model`: the model that the cluster serves, from its nodes.
 pub const CLUSTER_MODEL: &str = "auto";
@@ -115,7 +116,7 @@ pub struct NodeFlags {
     /// Most sequences that may wait on a node; more are refused
     #[arg(long, default_value_t = WAITING, value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Scheduler")]
     pub waiting: u32,
-    /// Compute threads; 0 takes all CPUs
+    /// Compute threads, for all ranks of the host; 0 takes one for each physical core
     #[arg(long, default_value_t = 0, help_heading = "Engine")]
     pub threads: usize,
     /// Give the same number to nodes that each use all cores of one machine; overlapping requests then run on one of them
@@ -154,6 +155,10 @@ pub struct NodeFlags {
     /// Storage tiers.
     #[command(flatten, next_help_heading = "Storage tiers")]
     pub tiers: TierOptions,
+    /// Where the process has placed its ranks.
+    #[arg(skip)]
+    #[doc(hidden)]
+    pub placement: placement::Report,
 }
 
 impl NodeFlags {
@@ -161,7 +166,7 @@ impl NodeFlags {
     #[must_use]
     pub fn threads(&self) -> usize {
         match self.threads {
-            0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
+            0 => BindFlags::default().placer(Topology::of_process()).cpu_ranks(1).map_or(1, |ranks| ranks[0].threads),
             threads => threads,
         }
     }

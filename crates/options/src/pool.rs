@@ -23,6 +23,19 @@ pub enum PoolSize {
     RankBytes(u64),
 }
 
+impl PoolSize {
+    /// The size that vLLM's variable for a CPU gives: GiB for each rank, where 0 means the default.
+    pub(crate) fn of_cpu_variable(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+        const NAME: &str = "VLLM_CPU_KVCACHE_SPACE";
+        let Some(text) = variable(NAME) else { return Ok(Self::Unstated) };
+        match text.parse::<u32>() {
+            Ok(0) => Ok(Self::Unstated),
+            Ok(gib) => Ok(Self::RankBytes(u64::from(gib) * bytesize::GIB)),
+            Err(_) => Err(format!("{NAME} is `{text}`; expected a whole number of GiB")),
+        }
+    }
+}
+
 /// The flags that size a GPU node's pools, besides [`PoolSize`].
 #[derive(Args, Clone, Copy, Debug, Default)]
 #[non_exhaustive]
@@ -37,7 +50,7 @@ pub struct GpuMemoryFlags {
     /// Host memory for the KV of a GPU node, such as 200GiB, including a copy of the GPU's pool [default: twice that pool, if it fits]
     #[arg(long, value_name = "SIZE")]
     pub kv_host_size: Option<ByteSize>,
-    /// Number of GPU nodes that divide this machine's memory, or this container's, equally for their host KV pools [default: 1]
+    /// Number of nodes that divide this machine's memory, or this container's, equally for their host KV pools [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub nodes_per_host: Option<u16>,
     /// Serve sequences that are larger than the GPU's KV pool: each step streams their older blocks from host memory, layer by layer
@@ -105,6 +118,13 @@ mod tests {
             assert_eq!(parse(text), Ok(PoolSize::Bytes(bytes)));
         }
         assert!(["", "-1GiB", "GiB", "50%", "1,5GiB"].iter().all(|text| parse(text).is_err()));
+    }
+
+    #[test]
+    fn vllms_variable_gives_each_cpu_rank_whole_gib() {
+        let size = |text: &str| PoolSize::of_cpu_variable(|_| Some(text.to_owned()));
+        assert_eq!([size("40"), size("0")], [Ok(PoolSize::RankBytes(40 << 30)), Ok(PoolSize::Unstated)]);
+        assert!(size("4G").unwrap_err().starts_with("VLLM_CPU_KVCACHE_SPACE is `4G`"));
     }
 
     #[test]

@@ -496,6 +496,39 @@ impl Functions {
     }
 }
 
+/// A device's PCI address as sysfs names it, such as `0000:17:00.0`. It is asked without a context.
+///
+/// # Errors
+/// [`GpuError`] when there is no driver, or no such device.
+#[doc(hidden)]
+pub fn device_pci_address(ordinal: usize) -> Result<String, GpuError> {
+    use cudarc::driver::sys::CUdevice_attribute as Attribute;
+    let number = |attribute| device_attribute(ordinal, attribute);
+    let domain = number(Attribute::CU_DEVICE_ATTRIBUTE_PCI_DOMAIN_ID)?;
+    let bus = number(Attribute::CU_DEVICE_ATTRIBUTE_PCI_BUS_ID)?;
+    let device = number(Attribute::CU_DEVICE_ATTRIBUTE_PCI_DEVICE_ID)?;
+    Ok(format!("{domain:04x}:{bus:02x}:{device:02x}.0"))
+}
+
+/// Whether a device has no memory of its own, and uses the host's, as in a DGX Spark.
+///
+/// # Errors
+/// [`GpuError`] when there is no driver, or no such device.
+#[doc(hidden)]
+pub fn device_is_integrated(ordinal: usize) -> Result<bool, GpuError> {
+    Ok(device_attribute(ordinal, cudarc::driver::sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_INTEGRATED)? != 0)
+}
+
+fn device_attribute(ordinal: usize, attribute: cudarc::driver::sys::CUdevice_attribute) -> Result<i32, GpuError> {
+    let value = with_driver(|| {
+        result::init()?;
+        let device = result::device::get(ordinal as i32)?;
+        // SAFETY: the driver has just returned this device.
+        unsafe { result::device::get_attribute(device, attribute) }
+    })?;
+    doing("asking for an attribute of the device", value)
+}
+
 /// What the driver calls a device. It is asked without a context: one that nobody else holds would be destroyed when this returns, and still be this
 /// thread's when LibTorch begins.
 ///

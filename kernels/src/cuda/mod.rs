@@ -26,7 +26,7 @@ pub use flash::{Flash, FlashCall, FlashError, TorchTensor};
 pub use gpu::MappedRows;
 pub use gpu::{
     CellRun, Gpu, GpuError, Landing, LayerBlock, OnDevice, Pool, Scores, Shard, ShardLayer, Singles, Split, Staging, WindowPool,
-    device_capability, device_memory, device_name,
+    device_capability, device_is_integrated, device_memory, device_name, device_pci_address,
 };
 pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,

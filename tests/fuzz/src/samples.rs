@@ -489,6 +489,7 @@ fn accounting_frames(token: &Frame) -> [Frame; 2] {
     let mut details = NodeDetails::default();
     details.stored_kv = vec![stored];
     details.has_stalled = true;
+    details.cpu_placement = "1 thread on CPUs 0 (NUMA node 0)".into();
     details.template_digest = Some([5; 32]);
     let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("a token") };
     scored.engine_us = 1500;

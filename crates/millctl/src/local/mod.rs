@@ -7,6 +7,7 @@
 mod args;
 pub mod config_file;
 mod control;
+mod cores;
 mod crew;
 mod devices;
 mod forwarded;

@@ -1,4 +1,4 @@
-//! The flags of `serve`, `local up` and `join` that tune this machine's nodes, and how the machine is divided among those.
+//! The flags of `serve`, `local up` and `join` that tune this machine's nodes.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -12,9 +12,11 @@ use millrace_checkpoint::spec::Parallel;
 use millrace_checkpoint::{Checkpoint, WeightFiles};
 use millrace_core::message::Role;
 use millrace_net::telemetry::tell;
+use millrace_options::placement::{self, BindFlags, Topology};
 use millrace_options::{FromNode, SpeculativeConfig, SpeculativeMethod};
 use serde_json::json;
 
+use super::cores::{self, Demand};
 use super::devices::DeviceArgs;
 use super::forwarded::Forwarded;
 use super::model::HubArgs;
@@ -60,9 +62,11 @@ pub struct NodeArgs {
     #[arg(long, value_name = "POOLS", value_delimiter = ',', value_parser = ["prefill", "decode"])]
     #[arg(num_args = 0..=1, default_missing_value = "prefill,decode")]
     pin_roles: Vec<String>,
-    /// Compute threads of each node, for all its ranks; with 0, CPU nodes share all cores under --route auto, and else divide them
+    /// Compute threads of each node, for all its ranks; with 0, CPU nodes on one NUMA node share its cores under --route auto, and else divide them
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub threads: u16,
+    #[command(flatten, next_help_heading = "CPU binding")]
+    binding: BindFlags,
 
     /// Do not restart a process that exits
     #[arg(long, help_heading = "Processes")]
@@ -228,17 +232,21 @@ impl NodeArgs {
         let args_of = |index: usize| if index + others < nodes.len() { self } else { &other };
         let ranks: Vec<usize> =
             nodes.iter().enumerate().map(|(index, (kind, _))| args_of(index).ranks().of(*kind).into()).collect();
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let devices = self.devices.flags(&ranks).map_err(|reason| Exit::Usage.error(reason))?;
-        let is_plain = self.threads == 0 && self.devices.gpus() == 0 && self.pin_roles.is_empty() && others == 0;
-        let core_group = core_group.filter(|_| is_plain && ranks.len() > 1 && ranks.iter().all(|ranks| *ranks == 1));
-        let threads = if core_group.is_some() { vec![cores; nodes.len()] } else { threads(self.threads, cores, &ranks) };
+        let demand = |(ranks, devices): (&usize, &Vec<String>)| Demand { ranks: *ranks, is_on_gpus: devices[0] != "--device=cpu" };
+        let settings = cores::Settings {
+            binding: &self.binding,
+            threads: self.threads.into(),
+            core_group: core_group.filter(|_| self.pin_roles.is_empty() && others == 0),
+            variable: placement::variable,
+        };
+        let cores = cores::flags(Topology::of_process(), &settings, &Vec::from_iter(ranks.iter().zip(&devices).map(demand)));
+        let cores = cores.map_err(|reason| Exit::Usage.error(reason))?;
         let node = |(index, devices): (usize, Vec<String>)| {
             let (kind, name) = nodes[index];
             let args = args_of(index);
-            let cores = [flag("threads", Some(threads[index])), flag("core-group", core_group)];
             let files = [args.disk(dir, name), args.adapter_copies(dir)].concat();
-            [cores.into_iter().flatten().collect(), devices, args.of_kind(kind), files, args.forwarded.words.clone()].concat()
+            [cores[index].clone(), devices, args.of_kind(kind), files, args.forwarded.words.clone()].concat()
         };
         Ok(devices.into_iter().enumerate().map(node).collect())
     }
@@ -293,12 +301,6 @@ pub fn flag(name: &str, value: Option<impl std::fmt::Display>) -> Option<String>
     value.map(|value| format!("--{name}={value}"))
 }
 
-/// Every rank gets as many threads, and at least one. Engines that wait for one another's cores are slower than engines with fewer threads.
-fn threads(asked: u16, cores: usize, ranks: &[usize]) -> Vec<usize> {
-    let per_rank = (cores / ranks.iter().sum::<usize>().max(1)).max(1);
-    ranks.iter().map(|ranks| if asked > 0 { asked.into() } else { per_rank * ranks }).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser;
@@ -343,8 +345,10 @@ mod tests {
 
     #[test]
     fn cpu_nodes_share_all_cores_unless_told_otherwise() {
-        let cores = std::thread::available_parallelism().unwrap();
-        assert!(flags("--route auto").unwrap().iter().all(|node| node.starts_with(&format!("--threads={cores} --core-group=7 "))));
+        let cores = millrace_options::NodeFlags::default().threads();
+        assert!(
+            flags("--no-numa-bind").unwrap().iter().all(|node| node.starts_with(&format!("--threads={cores} --core-group=7 ")))
+        );
         for words in ["--threads 1", "--pin-roles", "--device cuda:0", "--tensor-parallel-size 2"] {
             assert!(!flags(words).unwrap().concat().contains("--core-group"), "{words}");
         }
@@ -365,14 +369,6 @@ mod tests {
         let pinned = |words| flags(words).unwrap().iter().map(|node| node.contains("--pin-role ")).collect::<Vec<_>>();
         assert_eq!((pinned("--pin-roles"), pinned("--pin-roles decode")), (vec![true, true], vec![false, true]));
         assert!(flags("--pin-roles both").is_err());
-    }
-
-    #[test]
-    fn threads_are_divided_by_ranks() {
-        assert_eq!(
-            (threads(0, 12, &[2, 4]), threads(0, 2, &[2, 4]), threads(3, 12, &[1, 1])),
-            (vec![4, 8], vec![2, 4], vec![3, 3])
-        );
     }
 
     #[test]

@@ -239,7 +239,12 @@ pub(crate) fn step_failure(device: Device, paths: FastPaths, error: EngineError)
 }
 
 fn describe(ordinal: usize) -> Result<(String, Gpu), ModelError> {
-    let (free_bytes, total_bytes) = cuda::device_memory(ordinal)?;
+    let (mut free_bytes, total_bytes) = cuda::device_memory(ordinal)?;
+    if cuda::device_is_integrated(ordinal)? {
+        // CUDA counts cached files as used there, though the kernel drops them when the GPU allocates.
+        let available = millrace_memory::Limit::machine().map_or(0, |limit| limit.free_bytes);
+        free_bytes = free_bytes.max(available).min(total_bytes);
+    }
     Ok((cuda::device_name(ordinal)?, Gpu { free_bytes, total_bytes, step_bytes: 0, context_token_bytes: 0 }))
 }
 

@@ -4,7 +4,7 @@
 
 mod device;
 
-use bytesize::{ByteSize, MIB};
+use bytesize::{ByteSize, GIB, MIB};
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::ParallelError;
 use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX, SlabShape};
@@ -28,6 +28,10 @@ const RING_WINDOW_BYTES: u64 = 8 * MIB;
 const RING_WINDOWS_MAX: usize = 4;
 /// The share of the remaining memory that `auto` takes. The rest is for activations, images and network buffers.
 const AUTO_PERCENT: u64 = 80;
+/// The default pool of a CPU node grows by this share of the memory that the weights and [`UNTOUCHED_BYTES`] leave. The rest of a
+/// large machine is for other programs and the page cache, which the disk tier uses.
+const GROWTH_PERCENT: u64 = 25;
+const UNTOUCHED_BYTES: u64 = 32 * GIB;
 /// Bookkeeping for each layer of a block: its lock, and a share of the block's hash table entries.
 const PAGE_OVERHEAD_BYTES: u64 = 128;
 /// For each 4 KiB that a rank page-locks, NVIDIA's driver keeps 32 bytes, and the rank's page tables 8.
@@ -191,8 +195,10 @@ pub(crate) struct Budget {
     limit_bytes: u64,
     /// Whether the limit is the process's own, not the machine's.
     contained: bool,
-    /// The name of the limit, if it is a resource limit.
-    resource: Option<&'static str>,
+    /// Where the limit comes from, for messages.
+    limit_name: &'static str,
+    /// The size that a default pool grows to, if that is more than the default of `--kv-blocks`.
+    grown_blocks: u64,
     /// How many times larger a block is than `--block-tokens` asked for.
     block_growth: u64,
     /// The ranks that each page-lock the whole pool; 0 on a CPU.
@@ -203,24 +209,31 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn of_process(layout: KvLayout, asked_block_tokens: u16, weight_bytes: Option<u64>) -> Self {
-        let machine = Limit::machine().map_or(u64::MAX, |limit| limit.bytes);
-        let cgroup = Limit::cgroup().map(|limit| limit.bytes).filter(|limit| *limit <= machine);
+        let machine = Limit::machine().unwrap_or(Limit::new("the machine's memory", u64::MAX));
+        let cgroup = Limit::cgroup().filter(|limit| limit.bytes <= machine.bytes);
         let block_growth = (layout.block_tokens / asked_block_tokens.max(1)).max(1).into();
-        let limit_bytes = cgroup.unwrap_or(machine);
+        let limit = cgroup.unwrap_or(machine);
         // A resource limit also counts the libraries and stacks that the process has mapped by now.
-        let resource = Limit::resource().filter(|limit| limit.free_bytes < limit_bytes);
-        let (limit_bytes, contained) =
-            (resource.map_or(limit_bytes, |limit| limit.free_bytes), cgroup.is_some() || resource.is_some());
+        let resource = Limit::resource().filter(|own| own.free_bytes < limit.bytes);
         Self {
             layout,
             weight_bytes,
-            limit_bytes,
-            contained,
-            resource: resource.map(|limit| limit.name),
+            limit_bytes: resource.map_or(limit.bytes, |own| own.free_bytes),
+            contained: cgroup.is_some() || resource.is_some(),
+            limit_name: resource.unwrap_or(limit).name,
+            grown_blocks: 0,
             block_growth,
             locking_ranks: 0,
             ring_bytes: 0,
         }
+    }
+
+    /// For a CPU node whose default pool grows with the memory, to at most `blocks_max`. So many `nodes` share the limit.
+    fn growing(self, nodes: u64, blocks_max: u64) -> Self {
+        let own_bytes = self.limit_bytes.saturating_sub(UNTOUCHED_BYTES) / nodes;
+        let spare_bytes = own_bytes.saturating_sub(self.weight_bytes.unwrap_or(0));
+        let blocks = spare_bytes / 100 * GROWTH_PERCENT / self.block_cost_bytes();
+        Self { grown_blocks: blocks.min(blocks_max).min(self.blocks_max()), ..self }
     }
 
     /// For a pool that so many ranks page-lock.
@@ -230,7 +243,7 @@ impl Budget {
 
     /// For a node of so many ranks, whose links have the default number of data connections.
     pub(crate) fn with_rings(self, ranks: usize) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let cores = millrace_memory::topology::Topology::of_process().parallelism();
         let windows = millrace_options::defaults::data_connections(cores, ranks).min(RING_WINDOWS_MAX);
         Self { ring_bytes: RING_LINKS * windows as u64 * RING_WINDOW_BYTES, ..self }
     }
@@ -247,7 +260,7 @@ impl Budget {
         let blocks_beside_rings = blocks_fit.saturating_sub(self.ring_bytes.div_ceil(self.block_cost_bytes()));
         let auto = (blocks_fit * AUTO_PERCENT / 100).min(blocks_beside_rings).min(self.blocks_max()).max(BLOCKS_MIN);
         // The default pool holds as many tokens when recurrent layers enlarge its blocks.
-        let default_blocks = (flag_blocks / self.block_growth).max(BLOCKS_MIN);
+        let default_blocks = (flag_blocks / self.block_growth).max(self.grown_blocks).max(BLOCKS_MIN);
         let blocks = match size {
             PoolSize::Blocks => flag_blocks,
             PoolSize::Bytes(bytes) => self.blocks_in(bytes)?,
@@ -265,7 +278,7 @@ impl Budget {
         let (weights, limit) = (ByteSize(self.weight_bytes.unwrap_or(0)), ByteSize(self.limit_bytes));
         let pool = ByteSize(blocks.saturating_mul(self.block_cost_bytes()));
         if blocks > blocks_fit {
-            return Err(PoolError::Memory { weights, pool, blocks, blocks_fit, limit, limit_name: self.limit_name() });
+            return Err(PoolError::Memory { weights, pool, blocks, blocks_fit, limit, limit_name: self.limit_name });
         }
         tracing::info!(blocks, pool_bytes = pool.0, weight_bytes = weights.0, limit_bytes = limit.0, "KV pool sized");
         Ok(blocks)
@@ -274,11 +287,7 @@ impl Budget {
     /// What the limit leaves once a pool of `blocks` is full.
     pub(crate) fn beside_pool(&self, blocks: u64) -> Limit {
         let taken = self.weight_bytes.unwrap_or(0) + RUNTIME_BYTES + blocks * self.block_cost_bytes();
-        Limit::new(self.limit_name(), self.limit_bytes).less(taken.min(self.limit_bytes.saturating_sub(SPARE_BYTES_MIN)))
-    }
-
-    fn limit_name(&self) -> &'static str {
-        self.resource.unwrap_or(if self.contained { "the cgroup memory limit" } else { "the machine's memory" })
+        Limit::new(self.limit_name, self.limit_bytes).less(taken.min(self.limit_bytes.saturating_sub(SPARE_BYTES_MIN)))
     }
 
     fn blocks_in(&self, bytes: u64) -> Result<u64, PoolError> {
@@ -322,7 +331,8 @@ mod tests {
             weight_bytes: Some(300 * MIB),
             limit_bytes: limit_mib * MIB,
             contained: true,
-            resource: None,
+            limit_name: "the cgroup memory limit",
+            grown_blocks: 0,
             block_growth: 1,
             locking_ranks: 0,
             ring_bytes: 0,
@@ -337,6 +347,16 @@ mod tests {
         for size in [PoolSize::Blocks, PoolSize::Bytes(1001 * MIB), PoolSize::Bytes(u64::MAX)] {
             assert!(matches!(budget(1502).blocks(size, 2048), Err(PoolError::Memory { blocks_fit: 1000, .. })));
         }
+    }
+
+    #[test]
+    fn the_default_pool_grows_with_a_large_machine() {
+        let gib = |limit_gib: u64, nodes, size| {
+            let budget = Budget { contained: false, ..budget(limit_gib << 10) }.growing(nodes, 100 << 10);
+            (budget.blocks(size, 2048).unwrap() + 512) >> 10
+        };
+        assert_eq!([16, 32, 64, 256, 1024].map(|limit| gib(limit, 1, PoolSize::Unstated)), [2, 2, 8, 56, 100]);
+        assert_eq!([gib(256, 2, PoolSize::Unstated), gib(256, 1, PoolSize::Blocks)], [28, 2]);
     }
 
     #[test]

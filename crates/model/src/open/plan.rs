@@ -36,6 +36,7 @@ pub(super) struct Plan {
     /// Those that the GPU has, before their check.
     paths: FastPaths,
     capability: i32,
+    is_integrated: bool,
 }
 
 /// The node's own ranks, after they have measured their largest step.
@@ -47,6 +48,7 @@ pub(super) struct Measured {
     is_bounded: bool,
     /// How many such nodes the machine's GPUs could hold.
     nodes: u64,
+    is_integrated: bool,
 }
 
 impl Plan {
@@ -64,6 +66,7 @@ impl Plan {
         };
         let (_, memory_bytes) = cuda::device_memory(ordinal).map_err(ModelError::from)?;
         let (capability, _) = cuda::device_capability(ordinal).map_err(ModelError::from)?;
+        let is_integrated = cuda::device_is_integrated(ordinal).map_err(ModelError::from)?;
         let paths = crate::cuda::available(request.placement.paths, device);
         let specs = fullest_ranks(&checkpoint.spec(), request.parallel())?;
         let mut footprint = footprint(request, checkpoint, &specs, (paths, capability));
@@ -83,7 +86,7 @@ impl Plan {
         };
         let fit = footprint.fit(&target);
         let step = if request.wanted.range.is_some() { fit.limits.step(layout.block_tokens) } else { steps };
-        Ok(Some(Self { target, footprint, fit, step, paths, capability }))
+        Ok(Some(Self { target, footprint, fit, step, paths, capability, is_integrated }))
     }
 
     /// The longest sequence that the same flags would leave with other ranks; 0 if the model does not fit them.
@@ -116,6 +119,7 @@ impl Plan {
             limits: self.fit.limits,
             is_bounded: self.target.context_tokens.is_none_or(|tokens| tokens <= self.fit.tokens),
             nodes: tch::Cuda::device_count().unsigned_abs() / ranks as u64,
+            is_integrated: self.is_integrated,
         };
         if self.target.blocks.is_none() {
             measured.log_step();
@@ -147,6 +151,7 @@ impl Measured {
             needs: self.footprint.needs_with_step(index, &limits, [gpu.step_bytes, gpu.context_token_bytes]),
             estimate: self.is_bounded.then(|| self.footprint.needs(index, &limits)),
             stateless_factor: self.footprint.ranks[index].stateless_factor(),
+            is_integrated: self.is_integrated,
         };
         self.gpus.iter().enumerate().map(budget).collect()
     }

@@ -68,6 +68,9 @@ pub(super) fn pools(
     let device_size = device_size.for_context(layout.blocks(checkpoint.config.max_positions) as u64, offload_layers);
     let paged = |pools| if is_paged { device_size.paged(pools, layout, size) } else { pools };
     if !request.has_device_pool() {
+        // The checksum engine has no weights whose KV is worth a larger pool.
+        let device_size =
+            if matches!(request.engine, EngineKind::Checksum { .. }) { device_size.for_context(0, None) } else { device_size };
         return device_size.one_pool(&host, size, flag_blocks as u64).map(paged);
     }
     device_size.pools(&host, devices, size, flag_blocks as u64).map(paged)

@@ -166,7 +166,8 @@ pub(super) fn start_child(place: &Place<'_>, variable: &str, rank: usize) -> io:
     command.stdin(Stdio::from(OwnedFd::from(far))).stdout(io::stderr());
     let (told, started) = sync_channel(1);
     thread::Builder::new().name("rank-parent".into()).spawn(move || {
-        let _ = told.send(command.spawn());
+        // The child binds itself, perhaps to other CPUs than this process has.
+        let _ = told.send(millrace_memory::topology::unbound(|| command.spawn()));
         drop(command);
         loop {
             thread::park();

@@ -108,6 +108,7 @@ pub(super) fn config(flags: &NodeFlags, model: ModelIdentity, positions: usize) 
         model,
         batch,
         by_layer,
+        placement: flags.placement.clone(),
         step_timeout_us,
         shutdown_timeout_us,
         roles: Some(roles),

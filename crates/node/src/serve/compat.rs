@@ -71,6 +71,7 @@ impl NodeConfig {
             shutdown_timeout_us: millrace_core::node::DRAIN_MAX_US,
             zone: String::new(),
             adapter_copies: Arc::default(),
+            placement: Default::default(),
         };
         config
             .serve(Parts {

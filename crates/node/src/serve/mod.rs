@@ -80,6 +80,7 @@ struct Config {
     /// Empty for none.
     zone: String,
     adapter_copies: Arc<adapters::Copies>,
+    placement: millrace_options::placement::Report,
 }
 
 /// What a node runs on.
@@ -149,7 +150,9 @@ impl Config {
         details.sampling_defaults = engine.sampling_defaults();
         details.tokenizer_content = engine.tokenizer_content();
         details.template_digest = engine.template_digest();
-        let warnings = warnings::Warnings::new(engine.warnings(), slab, self.model.layout.block_tokens);
+        details.cpu_placement = self.placement.summary;
+        let lasting = engine.warnings().into_iter().chain(self.placement.warning).collect();
+        let warnings = warnings::Warnings::new(lasting, slab, self.model.layout.block_tokens);
         details.gpu = engine.gpu();
         details.warnings = warnings.current(Time(0));
         details.image_pixels_max = limits.image_pixels_max;

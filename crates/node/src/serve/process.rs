@@ -112,7 +112,9 @@ fn run_to_end(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) -
     let loading = runtime.spawn(exit_on_signal(shutdown.clone()));
     let weights = Weights::new(Some(endpoint.clone()), status.clone(), links.count);
     let links = links.with_weights(weights.clone());
-    if let Some(cpus) = std::thread::available_parallelism().ok().filter(|cpus| cpus.get() < args.threads()) {
+    log_placement(args);
+    let cpus = millrace_options::placement::Topology::of_process().parallelism();
+    if cpus < args.threads() {
         tracing::warn!(threads = args.threads(), cpus, "--threads exceeds the CPUs that the affinity mask and the CPU quota allow");
     }
     let opened = priority::lowered(priority::ENGINE, || open(links)).context("a thread for the engine")?;
@@ -147,4 +149,14 @@ pub(super) async fn exit_on_signal(shutdown: Shutdown) {
     let reason = shutdown.wait().await;
     tracing::info!(reason, "stopping before the model has loaded");
     std::process::exit(if reason == "SIGINT" { 130 } else { 143 });
+}
+
+/// A program that embeds the node may not have placed it.
+fn log_placement(args: &NodeFlags) {
+    if !args.placement.summary.is_empty() {
+        tracing::info!(placement = args.placement.summary, "compute threads placed");
+    }
+    if let Some((what, cure)) = &args.placement.warning {
+        tracing::warn!("{what}; {cure}");
+    }
 }

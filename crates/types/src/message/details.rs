@@ -92,6 +92,9 @@ pub struct NodeDetails {
     /// Its process has stood still lately, so a link that it lost says nothing about the network.
     #[doc(hidden)]
     pub has_stalled: bool,
+    /// The compute threads, CPUs and NUMA nodes of its ranks, in words.
+    #[doc(hidden)]
+    pub cpu_placement: String,
 }
 
 /// One tenant's KV in the storage tiers of one node.

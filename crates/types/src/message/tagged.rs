@@ -151,6 +151,7 @@ tables! {
         263 optional: missing_adapters,
         264 optional: stored_kv,
         265 optional: has_stalled,
+        266 optional: cpu_placement,
     }
     CacheUse {
         162 optional: load,

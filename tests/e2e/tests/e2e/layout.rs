@@ -17,7 +17,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("millrace-memory", &[]),
     ("millrace-checkpoint", &["millrace-types", "millrace-files", "millrace-memory"]),
     ("millrace-net", &["millrace-types", "millrace-files", "millrace-memory"]),
-    ("millrace-options", &["millrace-checkpoint", "millrace-types", "millrace-net"]),
+    ("millrace-options", &["millrace-checkpoint", "millrace-memory", "millrace-types", "millrace-net"]),
     ("millrace-control", &["millrace-core", "millrace-memory"]),
     ("millrace-api", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-memory", "millrace-probes"]),
     ("millrace-probes", &[]),

@@ -21,6 +21,8 @@ pub(crate) const CUDA_BYTES: u64 = GpuNeeds::CUDA_BYTES;
 const MACHINE_PERCENT_MAX: u64 = 95;
 /// The share of the driver's page-locking limit that a default host pool takes. Staging buffers are page-locked later.
 const LOCK_LIMIT_PERCENT: usize = 90;
+/// On a large machine, the default pool of a CPU node grows until it holds so many of the model's contexts.
+const DEFAULT_CONTEXTS_MAX: u64 = 16;
 
 /// Sizes a GPU node's pools by its flags.
 #[derive(Clone, Copy, Debug, Default)]
@@ -66,6 +68,8 @@ pub(crate) struct DeviceBudget {
     pub(crate) estimate: Option<GpuNeeds>,
     /// How many times more blocks it holds without their recurrent states.
     pub(crate) stateless_factor: f64,
+    /// Its memory is the host's, so the host pool takes from it too.
+    pub(crate) is_integrated: bool,
 }
 
 impl Pools {
@@ -103,7 +107,11 @@ impl DeviceSize {
         match self {
             Self { kv_host_size: Some(_), .. } => Err(PoolError::NeedsDevice("--kv-host-size")),
             Self { gpu_memory_utilization: Some(_), .. } => Err(PoolError::NeedsDevice("--gpu-memory-utilization")),
-            _ => host.blocks(size, flag_blocks).map(|blocks| Pools::alike(blocks as usize)),
+            _ => {
+                let blocks_max = self.context_blocks.saturating_mul(DEFAULT_CONTEXTS_MAX);
+                let host = host.growing(self.nodes_per_host.map_or(1, u64::from), blocks_max);
+                host.blocks(size, flag_blocks).map(|blocks| Pools::alike(blocks as usize))
+            }
         }
     }
 
@@ -127,9 +135,17 @@ impl DeviceSize {
         let wanted = each.into_iter().min().or(stated).unwrap_or(flag_blocks);
         let least = stated.unwrap_or(BLOCKS_MIN);
         let own = host.divided(self.nodes_per_host.map_or(1, usize::from));
-        let blocks_fit = own.locked_blocks_fit();
+        let mut blocks_fit = own.locked_blocks_fit();
+        let shared = devices.first().filter(|device| device.is_integrated);
+        if let Some(device) = shared {
+            // Both pools must fit where the device's alone would.
+            let room = if stated.is_some() { device.free_blocks() } else { wanted };
+            blocks_fit = blocks_fit.min(room.saturating_sub(least));
+        }
         let host_blocks = match self.kv_host_size {
             Some(size) => size.0 / layout.block_bytes() as u64,
+            // A host pool beyond the copy of the device's would only take the same memory from that.
+            None if shared.is_some() => stated.unwrap_or_else(|| (wanted / 2).min(own.pinned_blocks_max(1.0)).max(least)),
             None => {
                 let share = devices.first().map_or(1.0, |device| utilization / device.devices.max(1) as f64);
                 // The host has every block of the device, each with its states.
@@ -151,6 +167,7 @@ impl DeviceSize {
             let bytes = |blocks: u64| ByteSize(blocks.saturating_mul(layout.block_bytes() as u64));
             return Err(PoolError::HostPool { size: bytes(host_blocks), least: bytes(least), most: bytes(blocks_fit) });
         }
+        let wanted = if shared.is_some() && stated.is_none() { (wanted - host_blocks).min(host_blocks) } else { wanted };
         let device_max = wanted.min(own.blocks_max()) as usize;
         let pools = Pools { host: host_blocks as usize, device: wanted.min(host_blocks) as usize, extra_pages: None, device_max };
         tracing::info!(device_blocks = pools.device, host_blocks, block_bytes = layout.block_bytes(), "KV pools sized");
@@ -216,6 +233,11 @@ impl DeviceBudget {
         Ok(estimated.map_or(blocks, |estimated| estimated.min(blocks)))
     }
 
+    /// The blocks that fit in its free memory beside the weights.
+    fn free_blocks(&self) -> u64 {
+        self.free_bytes.saturating_sub(self.needs.weight_bytes) / self.layout.block_bytes() as u64
+    }
+
     /// A stated size only has to fit beside the weights. The warm-up finds out whether a step does too.
     fn check(&self, blocks: u64) -> Result<u64, PoolError> {
         let pool_bytes = blocks.saturating_mul(self.layout.block_bytes() as u64);
@@ -249,12 +271,14 @@ mod tests {
             needs,
             estimate: None,
             stateless_factor: 1.0,
+            is_integrated: false,
         }
     }
 
     fn host(limit_gib: u64, contained: bool) -> Budget {
         Budget {
-            resource: None,
+            limit_name: "the cgroup memory limit",
+            grown_blocks: 0,
             layout: LAYOUT,
             weight_bytes: None,
             limit_bytes: limit_gib * GIB,
@@ -284,6 +308,22 @@ mod tests {
         assert_eq!(pools(flags(Some(0.5), Some(300)), gpu(80), PoolSize::Unstated), Ok((22 * 512, 300 * 512)));
         // 4.6 GiB are left. The pool bounds the context here, so attention needs a sixteenth of it, not 1 GiB.
         assert_eq!(pools(flags(None, None), gpu(24), PoolSize::Unstated), Ok((2216, 4432)));
+    }
+
+    #[test]
+    fn both_pools_of_an_integrated_gpu_fit_in_its_share() {
+        // As above, the share leaves 54 GiB.
+        let gib = |flags: DeviceSize, size| {
+            let pools = flags.pools(&host(80, false), &[DeviceBudget { is_integrated: true, ..gpu(80) }], size, 2048)?;
+            assert_eq!(pools.device, pools.device_max, "more host memory is no cure");
+            Ok::<_, PoolError>((pools.device / 512, pools.host / 512))
+        };
+        assert_eq!(gib(flags(None, None), PoolSize::Unstated).unwrap(), (27, 27));
+        assert_eq!(gib(flags(None, Some(40)), PoolSize::Unstated).unwrap(), (14, 40));
+        assert_eq!(gib(flags(None, None), PoolSize::Bytes(30 * GIB)).unwrap(), (30, 30));
+        for (host_gib, size) in [(Some(60), PoolSize::Unstated), (None, PoolSize::Bytes(40 * GIB))] {
+            assert!(matches!(gib(flags(None, host_gib), size), Err(PoolError::HostPool { .. })), "{host_gib:?}");
+        }
     }
 
     #[test]

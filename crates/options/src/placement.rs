@@ -1,0 +1,264 @@
+//! Decides which CPUs each rank of a host runs on, and how many compute threads it gets.
+//!
+//! A rank reads its weights in every step, and memory of another socket is slower. So a rank is bound to a NUMA node before it
+//! loads them. The rules here read no file: they get a [`Topology`].
+
+use clap::Args;
+pub use millrace_memory::topology::{IdList, Topology, bind, numa_node_of_device};
+
+/// A rank with so many cores leaves one to the threads of the network and the scheduler. Every parallel section would otherwise
+/// wait for the compute thread that they have displaced.
+const SPARE_CORE_FROM: usize = 32;
+/// Ranks are not bound by default where one would keep less than this share of its cores, in percent.
+const KEPT_PERCENT_MIN: usize = 75;
+
+const THREADS_BIND: &str = "VLLM_CPU_OMP_THREADS_BIND";
+const RESERVED_CORES: &str = "VLLM_CPU_NUM_OF_RESERVED_CPU";
+const VISIBLE_NODES: &str = "CPU_VISIBLE_MEMORY_NODES";
+
+/// The flags that bind ranks to CPUs.
+#[derive(Args, Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct BindFlags {
+    /// Keep each rank to one NUMA node, also if that leaves cores idle [default: a GPU's rank keeps to the GPU's node, and several CPU
+    /// ranks divide the nodes]
+    #[arg(long)]
+    pub numa_bind: bool,
+    /// Let every rank run on all CPUs
+    #[arg(long, conflicts_with_all = ["numa_bind", "numa_bind_nodes", "numa_bind_cpus"])]
+    pub no_numa_bind: bool,
+    /// The NUMA node of each GPU, or of each CPU rank of this host, such as 0 0 1 1; a shorter list repeats
+    #[arg(long, value_name = "NODE", num_args = 1.., value_delimiter = ',')]
+    pub numa_bind_nodes: Vec<usize>,
+    /// The CPUs of each GPU, or of each CPU rank of this host, such as 0-15 16-31; a shorter list repeats. Overrides --numa-bind-nodes
+    #[arg(long, value_name = "CPUS", num_args = 1..)]
+    pub numa_bind_cpus: Vec<IdList>,
+}
+
+/// How ranks are bound.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Binding {
+    /// Ranks divide the NUMA nodes where that costs few cores.
+    Default,
+    Off,
+    /// Each rank keeps to one NUMA node.
+    Strict,
+    /// With the setting that lists them.
+    Nodes(Vec<usize>, &'static str),
+    Cpus(Vec<IdList>, &'static str),
+}
+
+/// The settings of a host's ranks, on its topology.
+#[derive(Clone, Debug)]
+pub struct Placer<'a> {
+    topology: &'a Topology,
+    binding: Binding,
+    reserved_cores: Option<usize>,
+}
+
+/// Where a rank runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Placement {
+    /// All of the topology's for a rank that is not bound.
+    pub cpus: IdList,
+    /// Its compute threads, unless `--threads` gives them.
+    pub threads: usize,
+}
+
+/// What a node says of its placement in its log and to `millctl doctor`.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Report {
+    /// Threads, CPUs and NUMA nodes of each rank.
+    pub summary: String,
+    /// What is slow about it, and the cure.
+    pub warning: Option<(String, String)>,
+}
+
+impl BindFlags {
+    /// By these flags alone. That is for ranks on GPUs, to which vLLM's variables do not apply.
+    #[must_use]
+    pub fn placer<'a>(&self, topology: &'a Topology) -> Placer<'a> {
+        Placer { topology, binding: self.binding().unwrap_or(Binding::Default), reserved_cores: None }
+    }
+
+    /// For ranks on CPUs. A flag overrides vLLM's variables, which `variable` reads.
+    ///
+    /// # Errors
+    /// A variable has a wrong value.
+    pub fn placer_with_variables<'a>(
+        &self,
+        topology: &'a Topology,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Placer<'a>, String> {
+        let wrong = |name: &str, text: &str, expected: &str| format!("{name} is `{text}`; expected {expected}");
+        let count = |text: String| text.parse().map_err(|_| wrong(RESERVED_CORES, &text, "a number of cores"));
+        let reserved_cores = variable(RESERVED_CORES).map(count).transpose()?;
+
+        let binding = match (self.binding(), variable(THREADS_BIND).as_deref(), variable(VISIBLE_NODES)) {
+            (Some(binding), ..) => binding,
+            (None, Some("nobind" | "all"), _) => Binding::Off,
+            (None, None | Some("auto"), Some(text)) => {
+                let nodes: Result<_, _> = text.split(',').map(|node| node.trim().parse()).collect();
+                Binding::Nodes(nodes.map_err(|_| wrong(VISIBLE_NODES, &text, "NUMA nodes, such as 0,1"))?, VISIBLE_NODES)
+            }
+            (None, None, None) => Binding::Default,
+            (None, Some("auto"), None) => Binding::Strict,
+            (None, Some(text), _) => {
+                let lists: Result<_, _> = text.split('|').map(str::parse).collect();
+                let expected = "auto, nobind, or the CPUs of each rank, such as 0-15|16-31";
+                Binding::Cpus(lists.map_err(|_| wrong(THREADS_BIND, text, expected))?, THREADS_BIND)
+            }
+        };
+        Ok(Placer { topology, binding, reserved_cores })
+    }
+
+    /// These flags, as words for a node's command line.
+    #[must_use]
+    pub fn words(&self) -> Vec<String> {
+        let switches = [(self.numa_bind, "--numa-bind"), (self.no_numa_bind, "--no-numa-bind")];
+        let switches = switches.into_iter().filter(|(is_on, _)| *is_on).map(|(_, flag)| flag.to_owned());
+        let nodes = self.numa_bind_nodes.iter().map(|node| format!("--numa-bind-nodes={node}"));
+        switches.chain(nodes).chain(self.numa_bind_cpus.iter().map(|cpus| format!("--numa-bind-cpus={cpus}"))).collect()
+    }
+
+    fn binding(&self) -> Option<Binding> {
+        if self.no_numa_bind {
+            Some(Binding::Off)
+        } else if !self.numa_bind_cpus.is_empty() {
+            Some(Binding::Cpus(self.numa_bind_cpus.clone(), "--numa-bind-cpus"))
+        } else if !self.numa_bind_nodes.is_empty() {
+            Some(Binding::Nodes(self.numa_bind_nodes.clone(), "--numa-bind-nodes"))
+        } else {
+            self.numa_bind.then_some(Binding::Strict)
+        }
+    }
+}
+
+/// A variable of this process; an empty one counts as unset.
+#[must_use]
+pub fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+}
+
+impl Placer<'_> {
+    /// Whether the user has turned binding off.
+    #[must_use]
+    pub fn is_off(&self) -> bool {
+        self.binding == Binding::Off
+    }
+
+    /// Whether nothing is bound, whatever the ranks: the machine has one NUMA node, and no setting names CPUs.
+    #[must_use]
+    pub fn is_trivial(&self) -> bool {
+        self.binding == Binding::Default && self.topology.numa_nodes().len() == 1
+    }
+
+    /// Places so many CPU ranks, which compute at the same time.
+    ///
+    /// # Errors
+    /// A setting names a CPU or a NUMA node that this process may not use.
+    pub fn cpu_ranks(&self, ranks: usize) -> Result<Vec<Placement>, String> {
+        let unbound = self.with_threads(vec![self.topology.cpus(); ranks]);
+        let nodes = self.topology.numa_nodes();
+        let cpus_of = |nodes: &[usize]| -> IdList {
+            let lists = Vec::from_iter(nodes.iter().filter_map(|node| self.topology.cpus_of(*node)));
+            lists.iter().flat_map(IdList::iter).collect()
+        };
+        // Neighbours share a NUMA node, because the ranks of a node exchange data in every layer.
+        let first_node = |rank: usize| rank * nodes.len() / ranks;
+
+        match self.binding {
+            Binding::Off => Ok(unbound),
+            Binding::Nodes(..) | Binding::Cpus(..) => {
+                Ok(self.with_threads((0..ranks).map(|rank| self.listed(rank)).collect::<Result<_, _>>()?))
+            }
+            Binding::Strict => Ok(self.with_threads((0..ranks).map(|rank| cpus_of(&[nodes[first_node(rank)]])).collect())),
+            Binding::Default => {
+                let share = |rank| cpus_of(&nodes[first_node(rank)..first_node(rank + 1).max(first_node(rank) + 1)]);
+                let bound = self.with_threads((0..ranks).map(share).collect());
+                let keeps_cores = |(bound, free): (&Placement, &Placement)| bound.threads * 100 >= free.threads * KEPT_PERCENT_MIN;
+                Ok(if bound.iter().zip(&unbound).all(keeps_cores) { bound } else { unbound })
+            }
+        }
+    }
+
+    /// Places the ranks of `gpus`, each with its ordinal, and its NUMA node if the firmware tells it.
+    ///
+    /// # Errors
+    /// As [`Self::cpu_ranks`], or `--numa-bind` cannot tell where a GPU is.
+    pub fn gpu_ranks(&self, gpus: &[(usize, Option<usize>)]) -> Result<Vec<Placement>, String> {
+        let all = self.topology.cpus();
+        let has_choice = self.topology.numa_nodes().len() > 1;
+        let cpus = |&(ordinal, node): &(usize, Option<usize>)| match (&self.binding, node.and_then(|id| self.topology.cpus_of(id)))
+        {
+            (Binding::Nodes(..) | Binding::Cpus(..), _) => self.listed(ordinal),
+            (Binding::Default | Binding::Strict, Some(cpus)) => Ok(cpus),
+            (Binding::Strict, None) if has_choice => Err(format!(
+                "--numa-bind: the system names no NUMA node for GPU {ordinal} that this process may use; set --numa-bind-nodes"
+            )),
+            _ => Ok(all.clone()),
+        };
+        Ok(self.with_threads(gpus.iter().map(cpus).collect::<Result<_, _>>()?))
+    }
+
+    /// The CPUs of an entry of the setting's list.
+    fn listed(&self, index: usize) -> Result<IdList, String> {
+        let all = self.topology.cpus();
+        match &self.binding {
+            Binding::Nodes(nodes, setting) => {
+                let (node, usable) = (nodes[index % nodes.len()], self.topology.numa_nodes_of(&all));
+                let cpus = self.topology.cpus_of(node);
+                cpus.ok_or_else(|| format!("{setting} names NUMA node {node}, and this process has CPUs only on {usable}"))
+            }
+            Binding::Cpus(lists, setting) => {
+                let cpus = &lists[index % lists.len()];
+                match cpus.iter().find(|cpu| !all.contains(*cpu)) {
+                    Some(cpu) => Err(format!("{setting} names CPU {cpu}, and this process may use only {all}")),
+                    None => Ok(cpus.clone()),
+                }
+            }
+            _ => unreachable!("the binding has no list"),
+        }
+    }
+
+    /// Gives each rank a thread for each of its physical cores: a core's second hardware thread slows a matmul down.
+    fn with_threads(&self, ranks: Vec<IdList>) -> Vec<Placement> {
+        let place = |cpus: &IdList| {
+            let cores = self.topology.cores_of(cpus) / ranks.iter().filter(|other| *other == cpus).count();
+            let reserved = self.reserved_cores.unwrap_or_else(|| usize::from(cores >= SPARE_CORE_FROM));
+            let threads = cores.saturating_sub(reserved).min(self.topology.parallelism() / ranks.len());
+            Placement { cpus: cpus.clone(), threads: threads.max(1) }
+        };
+        ranks.iter().map(place).collect()
+    }
+
+    /// Describes a node's `ranks` on this host, with the threads that they have got.
+    #[must_use]
+    pub fn report(&self, ranks: &[Placement], is_on_gpus: bool) -> Report {
+        let nodes = |rank: &Placement| self.topology.numa_nodes_of(&rank.cpus);
+        let words = |rank: &Placement| {
+            let threads = if rank.threads == 1 { "1 thread".to_owned() } else { format!("{} threads", rank.threads) };
+            format!("{threads} on CPUs {} (NUMA node {})", rank.cpus, nodes(rank))
+        };
+        let summary = Vec::from_iter(ranks.iter().map(words)).join(", ");
+
+        // A rank that fits in one NUMA node is no fault: the kernel tends to keep it there.
+        let needs_several = |rank: &&Placement| {
+            let cores = Vec::from_iter(nodes(rank).iter().map(|node| self.topology.cores_on(node)));
+            cores.len() > 1 && cores.iter().all(|cores| *cores < rank.threads)
+        };
+        let spread = ranks.iter().find(needs_several).filter(|_| !is_on_gpus && !self.is_off());
+        let warning = spread.map(|rank| {
+            let size = self.topology.numa_nodes_of(&ranks.iter().flat_map(|rank| rank.cpus.iter()).collect()).iter().count();
+            let what = format!("a rank computes on NUMA nodes {}, so it reads much of its weights from remote memory", nodes(rank));
+            let cure = format!("set --tensor-parallel-size {size} for a rank on each NUMA node, or accept it with --no-numa-bind");
+            (what, cure)
+        });
+        Report { summary, warning }
+    }
+}
+
+#[cfg(test)]
+mod tests;
