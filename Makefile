@@ -277,10 +277,14 @@ test-agents: tested-programs #- run real coding agents through long sessions, an
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
 	MILLRACE_BIN="$(tested)" tests/agents/run $(selected)
 
+test-arm: tested-programs #- cross-compile for aarch64, and run the kernels and a node in qemu beside x86 nodes; needs Debian (TESTS=)
+	tests/arm/install-tools --emulator
+	MILLRACE_BIN="$(tested)" PROFILE=$(PROFILE) $(unittest) discover -v -s tests/arm $(selected)
+
 test-isa: setup-test #- run the kernel tests, and fail unless this CPU has every supported instruction set
 	$(cargo_test) --test kernels -- --include-ignored
 
-test-nvrtc: setup-test #- compile the CUDA kernels with NVRTC; part of `make test-long` on x86_64 (elsewhere: MILLRACE_NVRTC=directory)
+test-nvrtc: setup-test #- compile the CUDA kernels with NVRTC; part of `make test-long`
 	$(cargo_test) --lib --test kernels nvrtc -- --include-ignored
 
 check: check-python check-rust ## formatting and lints; any finding fails
@@ -294,6 +298,10 @@ check-rust: setup #- rustfmt and clippy
 	cargo fmt --all --check
 	@# tests/released/check_rust_api.py reuses what this command leaves. Without doc-only, torch-sys would compile its C++ again.
 	cargo clippy --profile local --workspace --all-targets --features tch/doc-only -- -D warnings
+
+check-arm: #- type-check and lint the ARM kernels (installs a toolchain for aarch64 once)
+	tests/arm/install-tools
+	. '$(cache)/aarch64/env' && "$${CARGO_CLIPPY:-cargo-clippy}" clippy --profile local -p millrace-simd --all-targets -- -D warnings
 
 audit: #- check Cargo.lock against the RustSec advisories; exceptions are in .cargo/audit.toml (needs the network; AUDIT_ARGS=...)
 	@cargo audit --version >/dev/null 2>&1 || { echo "audit: cargo-audit is missing: cargo install --locked cargo-audit" >&2; exit 1; }

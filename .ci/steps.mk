@@ -9,12 +9,12 @@ on_built = $(MAKE) BIN="$(built)"
 ci_planted_bugs := SkipDigest,EarlyAck,EvictedBlockWritten,LastRowUnchecked,ReadHoldEndsEarly,SwitchAtLastNode,FastPoolNotHeld,StaleRemovalObeyed
 ci_pressure := test_3000_chats_through_serve test_stops_admit_no_held_session Containers Fields Reports test_a_reset \
 	test_a_step_may_have_more test_slow_syncs_refuse test_serve_finishes test_the_record_and_doctor test_the_sender_is_killed \
-	Accounting test_serve_writes
+	Accounting test_serve_writes Placement
 
 .PHONY: $(addprefix ci-,rust planted release python docs chart clients packages fine-tunes pressure upgrade hosts)
 
 ci-rust:
-	$(MAKE) --keep-going check-rust test-released-api RELEASES='$(oldest_release) $(newest_release)'
+	$(MAKE) --keep-going check-rust check-arm test-released-api RELEASES='$(oldest_release) $(newest_release)'
 
 ci-planted:
 	$(MAKE) sim MUTANTS=$(ci_planted_bugs) UNOPTIMISED=1

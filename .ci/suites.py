@@ -10,6 +10,7 @@ BUILD = "make build-tests"
 # What the steps of these names would otherwise install themselves.
 INSTALL = {
     "quick": "make setup-test",
+    "rust": "tests/arm/install-tools",
     "clients": "tests/clients/run --version",
     "hosts": "tests/hosts/install-tools",
     "chart": "tests/kubernetes/install-tools --render",
@@ -41,6 +42,7 @@ HEAVY = {
     "planted-bugs": ["make sim MUTANTS=1"],
     "matrix": ["make matrix"],
     "cuda": ["make test-cuda LARGE=1"],
+    "arm": ["make test-arm"],
     "interpreter": ["make test-interpreter"],
     "clients": ["make test-clients"],
     "agents": [f"{INSTALL_IP} && make test-agents"],

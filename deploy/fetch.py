@@ -65,84 +65,20 @@ class Product:
     override: str = "MILLRACE_MODEL"  # the variable that makes this product unnecessary
 
 
-LIBTORCH = Product(
-    title="LibTorch 2.11.0 (CPU)",
-    path="libtorch-2.11.0-cpu",
-    unpacked_bytes=510_000_000,
-    override="LIBTORCH",
-    sources=(
-        Wheel(
-            name="torch",
-            version="2.11.0",
-            file="torch-2.11.0-cp311-cp311-manylinux_2_28_x86_64.whl",
-            size=530_604_548,
-            sha256="7aa2f9bbc6d4595ba72138026b2074be1233186150e9292865e04b7a63b8c67a",
-            platform="manylinux_2_28_x86_64",
-        ),
-        # libtorch_cpu of this wheel does not load without the next two; no GPU is needed for them.
-        Wheel(
-            name="nvidia-cuda-runtime",
-            version="13.0.96",
-            file="nvidia_cuda_runtime-13.0.96-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl",
-            size=2_243_632,
-            sha256="7f82250d7782aa23b6cfe765ecc7db554bd3c2870c43f3d1821f1d18aebf0548",
-            platform="manylinux2014_x86_64",
-        ),
-        Wheel(
-            name="nvidia-cuda-cupti",
-            version="13.0.85",
-            file="nvidia_cuda_cupti-13.0.85-py3-none-manylinux_2_25_x86_64.whl",
-            size=10_715_597,
-            sha256="4eb01c08e859bf924d222250d2e8f8b8ff6d3db4721288cf35d14252a4d933c8",
-            platform="manylinux_2_25_x86_64",
-        ),
+# The wheels of each architecture, with size and sha256. PyTorch 2.11.0 pins the versions of NVIDIA's.
+WHEELS = {
+    "torch-2.11.0-cp311-cp311-manylinux_2_28_x86_64.whl": (
+        530_604_548, "7aa2f9bbc6d4595ba72138026b2074be1233186150e9292865e04b7a63b8c67a",
     ),
-    takes={
-        "torch/include/": "libtorch-2.11.0-cpu/include/",
-        "torch/lib/libtorch_cpu.so": "libtorch-2.11.0-cpu/lib/libtorch_cpu.so",
-        "torch/lib/libc10.so": "libtorch-2.11.0-cpu/lib/libc10.so",
-        "torch/lib/libgomp.so.1": "libtorch-2.11.0-cpu/lib/libgomp.so.1",
-        "nvidia/cu13/lib/libcudart.so.13": "libtorch-2.11.0-cpu/lib/libcudart.so.13",
-        "nvidia/cu13/lib/libcupti.so.13": "libtorch-2.11.0-cpu/lib/libcupti.so.13",
-        "torch-2.11.0.dist-info/licenses/": "libtorch-2.11.0-cpu/licenses/torch/",
-        "nvidia_cuda_runtime-13.0.96.dist-info/licenses/": "libtorch-2.11.0-cpu/licenses/cuda-runtime/",
-        "nvidia_cuda_cupti-13.0.85.dist-info/licenses/": "libtorch-2.11.0-cpu/licenses/cuda-cupti/",
-    },
-    texts={
-        # torch-sys links `torch` and `gomp`; these linker scripts give it the two libraries under the names it asks for.
-        "libtorch-2.11.0-cpu/lib/libtorch.so": "INPUT(libtorch_cpu.so)\n",
-        "libtorch-2.11.0-cpu/lib/libgomp.so": "INPUT(libgomp.so.1)\n",
-        "libtorch-2.11.0-cpu/build-version": "2.11.0\n",
-    },
-    loads="libtorch-2.11.0-cpu/lib/libtorch_cpu.so",
-)
-
-NVRTC = Product(
-    title="NVRTC 13.0",
-    path="nvrtc-13.0",
-    unpacked_bytes=114_000_000,
-    override="MILLRACE_NVRTC",
-    sources=(
-        Wheel(
-            name="nvidia-cuda-nvrtc",
-            version="13.0.88",
-            file="nvidia_cuda_nvrtc-13.0.88-py3-none-manylinux2010_x86_64.manylinux_2_12_x86_64.whl",
-            size=90_215_200,
-            sha256="ad9b6d2ead2435f11cbb6868809d2adeeee302e9bb94bcf0539c7a40d80e8575",
-            platform="manylinux2010_x86_64",
-        ),
+    "nvidia_cuda_runtime-13.0.96-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
+        2_243_632, "7f82250d7782aa23b6cfe765ecc7db554bd3c2870c43f3d1821f1d18aebf0548",
     ),
-    takes={
-        "nvidia/cu13/lib/libnvrtc.so.13": "nvrtc-13.0/lib/libnvrtc.so.13",
-        "nvidia/cu13/lib/libnvrtc-builtins.so.13.0": "nvrtc-13.0/lib/libnvrtc-builtins.so.13.0",
-        "nvidia_cuda_nvrtc-13.0.88.dist-info/licenses/": "nvrtc-13.0/licenses/",
-    },
-    texts={},
-    loads="nvrtc-13.0/lib/libnvrtc.so.13",
-)
-
-# What PyTorch 2.11.0 pins besides the wheels above, with size and sha256.
-CUDA_WHEELS = {
+    "nvidia_cuda_cupti-13.0.85-py3-none-manylinux_2_25_x86_64.whl": (
+        10_715_597, "4eb01c08e859bf924d222250d2e8f8b8ff6d3db4721288cf35d14252a4d933c8",
+    ),
+    "nvidia_cuda_nvrtc-13.0.88-py3-none-manylinux2010_x86_64.manylinux_2_12_x86_64.whl": (
+        90_215_200, "ad9b6d2ead2435f11cbb6868809d2adeeee302e9bb94bcf0539c7a40d80e8575",
+    ),
     "nvidia_cublas-13.1.0.3-py3-none-manylinux_2_27_x86_64.whl": (
         423_133_236, "ee8722c1f0145ab246bccb9e452153b5e0515fd094c3678df50b2a0888b8b171",
     ),
@@ -176,14 +112,71 @@ CUDA_WHEELS = {
     "nvidia_nvshmem_cu13-3.4.5-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
         60_412_546, "290f0a2ee94c9f3687a02502f3b9299a9f9fe826e6d0287ee18482e78d495b80",
     ),
-    # Only headers, for `build_nccl`.
     "nvidia_cuda_cccl-13.0.85-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
         3_120_526, "e0da7ad981f3a8aff08241b5bfc1af868742a63e2762f53a5171c492ef242649",
     ),
     "nvidia_cuda_crt-13.0.88-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
         134_086, "2c8043c7c9e02492716426e9919fc78d2c5b3b2a7a768a88e952676b08aa55a4",
     ),
+    "vllm-0.32.0-cp38-abi3-manylinux_2_28_x86_64.whl": (
+        326_518_482, "5e2ecdc5b0baf72921c288486417ca82778456a448e4fe60b62ee43c0dfc8611",
+    ),
+    "torch-2.11.0-cp311-cp311-manylinux_2_28_aarch64.whl": (
+        419_718_178, "d91aac77f24082809d2c5a93f52a5f085032740a1ebc9252a7b052ef5a4fddc6",
+    ),
+    "nvidia_cuda_runtime-13.0.96-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        2_261_060, "ef9bcbe90493a2b9d810e43d249adb3d02e98dd30200d86607d8d02687c43f55",
+    ),
+    "nvidia_cuda_cupti-13.0.85-py3-none-manylinux_2_25_aarch64.whl": (
+        10_310_827, "796bd679890ee55fb14a94629b698b6db54bcfd833d391d5e94017dd9d7d3151",
+    ),
+    "nvidia_cuda_nvrtc-13.0.88-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        43_015_449, "d27f20a0ca67a4bb34268a5e951033496c5b74870b868bacd046b1b8e0c3267b",
+    ),
+    "nvidia_cublas-13.1.0.3-py3-none-manylinux_2_27_aarch64.whl": (
+        542_851_226, "c86fc7f7ae36d7528288c5d88098edcb7b02c633d262e7ddbb86b0ad91be5df2",
+    ),
+    "nvidia_cudnn_cu13-9.19.0.56-py3-none-manylinux_2_27_aarch64.whl": (
+        433_781_201, "6ed29ffaee1176c612daf442e4dd6cfeb6a0caa43ddcbeb59da94953030b1be4",
+    ),
+    "nvidia_cufft-12.0.0.61-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        214_053_554, "2708c852ef8cd89d1d2068bdbece0aa188813a0c934db3779b9b1faa8442e5f5",
+    ),
+    "nvidia_cufile-1.15.1.6-py3-none-manylinux_2_27_aarch64.whl": (
+        1_136_992, "bdc0deedc61f548bddf7733bdc216456c2fdb101d020e1ab4b88d232d5e2f6d1",
+    ),
+    "nvidia_curand-10.4.0.35-py3-none-manylinux_2_27_aarch64.whl": (
+        61_962_106, "133df5a7509c3e292aaa2b477afd0194f06ce4ea24d714d616ff36439cee349a",
+    ),
+    "nvidia_cusolver-12.0.4.66-py3-none-manylinux_2_27_aarch64.whl": (
+        223_467_760, "02c2457eaa9e39de20f880f4bd8820e6a1cfb9f9a34f820eb12a155aa5bc92d2",
+    ),
+    "nvidia_cusparse-12.6.3.3-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        162_155_568, "80bcc4662f23f1054ee334a15c72b8940402975e0eab63178fc7e670aa59472c",
+    ),
+    "nvidia_cusparselt_cu13-0.8.0-py3-none-manylinux2014_aarch64.whl": (
+        220_791_277, "400c6ed1cf6780fc6efedd64ec9f1345871767e6a1a0a552a1ea0578117ea77c",
+    ),
+    "nvidia_nccl_cu13-2.28.9-py3-none-manylinux_2_18_aarch64.whl": (
+        196_561_677, "01c873ba1626b54caa12272ed228dc5b2781545e0ae8ba3f432a8ef1c6d78643",
+    ),
+    "nvidia_nvjitlink-13.0.88-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        38_768_748, "e931536ccc7d467a98ba1d8b89ff7fa7f1fa3b13f2b0069118cd7f47bff07d0c",
+    ),
+    "nvidia_nvshmem_cu13-3.4.5-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        60_215_947, "6dc2a197f38e5d0376ad52cd1a2a3617d3cdc150fd5966f4aee9bcebb1d68fe9",
+    ),
+    "nvidia_cuda_cccl-13.0.85-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        3_120_528, "6f0203e29fed809ee2b7fe9b1344df66ecab990c37d6a2e0e189b26d6c97ed7c",
+    ),
+    "nvidia_cuda_crt-13.0.88-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        134_086, "ee2ea2a97073e02ee62bb27841f437332be2c248e3eac013df07997ada39c003",
+    ),
+    "vllm-0.32.0-cp38-abi3-manylinux_2_28_aarch64.whl": (
+        321_437_289, "d0620dbdf99528bcfebe551a8906347a229921fb1602f887bd1286a920da2d44",
+    ),
 }
+MACHINES = ("x86_64", "aarch64")
 CUDA_INCLUDES = ("torch/include", "nvidia/cu13/include", "nvidia/nccl/include")
 NCCL_LIBRARY = "torch/lib/libmillrace_nccl.so"
 # In a package, and in a checkout.
@@ -196,10 +189,72 @@ def pinned(file: str, size: int, sha256: str) -> Wheel:
     return Wheel(name.replace("_", "-"), version, file, size, sha256, platforms.split(".")[0])
 
 
-def with_cuda() -> Product:
-    """The libraries find one another by relative paths, so the wheels' layout stays."""
+def wheels_of(machine: str) -> dict[str, Wheel]:
+    """An architecture's wheels by package."""
+    wheels = [pinned(file, *pin) for file, pin in WHEELS.items() if file.endswith(f"_{machine}.whl")]
+    return {wheel.name: wheel for wheel in wheels}
+
+
+# What libtorch_cpu.so needs on ARM, where it has no MKL.
+ARM_LIBRARIES = (
+    "libarm_compute.so",
+    "libarm_compute_graph.so",
+    "libnvpl_blas_core.so.0",
+    "libnvpl_blas_lp64_gomp.so.0",
+    "libnvpl_lapack_core.so.0",
+    "libnvpl_lapack_lp64_gomp.so.0",
+)
+# PyTorch's wheel does not name their licences.
+ARM_NOTICE = """These libraries are unchanged copies from PyTorch's wheel for aarch64.
+
+libarm_compute*.so: Compute Library, Copyright (c) Arm Limited, under the MIT License.
+https://github.com/ARM-software/ComputeLibrary
+
+libnvpl_*.so: NVIDIA Performance Libraries, Copyright (c) NVIDIA Corporation, under NVIDIA's license agreement for them.
+https://docs.nvidia.com/nvpl/latest/license.html
+"""
+
+
+def libtorch(machine: str) -> Product:
+    path, wheels = "libtorch-2.11.0-cpu", wheels_of(machine)
+    # libtorch_cpu does not load without the two NVIDIA libraries; no GPU is needed for them.
+    sources = tuple(wheels[name] for name in ("torch", "nvidia-cuda-runtime", "nvidia-cuda-cupti"))
+    libraries = ["libtorch_cpu.so", "libc10.so", "libgomp.so.1"]
+    texts = {
+        # torch-sys links `torch` and `gomp`; these linker scripts give it the two libraries under the names it asks for.
+        f"{path}/lib/libtorch.so": "INPUT(libtorch_cpu.so)\n",
+        f"{path}/lib/libgomp.so": "INPUT(libgomp.so.1)\n",
+        f"{path}/build-version": "2.11.0\n",
+    }
+    if machine == "aarch64":
+        libraries += ARM_LIBRARIES
+        texts[f"{path}/licenses/torch/NOTICE-aarch64"] = ARM_NOTICE
+
+    takes = {
+        "torch/include/": f"{path}/include/",
+        **{f"torch/lib/{name}": f"{path}/lib/{name}" for name in libraries},
+        "nvidia/cu13/lib/libcudart.so.13": f"{path}/lib/libcudart.so.13",
+        "nvidia/cu13/lib/libcupti.so.13": f"{path}/lib/libcupti.so.13",
+        "torch-2.11.0.dist-info/licenses/": f"{path}/licenses/torch/",
+        "nvidia_cuda_runtime-13.0.96.dist-info/licenses/": f"{path}/licenses/cuda-runtime/",
+        "nvidia_cuda_cupti-13.0.85.dist-info/licenses/": f"{path}/licenses/cuda-cupti/",
+    }
+    loads = f"{path}/lib/libtorch_cpu.so" if machine == platform.machine() else None
+    return Product("LibTorch 2.11.0 (CPU)", path, 510_000_000, sources, takes, texts, loads, "LIBTORCH")
+
+
+def nvrtc(machine: str) -> Product:
+    path, sources = "nvrtc-13.0", (wheels_of(machine)["nvidia-cuda-nvrtc"],)
+    takes = {f"nvidia/cu13/lib/{name}": f"{path}/lib/{name}" for name in ("libnvrtc.so.13", "libnvrtc-builtins.so.13.0")}
+    takes["nvidia_cuda_nvrtc-13.0.88.dist-info/licenses/"] = f"{path}/licenses/"
+    loads = f"{path}/lib/libnvrtc.so.13" if machine == platform.machine() else None
+    return Product("NVRTC 13.0", path, 114_000_000, sources, takes, {}, loads, "MILLRACE_NVRTC")
+
+
+def with_cuda(machine: str) -> Product:
+    """The libraries find one another by relative paths, so the wheels' layout stays. CCCL and CRT are only headers, for `build_nccl`."""
     path = "libtorch-2.11.0-cuda"
-    sources = (*LIBTORCH.sources, *NVRTC.sources, *(pinned(file, *pin) for file, pin in CUDA_WHEELS.items()))
+    sources = tuple(wheel for name, wheel in wheels_of(machine).items() if name != "vllm")
     folders = ["torch", *(f"nvidia/{name}" for name in ("cu13", "cudnn", "cusparselt", "nccl", "nvshmem"))]
     takes = {f"{folder}/lib/": f"{path}/{folder}/lib/" for folder in folders}
     takes.update({f"{folder}/": f"{path}/{folder}/" for folder in CUDA_INCLUDES})
@@ -208,11 +263,9 @@ def with_cuda() -> Product:
             takes["nvidia/cusparselt/LICENSE.txt"] = f"{path}/licenses/{name}/LICENSE.txt"
         else:
             takes[f"{name}-{version}.dist-info/licenses/"] = f"{path}/licenses/{name}/"
-    loads = f"{path}/torch/lib/libtorch_cuda.so"
+    loads = f"{path}/torch/lib/libtorch_cuda.so" if machine == platform.machine() else None
     return Product("LibTorch 2.11.0 (CUDA 13.0)", path, 4_000_000_000, sources, takes, {}, loads, "MILLRACE_LIBTORCH_CUDA")
 
-
-LIBTORCH_CUDA = with_cuda()
 
 # vLLM's wheel has only its own licence.
 VLLM_NOTICE = """These libraries are from vLLM 0.32.0 (Apache-2.0, see LICENSE). They contain:
@@ -242,11 +295,10 @@ OF THIS SOFTWARE, EVEN IF ADVISED OF THE POSSIBILITY OF SUCH DAMAGE.
 """
 
 
-def vllm_kernels() -> Product:
+def vllm_kernels(machine: str) -> Product:
     """Later wheels change the operators' schemas, and have PTX that is too new for driver 580."""
     path = "vllm-kernels-0.32.0"
-    sha256 = "5e2ecdc5b0baf72921c288486417ca82778456a448e4fe60b62ee43c0dfc8611"
-    wheel = pinned("vllm-0.32.0-cp38-abi3-manylinux_2_28_x86_64.whl", 326_518_482, sha256)
+    wheel = wheels_of(machine)["vllm"]
     names = ("_C_stable_libtorch", "_moe_C_stable_libtorch", "vllm_flash_attn/_vllm_fa2_C", "vllm_flash_attn/_vllm_fa3_C")
     takes = {f"vllm/{name}.abi3.so": f"{path}/{name}.abi3.so" for name in names}
     takes["vllm-0.32.0.dist-info/licenses/"] = f"{path}/licenses/"
@@ -254,7 +306,12 @@ def vllm_kernels() -> Product:
     return Product("vLLM 0.32.0's kernels", path, 605_000_000, (wheel,), takes, texts, override="MILLRACE_VLLM_KERNELS")
 
 
-VLLM_KERNELS = vllm_kernels()
+# On any other machine, `check_machine` refuses before they are fetched.
+MACHINE = platform.machine() if platform.machine() in MACHINES else MACHINES[0]
+LIBTORCH = libtorch(MACHINE)
+NVRTC = nvrtc(MACHINE)
+LIBTORCH_CUDA = with_cuda(MACHINE)
+VLLM_KERNELS = vllm_kernels(MACHINE)
 
 
 def from_hub(repository: str, revision: str, files: list[tuple[str, int, str]]) -> Product:
@@ -544,9 +601,9 @@ def lock(cache: Path):
 
 
 def check_machine() -> None:
-    if (platform.system(), platform.machine()) != ("Linux", "x86_64"):
+    if platform.system() != "Linux" or platform.machine() not in MACHINES:
         raise FetchError(
-            f"the LibTorch fetched here is for x86_64 Linux, this is {platform.machine()} {platform.system()}; "
+            f"the LibTorch fetched here is for x86_64 or aarch64 Linux, this is {platform.machine()} {platform.system()}; "
             "set LIBTORCH to a LibTorch 2.11 for this machine"
         )
 
@@ -614,6 +671,14 @@ def setup(products: list[Product], cache: Path, keep: bool) -> None:
     say(f"ready: {', '.join(p.title for p in products) or 'nothing to fetch'} in {cache}")
 
 
+def setup_cross(machine: str, cache: Path, cuda: bool, keep: bool) -> None:
+    """For a cross build, which gets LIBTORCH from its environment."""
+    products = [libtorch(machine), *([with_cuda(machine), vllm_kernels(machine)] if cuda else [])]
+    with lock(cache):
+        make(missing(products, cache), cache, keep)
+    say(f"ready: {', '.join(p.title for p in products)} for {machine} in {cache}")
+
+
 def write_cargo_config(libtorch: Path) -> None:
     """Written only when it differs, so that Cargo sees no change."""
     path = CHECKOUT / ".cargo" / "libtorch.toml"
@@ -645,16 +710,20 @@ def main() -> int:
     parser.add_argument("--cache", type=Path, default=CACHE, help="where all goes (default: %(default)s)")
     parser.add_argument("--model", default=os.environ.get("MILLRACE_MODEL"), help="your own model (MILLRACE_MODEL)")
     parser.add_argument("--models", nargs="*", choices=MODELS, default=["smollm2"], help="else these (default: smollm2)")
-    parser.add_argument("--nvrtc", action="store_true", help="NVRTC too, on x86_64, unless MILLRACE_NVRTC names its folder")
+    parser.add_argument("--nvrtc", action="store_true", help="NVRTC too, unless MILLRACE_NVRTC names its folder")
     parser.add_argument("--cuda", action="store_true", help="LibTorch's CUDA libraries and vLLM's kernels too (2.8 GB; 4.4 GB unpacked)")
     parser.add_argument("--keep", action="store_true", help="keep the downloads after unpacking")
+    parser.add_argument("--cross", choices=MACHINES, help="fetch only the libraries of this architecture, into CACHE/ARCHITECTURE")
     arguments = parser.parse_args()
     try:
         only_cuda, cache = arguments.command == "cuda", arguments.cache.absolute()
+        if arguments.cross:
+            setup_cross(arguments.cross, cache / arguments.cross, arguments.cuda, arguments.keep)
+            return 0
         products = [] if only_cuda else wanted(arguments.model, arguments.models)
         if only_cuda or arguments.cuda:
             products += wanted_for_cuda()
-        if arguments.nvrtc and platform.machine() == "x86_64" and not os.environ.get(NVRTC.override):
+        if arguments.nvrtc and platform.machine() in MACHINES and not os.environ.get(NVRTC.override):
             products.append(NVRTC)
         if arguments.command == "verify":
             verify(products, cache)

@@ -432,6 +432,15 @@ class Script(FetchTest):
         self.assertIn("compiling", build(f"sh {compiler}"))
         self.assertEqual((library.read_text(), build("false")), ("built\n", ""))
 
+    def test_both_architectures_pin_the_same_versions(self) -> None:
+        x86, arm = ({name: wheel.version for name, wheel in fetch.wheels_of(machine).items()} for machine in fetch.MACHINES)
+        self.assertEqual((x86, len(x86)), (arm, len(fetch.WHEELS) // 2))
+        for machine in fetch.MACHINES:
+            for product in (fetch.libtorch, fetch.nvrtc, fetch.with_cuda, fetch.vllm_kernels):
+                self.assertTrue(all(wheel.file.endswith(f"_{machine}.whl") for wheel in product(machine).sources))
+        self.assertIn("torch/lib/libarm_compute.so", fetch.libtorch("aarch64").takes)
+        self.assertNotIn("torch/lib/libarm_compute.so", fetch.libtorch("x86_64").takes)
+
     def test_two_runs_take_turns(self) -> None:
         command = [sys.executable, str(HERE / "fetch.py"), "--cache", str(self.cache), "verify"]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import os
+import platform
 import re
 import shlex
 import shutil
@@ -78,7 +79,7 @@ class Pip(Installed):
         return shlex.split(re.sub(r"\$\{?(\w+)\}?", lambda found: settings[found[1]], start))
 
     def test_a_new_environment_serves_and_joins_with_the_units_commands(self):
-        self.assertRegex(wheel().name, r"-py3-none-manylinux_2_\d+_x86_64\.whl$")
+        self.assertRegex(wheel().name, rf"-py3-none-manylinux_2_\d+_{platform.machine()}\.whl$")
         self.install(sys.executable, "-m", "venv", "venv")
         self.install("venv/bin/pip", "install", "--no-compile", wheel())
         millctl = self.dir / "venv/bin/millctl"

@@ -96,8 +96,48 @@ jobs:
             --volume "$RUNNER_TEMP/bin/micromamba:/usr/local/bin/micromamba" "docker.io/library/rust:$rust-bookworm" \
             .github/in-container "$COMMAND"
 
-  release:
+  packages:
     needs: [audit, test]
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      - name: Free disk for the CUDA libraries
+        run: |
+          sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /usr/share/swift /opt/ghc /opt/hostedtoolcache
+          docker image prune --all --force
+
+      # The programs need a glibc as new as the builder's. This image has the one that torch's wheel needs.
+      - name: Build the wheels and the archive
+        run: |
+          rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install "$rust" --profile minimal
+          docker run --rm --volume "$PWD:/src" --workdir /src \
+            --volume "$(rustc "+$rust" --print sysroot):/opt/rust:ro" quay.io/pypa/manylinux_2_28_"$(uname -m)" bash -euc '
+              export PATH=/opt/rust/bin:/opt/python/cp311-cp311/bin:$PATH
+              git config --global --add safe.directory "*"
+              make wheel wheel-cuda dist'
+          sudo chown -R "$(id -u)" dist
+
+      # The tests above run on x86-64, so this is where ARM's programs first run on their own processor.
+      - name: Run the demo from the archive
+        run: make demo BIN=dist/millrace/bin
+
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages-${{ runner.arch }}
+          path: |
+            dist/*.whl
+            dist/*.tar.gz
+
+  release:
+    needs: packages
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     permissions:
@@ -115,19 +155,19 @@ jobs:
           sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /usr/share/swift /opt/ghc /opt/hostedtoolcache
           docker image prune --all --force
 
-      # The programs need a glibc as new as the builder's. This image has the one that torch's wheel needs.
-      - name: Build the wheels and the archive
-        run: |
-          rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install "$rust" --profile minimal
-          docker run --rm --volume "$PWD:/src" --workdir /src \
-            --volume "$(rustc "+$rust" --print sysroot):/opt/rust:ro" quay.io/pypa/manylinux_2_28_x86_64 bash -euc '
-              export PATH=/opt/rust/bin:/opt/python/cp311-cp311/bin:$PATH
-              git config --global --add safe.directory "*"
-              make wheel wheel-cuda dist'
-          sudo chown -R "$(id -u)" dist
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: packages-*
+          merge-multiple: true
+          path: dist
 
-      # --old-file keeps the archive that the container built.
+      # Images are built for x86-64 alone.
+      - name: Unpack the archive for the images
+        run: |
+          mkdir dist/millrace
+          tar --extract --file dist/millrace-*-x86_64-linux.tar.gz --directory dist/millrace --strip-components 1
+
+      # --old-file keeps that archive.
       - name: Build and push the images
         run: |
           echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_ENV"

@@ -23,6 +23,7 @@ ROLES = ("prefill", "decode")
 EVICTABLE = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 WRONG_VALUES = {
     "image.repository=": "image.repository is required",
+    "image.architecture=aarch64": "image.architecture.*arm64",
     "models=null": "models needs an entry",
     "coordinator.replicas=2": "coordinator.replicas.*1, 3, 5, 7",
     "decode.replica=2": "decode.*replica",
@@ -108,6 +109,22 @@ def rendering() -> None:
         group()
     tolerations()
     learners()
+    architecture()
+
+
+def architecture() -> None:
+    """Every pod keeps to the images' architecture, beside its own selector, which has the last word."""
+
+    def selectors(*settings: str) -> dict[str, Any]:
+        return {name: pod["spec"].get("nodeSelector") for name, pod in pod_templates(specs_of(*settings))}
+
+    check(not any(selectors().values()), "no pod selects an architecture by default")
+    found = selectors(
+        "image.architecture=arm64,decode.nodeSelector.pool=gpu", r"proxy.nodeSelector.kubernetes\.io/arch=amd64"
+    )
+    expect(found.pop("Deployment/a-decode"), {"kubernetes.io/arch": "arm64", "pool": "gpu"})
+    expect(found.pop("Deployment/proxy"), {"kubernetes.io/arch": "amd64"})
+    expect(list(found.values()), [{"kubernetes.io/arch": "arm64"}] * max(len(found), 2))
 
 
 def learners() -> None:

@@ -7,6 +7,8 @@ image:
   tag: ""
   # Pins each image that the release runs, such as {control: "sha256:...", node-cuda: "sha256:..."}.
   digests: {}
+  # amd64 or arm64: every pod keeps to machines of the images' architecture. Leave it empty for multi-platform images.
+  architecture: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 

@@ -131,7 +131,6 @@ pub fn machine_code(text: &str, (major, minor): (i32, i32)) -> Result<Vec<u8>, G
 }
 
 #[cfg(test)]
-#[cfg(target_arch = "x86_64")]
 mod tests {
     mod slow {
         use std::path::PathBuf;

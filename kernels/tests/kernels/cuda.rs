@@ -322,7 +322,6 @@ mod slow {
 
     /// NVRTC needs no device.
     #[test]
-    #[cfg_attr(not(target_arch = "x86_64"), ignore = "NVRTC is fetched only for x86_64: MILLRACE_NVRTC=directory make test-nvrtc")]
     fn nvrtc_compiles_the_text() {
         load_nvrtc();
         let latent = DecodeShape { latent: Some(512), ..shape(16, 1, 576, 16, Element::Bf16) };

@@ -33,7 +33,11 @@ securityContext:
 imagePullSecrets:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with pick .values "nodeSelector" "priorityClassName" "runtimeClassName" }}
+{{- $scheduling := pick .values "nodeSelector" "priorityClassName" "runtimeClassName" }}
+{{- with .root.Values.image.architecture }}
+  {{- $_ := set $scheduling "nodeSelector" (merge dict ($scheduling.nodeSelector | default dict) (dict "kubernetes.io/arch" .)) }}
+{{- end }}
+{{- with $scheduling }}
 {{ toYaml . }}
 {{- end }}
 {{- include "millrace.tolerations" . }}
