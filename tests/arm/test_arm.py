@@ -1,6 +1,6 @@
 """ARM programs in qemu: the kernels' tests, and nodes that share a cluster with x86 nodes. `make test-arm` runs this.
 
-Emulation shows neither speed nor ARM's weaker memory ordering. It presents 64 KiB pages to the program, on a kernel with 4 KiB.
+Emulation shows neither speed nor ARM's weaker memory ordering. Its 64 KiB pages are not the kernel's.
 """
 
 import functools
@@ -26,7 +26,8 @@ BEST_SETS = {"neoverse-n1": "NeonDot", "max": "NeonI8mm"}
 @functools.lru_cache(maxsize=None)
 def programs():
     """The cross-compiled programs by name. A crate's unit tests have its name."""
-    build = f"cargo build --profile {shlex.quote(os.environ.get('PROFILE', 'local'))} --message-format json-render-diagnostics"
+    profile = shlex.quote(os.environ.get("PROFILE", "local"))
+    build = f"cargo build --profile {profile} --message-format json-render-diagnostics"
     script = f'. "$0" && {build} --bin decode-node && {build} -p millrace-kernels -p millrace-simd --tests'
     output = subprocess.run(
         ["bash", "-c", script, TOOLS / "env"], cwd=CHECKOUT, stdout=subprocess.PIPE, check=True

@@ -382,8 +382,10 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp *to, int) {
     to->maxThreadsPerMultiProcessor = card().threads_max, to->maxBlocksPerMultiProcessor = card().blocks_max;
     return cudaSuccess;
 }
-cudaError_t cudaDeviceGetAttribute(int *value, cudaDeviceAttr which, int) {
+cudaError_t cudaDeviceGetAttribute(int *value, cudaDeviceAttr which, int device) {
     switch (which) {
+    case cudaDevAttrPciBusId: return give(value, device);
+    case cudaDevAttrIntegrated: return give(value, getenv("NULL_DEVICE_INTEGRATED") ? 1 : 0);
     case cudaDevAttrMaxThreadsPerBlock: return give(value, 1024);
     case cudaDevAttrMaxGridDimX: return give(value, 0x7fffffff);
     case cudaDevAttrMaxSharedMemoryPerBlock: return give(value, 48 << 10);

@@ -128,7 +128,7 @@ class Accounting(ClusterTest):
         key = self.create("acme", "--uncached-tokens-per-minute 3000 --limit-scope cluster")
         history = pressure.chat(1, 2000, 1)
         self.assertEqual(self.status(key, history, self.gateways[0]), 200)
-        # An answer of one token arrives before the KV index has its prompt, and a prompt that a node computes again is charged again.
+        # An answer of one token arrives before the KV index has its prompt, which would then be charged again.
         health = self.cluster.processes["coordinator-1"].url("health")
         self.cluster.wait("the KV index", lambda: client.metric(health, "millrace_index_locations") >= 2000 // 16)
         self.assertEqual([self.status(key, history, self.gateways[0]) for _ in range(10)], [200] * 10)

@@ -1,52 +1,16 @@
-"""Where real nodes put their threads when /sys shows sockets, SMT siblings or a small NUMA node.
+"""Where real CPU nodes put their threads when /sys shows sockets, SMT siblings or a small NUMA node."""
 
-The topology is mounted over the kernel's in a private namespace. Affinity is real; where pages lie cannot be seen here.
-"""
-
-import contextlib
 import json
-import os
 import re
-import shutil
 import unittest
 from pathlib import Path
 
 from common import client
 
 # isort: split
-from cluster import DATA, Cluster, copy_model
-
-# Two CPUs that this process may use.
-A, B = sorted(os.sched_getaffinity(0))[:2]
-BOTH = f"{A}-{B}" if B == A + 1 else f"{A},{B}"
-# For each NUMA node, the CPUs of each of its cores.
-TWO_SOCKETS = [[[A]], [[B]]]
-ONE_CORE = [[[A, B]]]
-MOUNT = 'mount --bind "$0/cpu" /sys/devices/system/cpu && mount --bind "$0/node" /sys/devices/system/node && exec "$@"'
-
-
-class PresentedCluster(Cluster):
-    def present(self, nodes, node_mib=16_384):
-        files = {"node/online": f"0-{len(nodes) - 1}", "node/has_memory": f"0-{len(nodes) - 1}"}
-        files.update({f"cpu/{name}": BOTH for name in ("online", "possible", "present")})
-        for number, cores in enumerate(nodes):
-            files[f"node/node{number}/cpulist"] = ",".join(str(cpu) for core in cores for cpu in core)
-            sizes = (f"Node {number} {name}: {node_mib << 10} kB" for name in ("MemTotal", "MemFree"))
-            files[f"node/node{number}/meminfo"] = "\n".join(sizes)
-            for core in cores:
-                files.update({f"cpu/cpu{cpu}/topology/thread_siblings_list": ",".join(map(str, core)) for cpu in core})
-        shutil.rmtree(self.folder / "system", ignore_errors=True)
-        for name, text in files.items():
-            path = self.folder / "system" / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(f"{text}\n")
-
-    def launcher(self, name):
-        namespace = ["unshare", "--user", "--map-root-user", "--mount"]
-        return ["taskset", "--cpu-list", BOTH, *namespace, "sh", "-c", MOUNT, str(self.folder / "system")]
-
-    def stop(self, name):
-        self.processes.pop(name).close()
+from cluster import DATA, copy_model
+from topology import BOTH, ONE_CORE, TWO_SOCKETS, A, B, PresentedCluster, children, masks
+from topology import one_thread_on as on
 
 
 class Placement(unittest.TestCase):
@@ -87,7 +51,7 @@ class Placement(unittest.TestCase):
     def test_the_ranks_of_a_node_take_a_socket_each(self):
         self.assertEqual(self.serve(TWO_SOCKETS, "--prefill 0 --decode 1 -tp 2"), [f"{on(A, 0)}, {on(B, 1)}"])
         leader = self.nodes()[0]["pid"]
-        (rank,) = " ".join(path.read_text() for path in Path(f"/proc/{leader}/task").glob("*/children")).split()
+        (rank,) = children(leader)
         self.assertEqual((masks(leader), masks(rank)), ({(A,)}, {(B,)}))
 
     def test_one_rank_on_two_sockets_is_advised_a_parallel_size(self):
@@ -121,15 +85,11 @@ class Placement(unittest.TestCase):
         self.assertNotEqual(server.exit_code(), 0)
         self.assertIn("exceed the allowed NUMA nodes' memory of 2.0 GiB", server.log())
 
+    def test_more_threads_than_a_socket_has_get_a_warning(self):
+        self.serve(TWO_SOCKETS, "--prefill 0 --decode 1 --numa-bind --threads 2")
+        self.assertIn(f"2 threads on CPUs {A}", self.checks("node")[0]["detail"])
 
-def on(cpu, numa_node):
-    return f"1 thread on CPUs {cpu} (NUMA node {numa_node})"
-
-
-def masks(pid):
-    """The affinity masks that the threads of a process have."""
-    found = set()
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(ProcessLookupError):
-            found.add(tuple(sorted(os.sched_getaffinity(int(task.name)))))
-    return found
+    def test_binding_can_be_turned_off(self):
+        placements = self.serve(TWO_SOCKETS, "--prefill 1 --decode 1 --no-numa-bind")
+        self.assertEqual(placements, [f"2 threads on CPUs {BOTH} (NUMA node 0-1)"] * 2)
+        self.assertEqual(self.checks("node"), [])

@@ -237,26 +237,36 @@ impl Placer<'_> {
     /// Describes a node's `ranks` on this host, with the threads that they have got.
     #[must_use]
     pub fn report(&self, ranks: &[Placement], is_on_gpus: bool) -> Report {
-        let nodes = |rank: &Placement| self.topology.numa_nodes_of(&rank.cpus);
         let words = |rank: &Placement| {
             let threads = if rank.threads == 1 { "1 thread".to_owned() } else { format!("{} threads", rank.threads) };
-            format!("{threads} on CPUs {} (NUMA node {})", rank.cpus, nodes(rank))
+            format!("{threads} on CPUs {} (NUMA node {})", rank.cpus, self.topology.numa_nodes_of(&rank.cpus))
         };
         let summary = Vec::from_iter(ranks.iter().map(words)).join(", ");
 
-        // A rank that fits in one NUMA node is no fault: the kernel tends to keep it there.
+        let warning = self.crowding(ranks).or_else(|| self.remote_memory(ranks)).filter(|_| !is_on_gpus);
+        Report { summary, warning }
+    }
+
+    /// A warning if `--threads` gives a bound rank more threads than it has CPUs.
+    fn crowding(&self, ranks: &[Placement]) -> Option<(String, String)> {
+        let rank = ranks.iter().find(|rank| rank.cpus != self.topology.cpus() && rank.threads > rank.cpus.iter().count())?;
+        let what = format!("a rank has {} threads on CPUs {}, so they wait for one another", rank.threads, rank.cpus);
+        Some((what, "lower --threads, or set --no-numa-bind".into()))
+    }
+
+    /// A warning if a rank's threads need several NUMA nodes. One that fits in a node is no fault: the kernel tends to keep it there.
+    fn remote_memory(&self, ranks: &[Placement]) -> Option<(String, String)> {
+        let nodes = |rank: &Placement| self.topology.numa_nodes_of(&rank.cpus);
         let needs_several = |rank: &&Placement| {
             let cores = Vec::from_iter(nodes(rank).iter().map(|node| self.topology.cores_on(node)));
             cores.len() > 1 && cores.iter().all(|cores| *cores < rank.threads)
         };
-        let spread = ranks.iter().find(needs_several).filter(|_| !is_on_gpus && !self.is_off());
-        let warning = spread.map(|rank| {
-            let size = self.topology.numa_nodes_of(&ranks.iter().flat_map(|rank| rank.cpus.iter()).collect()).iter().count();
-            let what = format!("a rank computes on NUMA nodes {}, so it reads much of its weights from remote memory", nodes(rank));
-            let cure = format!("set --tensor-parallel-size {size} for a rank on each NUMA node, or accept it with --no-numa-bind");
-            (what, cure)
-        });
-        Report { summary, warning }
+        let rank = ranks.iter().find(needs_several).filter(|_| !self.is_off())?;
+
+        let size = self.topology.numa_nodes_of(&ranks.iter().flat_map(|rank| rank.cpus.iter()).collect()).iter().count();
+        let what = format!("a rank computes on NUMA nodes {}, so it reads much of its weights from remote memory", nodes(rank));
+        let cure = format!("set --tensor-parallel-size {size} for a rank on each NUMA node, or accept it with --no-numa-bind");
+        Some((what, cure))
     }
 }
 

@@ -1,3 +1,5 @@
+//! Placements on machines of several shapes, under each setting.
+
 use clap::Parser;
 
 use super::*;
