@@ -189,16 +189,21 @@ impl Placer<'_> {
     /// # Errors
     /// As [`Self::cpu_ranks`], or `--numa-bind` cannot tell where a GPU is.
     pub fn gpu_ranks(&self, gpus: &[(usize, Option<usize>)]) -> Result<Vec<Placement>, String> {
-        let all = self.topology.cpus();
-        let has_choice = self.topology.numa_nodes().len() > 1;
-        let cpus = |&(ordinal, node): &(usize, Option<usize>)| match (&self.binding, node.and_then(|id| self.topology.cpus_of(id)))
-        {
-            (Binding::Nodes(..) | Binding::Cpus(..), _) => self.listed(ordinal),
-            (Binding::Default | Binding::Strict, Some(cpus)) => Ok(cpus),
-            (Binding::Strict, None) if has_choice => Err(format!(
-                "--numa-bind: the system names no NUMA node for GPU {ordinal} that this process may use; set --numa-bind-nodes"
-            )),
-            _ => Ok(all.clone()),
+        let (all, nodes) = (self.topology.cpus(), self.topology.numa_nodes().len());
+        // A container's cpuset may have only a few of its CPUs beside the GPU.
+        let has_its_share = |node| self.topology.cores_on(node) * nodes * 100 >= self.topology.cores_of(&all) * KEPT_PERCENT_MIN;
+
+        let cpus = |&(ordinal, node): &(usize, Option<usize>)| {
+            let beside = node.and_then(|node| self.topology.cpus_of(node));
+            match (&self.binding, beside) {
+                (Binding::Nodes(..) | Binding::Cpus(..), _) => self.listed(ordinal),
+                (Binding::Default, Some(cpus)) if node.is_some_and(has_its_share) => Ok(cpus),
+                (Binding::Strict, Some(cpus)) => Ok(cpus),
+                (Binding::Strict, None) if nodes > 1 => Err(format!(
+                    "--numa-bind: the system names no NUMA node for GPU {ordinal} that this process may use; set --numa-bind-nodes"
+                )),
+                _ => Ok(all.clone()),
+            }
         };
         Ok(self.with_threads(gpus.iter().map(cpus).collect::<Result<_, _>>()?))
     }

@@ -233,7 +233,10 @@ impl NodeArgs {
         let ranks: Vec<usize> =
             nodes.iter().enumerate().map(|(index, (kind, _))| args_of(index).ranks().of(*kind).into()).collect();
         let devices = self.devices.flags(&ranks).map_err(|reason| Exit::Usage.error(reason))?;
-        let demand = |(ranks, devices): (&usize, &Vec<String>)| Demand { ranks: *ranks, is_on_gpus: devices[0] != "--device=cpu" };
+        let demand = |(ranks, devices): (&usize, &Vec<String>)| Demand {
+            ranks: *ranks,
+            is_on_gpus: devices.iter().any(|flag| flag.starts_with("--device=cuda")),
+        };
         let settings = cores::Settings {
             binding: &self.binding,
             threads: self.threads.into(),

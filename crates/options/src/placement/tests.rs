@@ -121,6 +121,10 @@ fn a_gpus_rank_lies_beside_it() {
     assert_eq!(place("--numa-bind-nodes 1 1 0 0", &[(2, Some(1))]).unwrap(), "2@0-1,4-5", "the list is by ordinal");
     assert_eq!(place("", &[(0, None)]).unwrap(), "4@0-7");
     assert!(place("--numa-bind", &[(0, None)]).unwrap_err().ends_with("set --numa-bind-nodes"));
+
+    let uneven = Topology::new((0..8).map(|core| (IdList::from_iter([core]), usize::from(core > 0))), 8);
+    let beside = |node| shown(&flags("").placer(&uneven).gpu_ranks(&[(0, Some(node))]).unwrap());
+    assert_eq!([beside(0), beside(1)], ["8@0-7", "7@1-7"]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::cpu::{ALONE_MAX, Cpu};
 
 /// The outputs of a group of experts have at most so many numbers for each thread, unless it is one expert. So a long prompt on few
 /// cores takes several groups, whose activations stay in the caches.
-const THREAD_NUMBERS_MAX: usize = 1 << 19;
+const THREAD_NUMBERS_MAX: usize = 1 << 17;
 /// The numbers of a token's sum in one work item, where there are fewer tokens than threads.
 const SUM_ITEM_NUMBERS: usize = 512;
 
