@@ -29,7 +29,7 @@ pub struct UsageArgs {
     /// Only this model
     #[arg(long)]
     model: Option<String>,
-    /// Print a row for each value of these columns [default: tenant in a table, and otherwise all]
+    /// Print a line for each value of these columns [default: tenant in a table, and otherwise all]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',', value_parser = NAMES)]
     by: Vec<String>,
     /// Output format
