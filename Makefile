@@ -277,7 +277,7 @@ test-agents: tested-programs #- run real coding agents through long sessions, an
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2
 	MILLRACE_BIN="$(tested)" tests/agents/run $(selected)
 
-test-arm: tested-programs #- cross-compile for aarch64, and run the kernels and a node in qemu beside x86 nodes; needs Debian (TESTS=)
+test-arm: setup-q4 tested-programs #- cross-compile for aarch64, and run the kernels and a node in qemu beside x86 nodes; needs Debian (TESTS=)
 	tests/arm/install-tools --emulator
 	MILLRACE_BIN="$(tested)" PROFILE=$(PROFILE) $(unittest) discover -v -s tests/arm $(selected)
 

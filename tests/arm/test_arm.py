@@ -61,7 +61,8 @@ class MixedCluster(Cluster):
         self.start_coordinators(1, [*self.served, f"--route={route}"])
 
     def add(self, name, flags="", cpu="max"):
-        words = [*self.served, *f"--threads=2 --pin-role --step-timeout=0 --libtorch-above=never {flags}".split()]
+        # Emulation is too slow for the timeouts.
+        words = [*self.served, "--pin-role", "--step-timeout=0", "--startup-timeout=0", *flags.split()]
         if not name.endswith("-arm"):
             return self.start_node(name, words)
         own = [f"--coordinators={self.peers}", *self.member("decode", name)]
@@ -96,6 +97,15 @@ class Nodes(unittest.TestCase):
                 for row in goldens(model)[2:]:
                     self.check(cluster, row)
                 self.assertGreater(cluster.metric("decode", "millrace_node_kv_received_bytes_total"), 0)
+
+    def test_a_real_quantised_model_answers_with_default_settings(self):
+        for cpu in BEST_SETS:
+            with self.subTest(cpu), MixedCluster() as cluster:
+                cluster.start(os.environ["MILLRACE_MODEL"], "bf16", "auto")
+                cluster.add("decode-arm", cpu=cpu)
+                cluster.wait_until_ready()
+                answer = client.complete(cluster.url, "The capital of France is", 2)
+                self.assertEqual(answer["choices"][0]["text"], " Paris.")
 
     def test_each_opens_the_kv_that_the_other_has_stored(self):
         first, second = goldens("tiny-qwen3")[-2:]
