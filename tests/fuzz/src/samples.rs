@@ -482,18 +482,19 @@ fn adapter_list_frames() -> [Frame; 6] {
     ]
 }
 
-fn accounting_frames(token: &Frame) -> [Frame; 2] {
+fn accounting_frames(token: &Frame) -> [Frame; 3] {
     let mut stored = millrace_core::message::StoredKv::default();
     stored.disk_bytes = 4096;
     stored.shared_bytes = 8192;
     let mut details = NodeDetails::default();
     details.stored_kv = vec![stored];
     details.has_stalled = true;
-    details.cpu_placement = "1 thread on CPUs 0 (NUMA node 0)".into();
     details.template_digest = Some([5; 32]);
     let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("a token") };
     scored.engine_us = 1500;
-    [Frame::NodeDetails(details), Frame::ScoredToken(scored)]
+    let mut placed = NodeDetails::default();
+    placed.cpu_placement = "1 thread on CPUs 0 (NUMA node 0)".into();
+    [Frame::NodeDetails(details), Frame::NodeDetails(placed), Frame::ScoredToken(scored)]
 }
 
 fn shared_memory_frame() -> Frame {
