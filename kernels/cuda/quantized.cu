@@ -2,7 +2,7 @@
 // `_scaled_mm`. Each reads eight neighbouring weights at a time, so a row has a multiple of eight.
 
 // As `PackedFormat` in quantized.rs, which also describes the bytes.
-enum Format { FP8, INT4, MXFP4, NVFP4, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, Q4_K, Q5_K, Q6_K };
+enum Format { FP8, INT4, MXFP4, NVFP4, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, Q4_K, Q5_K, Q6_K, IQ4_NL, IQ4_XS, LUT4 };
 #define FOR_FORMAT(format, call) \
     switch (format) { \
     case FP8: return call(FP8); \
@@ -17,6 +17,9 @@ enum Format { FP8, INT4, MXFP4, NVFP4, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, Q4_K, Q5_K,
     case Q4_K: return call(Q4_K); \
     case Q5_K: return call(Q5_K); \
     case Q6_K: return call(Q6_K); \
+    case IQ4_NL: return call(IQ4_NL); \
+    case IQ4_XS: return call(IQ4_XS); \
+    case LUT4: return call(LUT4); \
     }
 
 // One matrix of `outputs` rows, or those of several experts one after another. `groups` has the group of each column for each
@@ -119,11 +122,43 @@ __device__ __forceinline__ void eight_q6(const u8 *codes, u32 column, float (&w)
     for (int i = 0; i < 8; i++) w[i] = scale * ((float)(((u32)(low >> 8 * i) & 15u) | ((u32)(high >> 8 * i) & 3u) << 4) - 32.0f);
 }
 
+// Codes that index a table of 16 signed bytes, which two registers hold. Each run of 32 codes lies as in Q4_0.
+template <int F> __device__ __forceinline__ void eight_looked_up(const PackedRow &row, u32 column, float (&w)[8]) {
+    u64 first = 0xf6eaddcfbfad9881ull, last = 0x7159453526190d01ull;
+    u32 run = column % 256 / 32, at = column % 32;
+    float scale, least = 0.0f;
+    const u8 *codes;
+    if constexpr (F == IQ4_NL) {
+        const u8 *block = row.codes + column / 32 * 18;
+        scale = half_at(block);
+        codes = block + 2;
+    } else if constexpr (F == IQ4_XS) {
+        const u8 *block = row.codes + column / 256 * 136;
+        u32 low = *(const u32 *)(block + 4) >> 4 * run & 15u, high = *(const u16 *)(block + 2) >> 2 * run & 3u;
+        scale = half_at(block) * ((float)(low | high << 4) - 32.0f);
+        codes = block + 8 + 16 * run;
+    } else {
+        const u8 *block = row.codes + column / 256 * 168;
+        first = ((const u64 *)row.scales)[0];
+        last = ((const u64 *)row.scales)[1];
+        scale = ((const float *)block)[0] * (float)(signed char)block[8 + column % 256 / 16];
+        least = ((const float *)block)[1] * (float)(signed char)block[24 + column % 256 / 16];
+        codes = block + 40 + 16 * run;
+    }
+    u64 bytes = (F == IQ4_NL ? eight_bytes(codes + at % 16) : *(const u64 *)(codes + at % 16)) >> 4 * (at / 16);
+#pragma unroll
+    for (int i = 0; i < 8; i++) {
+        u32 code = (u32)(bytes >> 8 * i);
+        w[i] = scale * (float)(signed char)((code & 8u ? last : first) >> 8 * (code & 7u)) + least;
+    }
+}
+
 template <int F> __device__ __forceinline__ void eight(const PackedRow &row, u32 column, float (&w)[8]) {
     if constexpr (F <= NVFP4) eight_grouped<F>(row, column, w);
     else if constexpr (F <= Q5_1) eight_of_32<F>(row.codes, column, w);
     else if constexpr (F <= Q5_K) eight_of_256<F>(row.codes, column, w);
-    else eight_q6(row.codes, column, w);
+    else if constexpr (F == Q6_K) eight_q6(row.codes, column, w);
+    else eight_looked_up<F>(row, column, w);
 }
 
 __device__ __forceinline__ void eight_numbers(const ELEMENT *from, float (&out)[8]) {

@@ -50,6 +50,8 @@ fn matrices(packer: &Packer, columns: usize) -> Result<Vec<(&'static str, Matrix
         ("NVFP4", packer.pack_grouped(&GroupedSource::nvfp4(codes, of_blocks((16, 1)), &scales[..outputs], &groups(16)))?),
         ("Q4_K", blocks(BlockFormat::Q4_K)?),
         ("Q6_K", blocks(BlockFormat::Q6_K)?),
+        ("IQ4_XS", blocks(BlockFormat::IQ4_XS)?),
+        ("LUT4", packer.pack_lut(columns, [3; 16], of_blocks((256, 168)))?),
         ("Q8_0", plain(Format::Q8_0)?),
         ("bf16", plain(Format::for_bf16(Isa::best()))?),
     ])

@@ -7,6 +7,7 @@
 mod blocks;
 pub(crate) mod grouped;
 pub(crate) mod integer;
+mod lut;
 mod pack;
 
 use half::f16;
@@ -14,7 +15,7 @@ use half::f16;
 pub use self::blocks::BlockFormat;
 pub use self::grouped::GroupedSource;
 use self::grouped::{FP4, FP8, Groups, INT4, NVFP4, Panel};
-use self::integer::{IntegerPanel, Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0};
+use self::integer::{IQ4_NL, IQ4_XS, IntegerPanel, LUT4, Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0};
 pub use self::pack::{MatrixError, Packer};
 use crate::buffer::{Buffer, Line};
 use crate::int16::GROUP_STEPS;
@@ -138,6 +139,7 @@ pub(crate) enum Encoding {
     Plain,
     Grouped(Groups),
     Blocks(BlockFormat),
+    Lut(lut::Lut),
 }
 
 impl Matrix {
@@ -242,8 +244,10 @@ impl Part {
 
     /// Up to 32 numbers of one row.
     fn block(&self, panel: usize, step: usize, lane: usize, out: &mut [f32]) {
-        if let Encoding::Blocks(format) = self.encoding {
-            return format.block(self, (panel, step, lane), out);
+        match self.encoding {
+            Encoding::Blocks(format) => return format.block(self, (panel, step, lane), out),
+            Encoding::Lut(_) => return IntegerPanel::<LUT4>::dequantise(self, (panel, step, lane), out),
+            Encoding::Plain | Encoding::Grouped(_) => (),
         }
         match self.groups().map(|groups| groups.code) {
             Some(FP8) => return Panel::<FP8>::new(self, panel).block(step, lane, out),
@@ -282,6 +286,9 @@ impl Part {
             Encoding::Blocks(BlockFormat::Q4_K) => return IntegerPanel::<Q4_K>::unpack(s, self, panel, out),
             Encoding::Blocks(BlockFormat::Q5_K) => return IntegerPanel::<Q5_K>::unpack(s, self, panel, out),
             Encoding::Blocks(BlockFormat::Q6_K) => return IntegerPanel::<Q6_K>::unpack(s, self, panel, out),
+            Encoding::Blocks(BlockFormat::IQ4_NL) => return IntegerPanel::<IQ4_NL>::unpack(s, self, panel, out),
+            Encoding::Blocks(BlockFormat::IQ4_XS) => return IntegerPanel::<IQ4_XS>::unpack(s, self, panel, out),
+            Encoding::Lut(_) => return IntegerPanel::<LUT4>::unpack(s, self, panel, out),
             Encoding::Plain | Encoding::Grouped(_) => (),
         }
         match self.groups().map(|groups| groups.code) {

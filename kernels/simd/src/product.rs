@@ -33,7 +33,7 @@ use self::nvfp4::Nvfp4;
 use crate::buffer::Line;
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, claim, run, silu};
-use crate::matrix::integer::Q8_0;
+use crate::matrix::integer::spans_byte;
 use crate::matrix::{BLOCK, Format, InF32, InHalves, Matrix, Part};
 use crate::multiply::{Fetch, LATER_LINES, Later, Multiply, NO_BLOCK, load};
 use crate::rows::{Forms, Norm, RowBuffers, Rows, TILE_ROWS};
@@ -149,7 +149,7 @@ fn path(isa: Isa, part: &Part, count: usize, precision: Precision, mixed: bool) 
 /// The forms that the parts of a matrix read.
 pub(crate) fn forms(isa: Isa, matrix: &Matrix, count: usize, precision: Precision, mixed: bool) -> Forms {
     let any = |wanted| matrix.parts.iter().any(|part| path(isa, part, count, precision, mixed) == wanted);
-    let paired = !isa.has_byte_dots() && matrix.parts.iter().any(|part| part.integer_format() == Some(Q8_0));
+    let paired = !isa.has_byte_dots() && matrix.parts.iter().any(|part| part.integer_format().is_some_and(spans_byte));
     Forms { plain: any(Path::Plain), halves: any(Path::Halves), int16: any(Path::Int16), bytes: any(Path::Bytes), paired }
 }
 

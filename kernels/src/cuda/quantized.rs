@@ -40,6 +40,10 @@ pub enum PackedFormat {
     Q4_K,
     Q5_K,
     Q6_K,
+    IQ4_NL,
+    IQ4_XS,
+    /// Blocks of 256 codes into a table, as `kernels/simd/src/matrix/lut.rs` describes them. A row's scales are that table.
+    Lut4,
 }
 
 impl PackedFormat {
@@ -59,6 +63,9 @@ impl PackedFormat {
             Self::Q4_K => (256, 144),
             Self::Q5_K => (256, 176),
             Self::Q6_K => (256, 210),
+            Self::IQ4_NL => (32, 18),
+            Self::IQ4_XS => (256, 136),
+            Self::Lut4 => (256, 168),
         }
     }
 
@@ -69,6 +76,7 @@ impl PackedFormat {
             Self::Fp8 | Self::Int4 => 4 * groups,
             Self::Mxfp4 => groups,
             Self::Nvfp4 => 4 + groups.next_multiple_of(4),
+            Self::Lut4 => 16,
             _ => 0,
         }
     }

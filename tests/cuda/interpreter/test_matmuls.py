@@ -8,6 +8,7 @@ from device import KernelTest, pack
 
 # In the order of quantized.cu.
 FORMATS = ["FP8", "INT4", "MXFP4", "NVFP4", "Q8_0", "Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q4_K", "Q5_K", "Q6_K"]
+FORMATS += ["IQ4_NL", "IQ4_XS", "LUT4"]
 GROUPS = {"FP8": 128, "INT4": 128, "MXFP4": 32, "NVFP4": 16}
 FP4_VALUES = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0, -0.5, -1, -1.5, -2, -3, -4, -6])
 OUTPUTS, COLUMNS = 6, 4096
@@ -22,6 +23,21 @@ def gguf_weights(device, name):
     codes[..., [209] if name == "Q6_K" else [1, 3]] &= 0xBF
     codes = codes.reshape(OUTPUTS, -1)
     return codes, None, real(gguf.dequantize(codes, kind))
+
+
+def lut_weights(device):
+    """Random blocks, each row's table, and the weights that they mean."""
+    shape = (OUTPUTS, COLUMNS // 256)
+    factors = device.floats(*shape, 2)
+    scales = device.random.integers(-32, 32, (*shape, 2, 16), np.int8)
+    codes = device.random.integers(0, 256, (*shape, 8, 16), np.uint8)
+    tables = device.random.integers(-64, 64, (OUTPUTS, 16), np.int8)
+    blocks = np.concatenate([part.view(np.uint8).reshape(*shape, -1) for part in (factors, scales, codes)], -1)
+
+    nibbles = np.stack([codes & 15, codes >> 4], -2).reshape(OUTPUTS, -1)
+    scale, least = (np.repeat(real(factors[..., [i]]) * scales[..., i, :], 16).reshape(OUTPUTS, -1) for i in (0, 1))
+    weights = scale * np.take_along_axis(tables, nibbles, 1) + least
+    return blocks.reshape(OUTPUTS, -1), tables.view(np.uint8), weights
 
 
 def grouped_weights(device, name):
@@ -51,7 +67,10 @@ def grouped_weights(device, name):
 
 
 def quantized(device, name, rows=3):
-    codes, scales, weights = grouped_weights(device, name) if name in GROUPS else gguf_weights(device, name)
+    if name == "LUT4":
+        codes, scales, weights = lut_weights(device)
+    else:
+        codes, scales, weights = grouped_weights(device, name) if name in GROUPS else gguf_weights(device, name)
     sizes = [OUTPUTS, COLUMNS, codes[0].nbytes, 0 if scales is None else scales[0].nbytes, GROUPS.get(name, COLUMNS)]
     matrix = pack(device.input(codes), device.input(scales), None, FORMATS.index(name), *sizes)
 

@@ -154,7 +154,8 @@ pub(crate) trait Simd: Copy {
     fn byte<const J: i32>(self, x: Self::I) -> Self::V;
     /// `sum + w . x` in each lane: four unsigned bytes of `w` with the four signed bytes of `x`. Exact.
     fn dot_bytes(self, sum: Self::I, w: Self::I, x: u32) -> Self::I;
-    /// As [`Self::dot_bytes`]. Unless [`Isa::has_byte_dots`], the first two bytes of `x` add up to at most 128 either way, and so do the last.
+    /// As [`Self::dot_bytes`]. Unless [`Isa::has_byte_dots`], no byte of `w` is above 127, or else the first two bytes of `x` add up
+    /// to at most 128 either way, and so do the last.
     #[inline(always)]
     fn dot_q8(self, sum: Self::I, w: Self::I, x: u32) -> Self::I {
         self.dot_bytes(sum, w, x)

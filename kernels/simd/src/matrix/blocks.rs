@@ -1,9 +1,9 @@
-//! Copies GGUF's 5-bit and K-quant blocks into the panels that [`super::integer`] reads. File layouts are those of `ggml-common.h`.
+//! Copies GGUF's 5-bit, K-quant and IQ4 blocks into the panels that [`super::integer`] reads. File layouts are those of `ggml-common.h`.
 
 use super::Part;
-use super::integer::{self, IntegerFormat, IntegerPanel, K_SETS, K_STEPS, Q6_K_SETS, QUADS};
+use super::integer::{self, IQ4_XS_SETS, IntegerPanel, K_SETS, K_STEPS, Q6_K_SETS, QUADS};
 use crate::buffer::Line;
-use crate::lanes::{LANES, Portable, Simd};
+use crate::lanes::LANES;
 
 const NIBBLES: u32 = 0x0f0f_0f0f;
 const LOW_BITS: u32 = 0x0101_0101;
@@ -23,6 +23,10 @@ pub enum BlockFormat {
     Q5_K,
     /// Blocks of 256: `d s (q - 32)`, q of 6 bits, with a signed 8-bit `s` for each 16.
     Q6_K,
+    /// Blocks of 32: `d v[q]`, q of 4 bits, where `v` is a fixed table of signed bytes.
+    IQ4_NL,
+    /// Blocks of 256: `d (s - 32) v[q]`, with the same table and a 6-bit `s` for each 32.
+    IQ4_XS,
 }
 
 impl BlockFormat {
@@ -35,12 +39,14 @@ impl BlockFormat {
             Self::Q4_K => (256, 144),
             Self::Q5_K => (256, 176),
             Self::Q6_K => (256, 210),
+            Self::IQ4_NL => (32, 18),
+            Self::IQ4_XS => (256, 136),
         }
     }
 
     pub(super) const fn step_lines(self) -> usize {
         match self {
-            Self::Q4_K => 4,
+            Self::Q4_K | Self::IQ4_NL | Self::IQ4_XS => 4,
             Self::Q5_0 | Self::Q5_1 | Self::Q5_K => 5,
             Self::Q6_K => 6,
         }
@@ -49,10 +55,11 @@ impl BlockFormat {
     /// Sets of 16 halves that the scales of a panel's block take.
     pub(super) const fn scale_sets(self) -> usize {
         match self {
-            Self::Q5_0 => 1,
+            Self::Q5_0 | Self::IQ4_NL => 1,
             Self::Q5_1 => 2,
             Self::Q4_K | Self::Q5_K => K_SETS,
             Self::Q6_K => Q6_K_SETS,
+            Self::IQ4_XS => IQ4_XS_SETS,
         }
     }
 
@@ -82,7 +89,10 @@ impl BlockFormat {
             word(start + 4 + 4 * (quad % 4)) >> (4 * (quad / 4)) & NIBBLES | fifth << 4
         };
         let k_low = |start: usize, quad: usize| word(start + 32 * (step / 2) + 4 * quad) >> (4 * (step % 2)) & NIBBLES;
+        let iq4 = |start: usize, quad: usize| word(start + 16 * step + 4 * (quad % 4)) >> (4 * (quad / 4)) & NIBBLES;
         match self {
+            Self::IQ4_NL => std::array::from_fn(|quad| iq4(2, quad)),
+            Self::IQ4_XS => std::array::from_fn(|quad| iq4(8, quad)),
             Self::Q5_0 => std::array::from_fn(|quad| q5(2, quad)),
             Self::Q5_1 => std::array::from_fn(|quad| q5(4, quad)),
             Self::Q4_K => std::array::from_fn(|quad| k_low(16, quad)),
@@ -98,7 +108,13 @@ impl BlockFormat {
     fn copy_scales(self, block: &[u8], lane: usize, sets: &mut [[u16; LANES]]) {
         let half = |at: usize| u16::from_le_bytes([block[at], block[at + 1]]);
         match self {
-            Self::Q5_0 => sets[0][lane] = half(0),
+            Self::Q5_0 | Self::IQ4_NL => sets[0][lane] = half(0),
+            Self::IQ4_XS => {
+                sets[0][lane] = half(0);
+                sets[1][lane] = half(2);
+                let lows: &mut [u32] = bytemuck::cast_slice_mut(&mut sets[2..]);
+                lows[lane] = u32::from(half(4)) | u32::from(half(6)) << 16;
+            }
             Self::Q5_1 => (sets[0][lane], sets[1][lane]) = (half(0), half(2)),
             Self::Q4_K | Self::Q5_K => {
                 // Minima are subtracted, so their factor changes its sign.
@@ -121,11 +137,13 @@ impl BlockFormat {
     /// The 32 weights of one row at `(panel, step, lane)`.
     pub(super) fn block(self, part: &Part, at: (usize, usize, usize), out: &mut [f32]) {
         match self {
-            Self::Q5_0 => dequantise::<{ integer::Q5_0 }>(part, at, out),
-            Self::Q5_1 => dequantise::<{ integer::Q5_1 }>(part, at, out),
-            Self::Q4_K => dequantise::<{ integer::Q4_K }>(part, at, out),
-            Self::Q5_K => dequantise::<{ integer::Q5_K }>(part, at, out),
-            Self::Q6_K => dequantise::<{ integer::Q6_K }>(part, at, out),
+            Self::Q5_0 => IntegerPanel::<{ integer::Q5_0 }>::dequantise(part, at, out),
+            Self::Q5_1 => IntegerPanel::<{ integer::Q5_1 }>::dequantise(part, at, out),
+            Self::Q4_K => IntegerPanel::<{ integer::Q4_K }>::dequantise(part, at, out),
+            Self::Q5_K => IntegerPanel::<{ integer::Q5_K }>::dequantise(part, at, out),
+            Self::Q6_K => IntegerPanel::<{ integer::Q6_K }>::dequantise(part, at, out),
+            Self::IQ4_NL => IntegerPanel::<{ integer::IQ4_NL }>::dequantise(part, at, out),
+            Self::IQ4_XS => IntegerPanel::<{ integer::IQ4_XS }>::dequantise(part, at, out),
         }
     }
 }
@@ -144,17 +162,6 @@ fn copy_codes<const BITS: usize>(quads: [u32; QUADS], lane: usize, lines: &mut [
         let (first, [second, third]) = integer::fields(BITS, quad);
         for field in [Some(first), second, third].into_iter().flatten() {
             lines[field.line].0[lane] |= (codes & field.mask) << field.shift;
-        }
-    }
-}
-
-fn dequantise<const F: IntegerFormat>(part: &Part, (panel, step, lane): (usize, usize, usize), out: &mut [f32]) {
-    let panel = IntegerPanel::<F>::new(part, panel);
-    let halves = panel.scaled(Portable, step);
-    for (quad, out) in out.chunks_mut(4).enumerate() {
-        let (codes, scaled) = (IntegerPanel::<F>::quad(Portable, panel.step(step), quad)[lane], &halves[quad / 4]);
-        for (out, code) in out.iter_mut().zip(codes.to_le_bytes()) {
-            *out = scaled.number(Portable, Portable.splat(f32::from(code)))[lane];
         }
     }
 }

@@ -6,9 +6,10 @@
 //! low bits of a line, because one mask then unpacks them.
 
 use super::grouped::{self, Panel};
+use super::lut::{self, Lut};
 use super::{BLOCK, BlockFormat, Encoding, Format, Part, Scaled, Unpacked};
 use crate::buffer::Line;
-use crate::lanes::{LANES, Simd, prefetch_l2};
+use crate::lanes::{LANES, Portable, Simd, prefetch_l2};
 use crate::rows::{HALF_ZERO_CODE, ZERO_CODES};
 
 /// Plain numbers, because kernels take them as const parameters.
@@ -23,6 +24,12 @@ pub(crate) const Q5_K: IntegerFormat = 6;
 pub(crate) const Q6_K: IntegerFormat = 7;
 pub(crate) const INT4: IntegerFormat = 8;
 pub(crate) const MXFP4: IntegerFormat = 9;
+pub(crate) const IQ4_NL: IntegerFormat = 10;
+pub(crate) const IQ4_XS: IntegerFormat = 11;
+pub(crate) const LUT4: IntegerFormat = 12;
+
+/// The values of IQ4's codes, plus 128: unsigned bytes, as Q8_0's are stored.
+static IQ4_BYTES: [u8; 16] = [1, 24, 45, 63, 79, 93, 106, 118, 129, 141, 153, 166, 181, 197, 217, 241];
 
 /// Quads of a step.
 pub(crate) const QUADS: usize = BLOCK / 4;
@@ -33,6 +40,8 @@ pub(super) const K_STEPS: usize = 8;
 pub(super) const K_SETS: usize = 8;
 /// Q6_K: the factor, then for each step the signed scale of each half.
 pub(super) const Q6_K_SETS: usize = 1 + K_STEPS;
+/// IQ4_XS: the factor, the two high bits of each step's scale, then a line of words with a nibble for its low bits.
+pub(super) const IQ4_XS_SETS: usize = 4;
 
 /// What a step's codes `q` stand for, given its two scales `a` and `b`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,8 +50,8 @@ pub(crate) enum Scaling {
     Zero(usize),
     /// `a q + b`.
     Min,
-    /// `a (q - 32)` in the first 16 columns, and `b (q - 32)` in the others.
-    Halves,
+    /// `a (q - zero)` in the first 16 columns, and `b (q - zero)` in the others. The zero is this multiple of [`HALF_ZERO_CODE`].
+    Halves(i32),
 }
 
 /// Some bits of a quad's codes: each byte of `line`, shifted right and masked.
@@ -94,6 +103,9 @@ impl Part {
             (Encoding::Blocks(BlockFormat::Q4_K), _) => Some(Q4_K),
             (Encoding::Blocks(BlockFormat::Q5_K), _) => Some(Q5_K),
             (Encoding::Blocks(BlockFormat::Q6_K), _) => Some(Q6_K),
+            (Encoding::Blocks(BlockFormat::IQ4_NL), _) => Some(IQ4_NL),
+            (Encoding::Blocks(BlockFormat::IQ4_XS), _) => Some(IQ4_XS),
+            (Encoding::Lut(_), _) => Some(LUT4),
             (Encoding::Grouped(groups), _) if groups.has_integer_blocks() => {
                 Some(if groups.code == grouped::FP4 { MXFP4 } else { INT4 })
             }
@@ -105,6 +117,11 @@ impl Part {
     }
 }
 
+/// Whether the values of a format span a whole byte. Without byte dot products, its activations then need a tighter bound.
+pub(crate) const fn spans_byte(format: IntegerFormat) -> bool {
+    matches!(format, Q8_0 | IQ4_NL | IQ4_XS)
+}
+
 /// Sixteen rows of a part in format `F`.
 #[derive(Clone, Copy)]
 pub(crate) struct IntegerPanel<'a, const F: IntegerFormat> {
@@ -112,6 +129,10 @@ pub(crate) struct IntegerPanel<'a, const F: IntegerFormat> {
     scales: &'a [[u16; LANES]],
     int4: Option<Panel<'a, { grouped::INT4 }>>,
     mxfp4: Option<Panel<'a, { grouped::FP4 }>>,
+    /// The values of the codes. Only IQ4 and LUT4 look them up here.
+    pub(crate) table: &'a [u8; 16],
+    /// Whether [`Self::mins`] gives anything but zeros.
+    pub(crate) has_mins: bool,
 }
 
 impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
@@ -126,14 +147,21 @@ impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
         Q4_0 => Scaling::Zero(0),
         MXFP4 => Scaling::Zero(1),
         Q5_0 => Scaling::Zero(2),
-        Q8_0 => Scaling::Zero(3),
-        Q6_K => Scaling::Halves,
+        Q8_0 | IQ4_NL | IQ4_XS => Scaling::Zero(3),
+        Q6_K => Scaling::Halves(1),
+        LUT4 => Scaling::Halves(lut::ZERO / HALF_ZERO_CODE),
         _ => Scaling::Min,
     };
 
     #[inline(always)]
     pub(crate) fn new(part: &'a Part, panel: usize) -> Self {
+        let (table, has_mins) = match &part.encoding {
+            Encoding::Lut(Lut { bytes, has_mins }) if F == LUT4 => (bytes, *has_mins),
+            _ => (&IQ4_BYTES, false),
+        };
         Self {
+            table,
+            has_mins,
             lines: part.panel(panel),
             scales: part.panel_scales(panel),
             int4: (F == INT4).then(|| Panel::new(part, panel)),
@@ -147,9 +175,9 @@ impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
         &self.lines[step * Self::BITS..][..Self::BITS]
     }
 
-    /// The codes of columns `4 quad..4 quad + 4`, as unsigned bytes.
+    /// The codes of columns `4 quad..4 quad + 4`, as unsigned bytes. `table` is the panel's.
     #[inline(always)]
-    pub(crate) fn quad<S: Simd>(s: S, lines: &[Line], quad: usize) -> S::I {
+    pub(crate) fn quad<S: Simd>(s: S, lines: &[Line], table: &[u8; 16], quad: usize) -> S::I {
         if F == Q8_0 {
             return s.words(&lines[quad].0);
         }
@@ -161,7 +189,11 @@ impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
         if let Some(third) = third {
             codes = s.or(codes, third.read(s, lines));
         }
-        if F == MXFP4 { Panel::<{ grouped::FP4 }>::values(s, codes) } else { codes }
+        match F {
+            MXFP4 => Panel::<{ grouped::FP4 }>::values(s, codes),
+            IQ4_NL | IQ4_XS | LUT4 => s.lookup(codes, table),
+            _ => codes,
+        }
     }
 
     /// The two scales of a step, as [`Scaling`] names them.
@@ -174,6 +206,8 @@ impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
                 let (factor, halves) = (s.load_f16(&sets[0]), bytemuck::cast_ref::<_, [[u8; LANES]; 2]>(&sets[1 + step % K_STEPS]));
                 [s.mul(factor, s.load_bytes(&halves[0])), s.mul(factor, s.load_bytes(&halves[1]))]
             }
+            (IQ4_XS, ..) => [self.iq4_xs_scale(s, step), s.splat(0.0)],
+            (LUT4, ..) => lut::scales(s, self.scales, step),
             (Q4_1 | Q5_1, ..) => {
                 let sets = &self.scales.as_chunks::<2>().0[step];
                 [s.load_f16(&sets[0]), s.load_f16(&sets[1])]
@@ -185,6 +219,28 @@ impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
             (MXFP4, _, Some(panel)) => panel.group(s, panel.groups[step][0]),
             _ => [s.load_f16(&self.scales[step]), s.splat(0.0)],
         }
+    }
+
+    /// What LUT4 adds to the weights of each half of a step.
+    #[inline(always)]
+    pub(crate) fn mins<S: Simd>(&self, s: S, step: usize) -> [S::V; 2] {
+        if F == LUT4 { lut::mins(s, self.scales, step) } else { [s.splat(0.0); 2] }
+    }
+
+    #[inline(always)]
+    #[allow(clippy::needless_range_loop, reason = "this loop becomes one widening load")]
+    fn iq4_xs_scale<S: Simd>(&self, s: S, step: usize) -> S::V {
+        let sets = &self.scales.as_chunks::<IQ4_XS_SETS>().0[step / K_STEPS];
+        let run = (step % K_STEPS) as u32;
+        let mut highs = [0; LANES];
+        for lane in 0..LANES {
+            highs[lane] = u32::from(sets[1][lane]) << 4;
+        }
+
+        let lows = &bytemuck::cast_ref::<_, [[u32; LANES]; 2]>(sets)[1];
+        let low = s.masked(s.shift_right(s.words(lows), 4 * run), 15);
+        let high = s.masked(s.shift_right(s.words(&highs), 2 * run), 48);
+        s.mul(s.load_f16(&sets[0]), s.sub(s.floats(s.or(low, high)), s.splat(32.0)))
     }
 
     #[inline(always)]
@@ -201,12 +257,24 @@ impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
     #[inline(always)]
     pub(super) fn scaled<S: Simd>(&self, s: S, step: usize) -> [Scaled<S::V>; 2] {
         let ([a, b], none) = (self.scales(s, step), s.splat(0.0));
-        let (second, min, zero) = match Self::SCALING {
-            Scaling::Zero(index) => (a, none, ZERO_CODES[index] as f32),
-            Scaling::Min => (a, b, 0.0),
-            Scaling::Halves => (b, none, HALF_ZERO_CODE as f32),
+        let (second, mins, zero) = match Self::SCALING {
+            Scaling::Zero(index) => (a, [none; 2], ZERO_CODES[index] as f32),
+            Scaling::Min => (a, [b; 2], 0.0),
+            Scaling::Halves(zeros) => (b, self.mins(s, step), (zeros * HALF_ZERO_CODE) as f32),
         };
-        [Scaled { scale: a, min, zero }, Scaled { scale: second, min, zero }]
+        [Scaled { scale: a, min: mins[0], zero }, Scaled { scale: second, min: mins[1], zero }]
+    }
+
+    /// The 32 weights of one row at `(panel, step, lane)`.
+    pub(super) fn dequantise(part: &'a Part, (panel, step, lane): (usize, usize, usize), out: &mut [f32]) {
+        let panel = Self::new(part, panel);
+        let halves = panel.scaled(Portable, step);
+        for (quad, out) in out.chunks_mut(4).enumerate() {
+            let codes = Self::quad(Portable, panel.step(step), panel.table, quad)[lane];
+            for (out, code) in out.iter_mut().zip(codes.to_le_bytes()) {
+                *out = halves[quad / 4].number(Portable, Portable.splat(f32::from(code)))[lane];
+            }
+        }
     }
 
     /// All columns of a panel, dequantised.
@@ -219,9 +287,9 @@ impl<'a, const F: IntegerFormat> IntegerPanel<'a, F> {
             prefetch_l2(&next.scales[step * next.scales.len() / part.steps..][..1]);
             let (lines, scaled) = (this.step(step), this.scaled(s, step));
             for quad in 0..QUADS {
-                let (pair, codes) = (step * BLOCK / 2 + 2 * quad, Self::quad(s, lines, quad));
+                let (pair, codes) = (step * BLOCK / 2 + 2 * quad, Self::quad(s, lines, this.table, quad));
                 match F {
-                    Q8_0 => out.quad::<S, false>(s, pair, codes, &scaled[0]),
+                    Q8_0 | IQ4_NL | IQ4_XS => out.quad::<S, false>(s, pair, codes, &scaled[0]),
                     _ => out.quad::<S, true>(s, pair, codes, &scaled[quad / 4]),
                 }
             }

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use parking_lot::Mutex;
 
 use super::grouped::{FP8, GroupedSource, Groups, INT4};
+use super::lut::{self, Lut};
 use super::{BLOCK, BlockFormat, Encoding, Format, Matrix, Part, Source};
 use crate::buffer::{Arena, Buffer, Line};
 use crate::int16::{GROUP_STEPS, round_panel};
@@ -34,6 +35,14 @@ pub enum MatrixError {
     /// The system refused.
     #[error("mapping memory for weights: {0}")]
     Memory(ErrorKind),
+}
+
+/// The room that a block takes.
+struct BlockShape {
+    /// Its weights and its bytes.
+    size: (usize, usize),
+    step_lines: usize,
+    scale_sets: usize,
 }
 
 /// Makes the matrices of one model. They share their pages, and may outlive it.
@@ -108,23 +117,51 @@ impl Packer {
     /// # Errors
     /// [`MatrixError`] when `bytes` are not whole rows of whole blocks, or none, or there is no memory for them.
     pub fn pack_blocks(&self, columns: usize, blocks: BlockFormat, bytes: &[u8]) -> Result<Matrix, MatrixError> {
-        let ((weights, block_bytes), got) = (blocks.block_size(), bytes.len());
+        let shape = BlockShape { size: blocks.block_size(), step_lines: blocks.step_lines(), scale_sets: blocks.scale_sets() };
+        self.pack_rows((columns, bytes), shape, Encoding::Blocks(blocks), |row, lane, lines, sets| {
+            blocks.copy_row(row, lane, lines, sets);
+        })
+    }
+
+    /// Copies rows of LUT4 blocks into order: 4-bit codes into `table`, with a scale and a minimum for each 16.
+    ///
+    /// # Errors
+    /// As [`Self::pack_blocks`].
+    ///
+    /// # Panics
+    /// When a value of `table` is outside `-64..64`.
+    #[doc(hidden)]
+    pub fn pack_lut(&self, columns: usize, table: [i8; 16], bytes: &[u8]) -> Result<Matrix, MatrixError> {
+        let shape = BlockShape { size: (lut::BLOCK_WEIGHTS, lut::BLOCK_BYTES), step_lines: lut::STEP_LINES, scale_sets: lut::SETS };
+        self.pack_rows((columns, bytes), shape, Encoding::Lut(Lut::new(table, bytes)), lut::copy_row)
+    }
+
+    /// `copy_row` writes a row of blocks into a lane of a panel's lines and scales.
+    fn pack_rows(
+        &self,
+        (columns, bytes): (usize, &[u8]),
+        shape: BlockShape,
+        encoding: Encoding,
+        copy_row: impl Fn(&[u8], usize, &mut [Line], &mut [[u16; LANES]]) + Sync,
+    ) -> Result<Matrix, MatrixError> {
+        let (weights, block_bytes) = shape.size;
+        let got = bytes.len();
         let row = columns.div_ceil(weights) * block_bytes;
         if got == 0 || !got.is_multiple_of(row) || !columns.is_multiple_of(weights) {
             return Err(MatrixError::Rows { got, row });
         }
         let (rows, steps) = (got / row, columns / BLOCK);
-        let (step_lines, scale_sets) = (blocks.step_lines(), columns / weights * blocks.scale_sets());
+        let (step_lines, scale_sets) = (shape.step_lines, columns / weights * shape.scale_sets);
         let mut lines = self.zeroed(rows.div_ceil(LANES) * steps * step_lines)?;
         let mut scales = self.zeroed((rows.div_ceil(LANES) * scale_sets).div_ceil(2))?;
         let sets = bytemuck::cast_slice_mut::<Line, [u16; LANES]>(&mut scales).chunks_mut(scale_sets);
         let mut panels: Vec<_> = lines.chunks_mut(steps * step_lines).zip(sets).collect();
         self.team.chunks(&mut panels, 1, 1, |index, panel| {
             for (lane, row) in bytes.chunks_exact(row).skip(index * LANES).take(LANES).enumerate() {
-                blocks.copy_row(row, lane, panel[0].0, panel[0].1);
+                copy_row(row, lane, panel[0].0, panel[0].1);
             }
         });
-        let (format, encoding) = (Format::Q4_0, Encoding::Blocks(blocks));
+        let format = Format::Q4_0;
         Ok(Part { format, encoding, first: 0, rows, steps, step_lines, scale_sets, lines, scales }.into_matrix(columns))
     }
 

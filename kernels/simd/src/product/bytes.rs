@@ -9,10 +9,11 @@ use super::{Inner, Item, Operands};
 use crate::buffer::Line;
 use crate::lanes::{Kernel, LANES, Simd, run};
 use crate::matrix::integer::{
-    INT4, IntegerFormat, IntegerPanel, MXFP4, Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0, QUADS, Scaling,
+    INT4, IQ4_NL, IQ4_XS, IntegerFormat, IntegerPanel, LUT4, MXFP4, Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0, QUADS, Scaling,
+    spans_byte,
 };
 use crate::multiply::{load, store};
-use crate::rows::ByteBlock;
+use crate::rows::{ByteBlock, HALF_ZERO_CODE};
 
 /// Lines of an expanded step: its quads, then its two scales in f32.
 const EXPANDED_LINES: usize = QUADS + 2;
@@ -29,6 +30,9 @@ pub(super) fn compute(item: &Item<'_>, scratch: &mut [Vec<Line>; 2]) {
         Q4_K => run(isa, Sweep::<Q4_K> { item, scratch }),
         Q5_K => run(isa, Sweep::<Q5_K> { item, scratch }),
         Q6_K => run(isa, Sweep::<Q6_K> { item, scratch }),
+        IQ4_NL => run(isa, Sweep::<IQ4_NL> { item, scratch }),
+        IQ4_XS => run(isa, Sweep::<IQ4_XS> { item, scratch }),
+        LUT4 => run(isa, Sweep::<LUT4> { item, scratch }),
         INT4 => run(isa, Sweep::<INT4> { item, scratch }),
         _ => run(isa, Sweep::<MXFP4> { item, scratch }),
     }
@@ -65,7 +69,7 @@ fn expand<S: Simd, const F: IntegerFormat>(s: S, panel: &IntegerPanel<'_, F>, ou
     for (step, out) in out.as_chunks_mut::<EXPANDED_LINES>().0.iter_mut().enumerate() {
         let (lines, scales) = (panel.step(step), panel.scales(s, step));
         for quad in 0..QUADS {
-            s.store_words(IntegerPanel::<F>::quad(s, lines, quad), &mut out[quad].0);
+            s.store_words(IntegerPanel::<F>::quad(s, lines, panel.table, quad), &mut out[quad].0);
         }
         store(s, scales[0], &mut out[QUADS]);
         store(s, scales[1], &mut out[QUADS + 1]);
@@ -88,6 +92,7 @@ impl<const F: IntegerFormat, const EXPANDED: bool> Inner for &Tiles<'_, F, EXPAN
         let (rows, mut sums) = (self.item.call.rows, [[s.splat(0.0); P]; R]);
         let (blocks, stride) = rows.bytes(row);
         let mut ahead = [self.ahead[panel].at(row - self.item.first, R), self.ahead[panel + P - 1].at(row - self.item.first, R)];
+        let tables = [self.panels[panel].table, self.panels[panel + P - 1].table];
         for step in 0..rows.steps() {
             let x: &[ByteBlock; R] = blocks[step.wrapping_mul(stride)..].first_chunk().expect("a tile's rows are in one of `Rows`");
             let (mut lines, mut scales): ([&[Line]; P], _) = ([&[]; P], [[s.splat(0.0); 2]; P]);
@@ -100,10 +105,26 @@ impl<const F: IntegerFormat, const EXPANDED: bool> Inner for &Tiles<'_, F, EXPAN
                     (self.panels[panel + p].step(step), self.panels[panel + p].scales(s, step))
                 };
             }
-            sums = Step::<F, EXPANDED, R, P> { x, lines }.add_to(s, scales, sums);
+            sums = Step::<F, EXPANDED, R, P> { x, lines, tables }.add_to(s, scales, sums);
+            for p in 0..P {
+                if const { F == LUT4 } && self.panels[panel + p].has_mins {
+                    let mins = self.panels[panel + p].mins(s, step);
+                    for r in 0..R {
+                        sums[r][p] = add_mins(s, mins, &x[r], sums[r][p]);
+                    }
+                }
+            }
         }
         sums
     }
+}
+
+/// Adds each half's minimum times the sum of that half's activations.
+#[inline(always)]
+fn add_mins<S: Simd>(s: S, mins: [S::V; 2], x: &ByteBlock, sum: S::V) -> S::V {
+    let unit = x.scale / -HALF_ZERO_CODE as f32;
+    let first = s.fma(mins[0], s.splat(unit * x.half_offsets[0] as f32), sum);
+    s.fma(mins[1], s.splat(unit * x.half_offsets[1] as f32), first)
 }
 
 /// 32 columns of `R` rows and `P` panels.
@@ -111,16 +132,19 @@ impl<const F: IntegerFormat, const EXPANDED: bool> Inner for &Tiles<'_, F, EXPAN
 struct Step<'a, const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usize> {
     x: &'a [ByteBlock; R],
     lines: [&'a [Line]; P],
+    tables: [&'a [u8; 16]; 2],
 }
 
 impl<const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usize> Step<'_, F, EXPANDED, R, P> {
     const SCALING: Scaling = IntegerPanel::<F>::SCALING;
-    /// MXFP4's codes go up to 24.
-    const NIBBLES: bool = IntegerPanel::<F>::BITS == 4 && F != MXFP4;
+    /// Whether the values need [`Simd::dot_q8`].
+    const BYTES: bool = spans_byte(F) || F == LUT4;
+    /// MXFP4's values go up to 24.
+    const NIBBLES: bool = IntegerPanel::<F>::BITS == 4 && F != MXFP4 && !Self::BYTES;
 
     #[inline(always)]
     fn add_to<S: Simd>(self, s: S, scales: [[S::V; 2]; P], mut sums: [[S::V; P]; R]) -> [[S::V; P]; R] {
-        if const { matches!(Self::SCALING, Scaling::Halves) } {
+        if const { matches!(Self::SCALING, Scaling::Halves(_)) } {
             let (first, second) = (self.dots::<S, 0, 4>(s), self.dots::<S, 4, 8>(s));
             for r in 0..R {
                 for p in 0..P {
@@ -148,9 +172,12 @@ impl<const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usiz
         let (mut offsets, mut dots) = ([0; R], [[s.splat_word(0); P]; R]);
         for r in 0..R {
             offsets[r] = match Self::SCALING {
-                _ if const { F == Q8_0 && S::CENTERS_Q8 } => 0,
+                _ if const { spans_byte(F) && S::CENTERS_Q8 } => 0,
                 Scaling::Zero(index) => self.x[r].offsets[index],
-                Scaling::Halves => self.x[r].half_offsets[FROM / 4],
+                Scaling::Halves(zeros) => {
+                    let centered = if const { Self::BYTES && S::CENTERS_Q8 } { 128 / HALF_ZERO_CODE } else { 0 };
+                    self.x[r].half_offsets[FROM / 4].wrapping_mul(zeros - centered)
+                }
                 Scaling::Min => 0,
             };
             for p in 0..P {
@@ -176,17 +203,17 @@ impl<const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usiz
         floats
     }
 
-    /// `dots` and the products of quads `from + AT` and the next. With 4-bit codes it takes the two quads of a line instead, which frees
+    /// `dots` and the products of quads `from + AT` and the next. With 4-bit codes and one scale it takes the two quads of a line instead, which frees
     /// that line's registers.
     #[inline(always)]
     fn add_two<S: Simd, const AT: usize>(self, s: S, from: usize, mut dots: [[S::I; P]; R]) -> [[S::I; P]; R] {
         let [first, second] =
-            if const { IntegerPanel::<F>::BITS == 4 } { [AT / 2, AT / 2 + 4] } else { [from + AT, from + AT + 1] };
+            if const { IntegerPanel::<F>::BITS == 4 && F != LUT4 } { [AT / 2, AT / 2 + 4] } else { [from + AT, from + AT + 1] };
         if const { Self::NIBBLES && AT == 0 } {
             // The sums began with the first.
             return self.add_one(s, second, dots);
         }
-        if const { F == Q8_0 || Self::NIBBLES } {
+        if const { Self::BYTES || Self::NIBBLES } {
             return self.add_one(s, second, self.add_one(s, first, dots));
         }
         for p in 0..P {
@@ -212,6 +239,10 @@ impl<const F: IntegerFormat, const EXPANDED: bool, const R: usize, const P: usiz
 
     #[inline(always)]
     fn quad<S: Simd>(self, s: S, panel: usize, quad: usize) -> S::I {
-        if EXPANDED { s.words(&self.lines[panel][quad].0) } else { IntegerPanel::<F>::quad(s, self.lines[panel], quad) }
+        if EXPANDED {
+            s.words(&self.lines[panel][quad].0)
+        } else {
+            IntegerPanel::<F>::quad(s, self.lines[panel], self.tables[panel], quad)
+        }
     }
 }
