@@ -145,9 +145,6 @@ class Downloads(unittest.TestCase):
     def test_a_gguf_model_is_named_by_its_quantization(self) -> None:
         split = {f"Q8_0/tiny-Q8_0-0000{part}-of-00002.gguf": bytes([part]) * 9 for part in (1, 2)}
         self.hub.repositories["org/gguf"] = {"tiny-F32.gguf": GGUF.read_bytes(), "mmproj-F32.gguf": b"x", **split}
-        self.assertIn(
-            "name one as org/gguf:QUANTIZATION, with one of Q8_0, F32", self.model("pull", "org/gguf", code=1)
-        )
         self.assertIn("no GGUF file for Q2_K; it has Q8_0, F32", self.model("pull", "org/gguf:Q2_K", code=5))
         self.assertIn("00001-of-00002.gguf: org/gguf:q8_0@", self.model("pull", "org/gguf:q8_0"))
         self.assertCountEqual(self.hub.downloads, split)
@@ -161,6 +158,35 @@ class Downloads(unittest.TestCase):
         with Cluster(BIN, self.env, self.dir) as cluster:
             cluster.up("org/gguf:F32", "--coordinators 1 --prefill 0")
             self.model("test", "org/gguf:F32", "--url", cluster.url)
+
+    def test_a_repository_of_gguf_files_stands_for_the_choice_of_llama_cpp(self) -> None:
+        files = {f"m-{kind}.gguf": GGUF.read_bytes() for kind in ("BF16", "Q4_K_M", "Q8_0")}
+        self.hub.repositories["org/gguf"] = {**files, "config.json": b"{}"}
+        self.assertIn("m-Q4_K_M.gguf: org/gguf@", self.model("pull", "org/gguf"))
+        self.assertEqual(set(self.hub.downloads), {"m-Q4_K_M.gguf"})
+        self.assertIn("own/m-Q4_K_M.gguf", self.model("pull", "org/gguf", "--dir", "own"))
+        self.model("pull", "org/gguf:Q8_0")
+        self.env["HF_HUB_OFFLINE"] = "1"
+        self.assertIn("m-Q4_K_M.gguf: org/gguf@", self.model("pull", "org/gguf"))
+        with Cluster(BIN, self.env, self.dir) as cluster:
+            cluster.up("org/gguf", "--coordinators 1 --prefill 0")
+            self.model("test", "org/gguf", "--url", cluster.url)
+
+    def test_a_gguf_model_is_judged_by_its_header(self) -> None:
+        # It has RoPE factors among its weights, which the check must do without.
+        sound = (dist.CHECKOUT / "tests/data/llama-cpp/phi3.gguf").read_bytes()
+        # After a tensor's name come its number of sides, two sides and its type.
+        at = sound.index(b"blk.1.ffn_down.weight") + len(b"blk.1.ffn_down.weight") + 4 + 2 * 8
+        ternary = sound[:at] + (35).to_bytes(4, "little") + sound[at + 4 :]
+        self.hub.repositories["org/types"] = {"m-TQ2_0.gguf": ternary, "m-Q4_K_M.gguf": ternary, "m-Q8_0.gguf": sound}
+        self.hub.repositories["org/other"] = {"m-Q8_0.gguf": sound.replace(b"phi3", b"phi9")}
+        for self.hub.mirror in (False, True):
+            said = self.model("pull", "org/types:TQ2_0", code=1)
+            self.assertRegex(said, "m-TQ2_0.gguf: tensor blk.1.ffn_down.weight has type TQ2_0.*use org/types:Q8_0")
+            self.assertRegex(self.model("pull", "org/other", code=1), "phi9.*try the model's safetensors")
+        self.assertEqual(list(self.dir.glob("cache/*/blobs/*")), [])
+        self.model("pull", "org/types:Q8_0")
+        self.model("pull", "org/types:TQ2_0", "--no-check")
 
     def test_models_are_listed_and_removed_without_what_others_share(self) -> None:
         def listed() -> list[tuple[str, list[str], int, bool]]:

@@ -41,3 +41,18 @@ fn in_folder(folder: &Path) -> Vec<PathBuf> {
     assert!(!models.is_empty(), "{} has no tiny-* directory", folder.display());
     models
 }
+
+/// The files of `make_llama_cpp.py`. Each has its golden rows beside it, with the ending `.jsonl`.
+pub fn gguf_files() -> Vec<PathBuf> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/llama-cpp").canonicalize().unwrap();
+    let entries = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let mut files: Vec<PathBuf> = entries.filter(|path| path.extension().is_some_and(|ending| ending == "gguf")).collect();
+    files.sort();
+    assert!(files.len() > 30, "fixtures are missing: found only {files:?}");
+    files
+}
+
+/// The file with a model's golden rows.
+pub fn golden_file(model: &Path) -> PathBuf {
+    if model.is_file() { model.with_extension("jsonl") } else { model.join("golden.jsonl") }
+}

@@ -99,7 +99,7 @@ pub enum CheckpointError {
     #[error(transparent)]
     Hub(#[from] crate::hub::HubError),
     /// A tensor is stored in a form that cannot be read.
-    #[error("{}: tensor {tensor} has type {found}, which is not supported (supported: F32, F16, BF16, Q8_0, Q6_K, Q5_K, Q5_0, Q5_1, Q4_K, Q4_0, Q4_1)", file.display())]
+    #[error("{}: tensor {tensor} has type {found}, which is not supported (supported: F32, F16, BF16, Q8_0, Q6_K, Q5_K, Q5_0, Q5_1, Q4_K, Q4_0, Q4_1, and in GGUF files also MXFP4, Q3_K, Q2_K and IQ1 to IQ4)", file.display())]
     TensorType {
         /// The file.
         file: PathBuf,

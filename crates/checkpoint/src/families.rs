@@ -55,7 +55,7 @@ use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
 use crate::names::Renames;
 use crate::weights::Slot;
-use crate::{CheckpointError, Experts, Extras, MlpKind, ModelConfig, NormKind};
+use crate::{Attention, CheckpointError, Experts, Extras, MlpKind, ModelConfig, NormKind};
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
@@ -210,7 +210,7 @@ pub(crate) enum Stacked {
 
 /// What becomes of a family's GGUF files.
 pub(crate) enum InGguf {
-    /// It has no `general.architecture` of its own.
+    /// It has no `general.architecture` of its own: another family reads its files, or llama.cpp has none.
     Unnamed,
     /// Those with this `general.architecture` are refused, with a hint to use safetensors.
     Refused(&'static str),
@@ -221,32 +221,56 @@ pub(crate) enum InGguf {
 pub(crate) struct GgufFamily {
     /// Its `general.architecture`.
     pub(crate) name: &'static str,
+    /// Other values of that key, such as that of a multimodal model's text.
+    pub(crate) aliases: &'static [&'static str],
+    /// Tells the files of families that share a name apart, where their experts do not.
+    pub(crate) claims: fn(&Keys<'_>) -> bool,
     pub(crate) norm: NormKind,
     pub(crate) mlp: MlpKind,
     pub(crate) heads: Heads,
     pub(crate) rope: RopeExtent,
     /// The converter permutes the rows of queries and keys into rotary pairs.
     pub(crate) paired_rope: bool,
+    /// Whether YaRN rounds its range to whole frequencies, unless the file says.
+    pub(crate) truncates_yarn: bool,
+    /// Reads attention that is not grouped, for so many layers.
+    pub(crate) attention: Option<fn(&Keys<'_>, usize) -> Result<Attention>>,
     /// Reads the experts; `None` for a dense family.
     pub(crate) experts: Option<fn(&Keys<'_>) -> Result<Experts>>,
+    /// A file of this family need not have experts.
+    pub(crate) may_be_dense: bool,
     /// Adds the family's other parts to what has been read.
     pub(crate) complete: fn(&Keys<'_>, &mut ModelConfig) -> Result<Extras>,
-    /// Tensors of a layer that mean something else than in Llama, with their endings.
+    /// Tensors that mean something else than in Llama, with their endings. Those of a layer are named without it.
     pub(crate) renames: &'static Renames,
+    /// Takes apart a tensor that the converter lays out otherwise than the spec.
+    pub(crate) split: Split,
+    /// Tokens that end an answer whatever the file's `eos_token_id` says, because some converters left them out.
+    pub(crate) ends: &'static [&'static str],
 }
+
+/// From a canonical name and its place to the parts of that tensor; `None` leaves it whole.
+pub(crate) type Split = fn(&ModelConfig, &Extras, &str, &Slot) -> Option<Vec<(String, Slot)>>;
 
 impl GgufFamily {
     /// What a family takes for the fields that it does not set.
     const BASE: Self = Self {
         name: "",
+        aliases: &[],
+        claims: |_| true,
         norm: NormKind::Rms,
         mlp: MlpKind::SwiGlu,
         heads: Heads::PLAIN,
         rope: RopeExtent::Whole,
         paired_rope: false,
+        truncates_yarn: true,
+        attention: None,
         experts: None,
+        may_be_dense: false,
         complete: |_, _| Ok(Extras::default()),
         renames: &[],
+        split: |_, _, _, _| None,
+        ends: &["<|im_end|>", "<|eot_id|>", "<|eom_id|>", "<|end|>", "<end_of_turn>", "<|endoftext|>", "<|end_of_text|>"],
     };
 }
 
@@ -268,15 +292,23 @@ mod tests {
 
     #[test]
     fn no_name_stands_for_two_families() {
-        let (mut names, mut gguf_names) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
         for family in Architecture::SUPPORTED.iter().map(|architecture| architecture.family()) {
             for name in family.aliases.iter().chain([&family.name]) {
                 assert!(!name.is_empty() && names.insert(name), "{name:?}");
             }
-            if let InGguf::Read(gguf) = &family.gguf {
-                assert!(!gguf.name.is_empty() && gguf_names.insert((gguf.name, gguf.experts.is_some())), "{:?}", gguf.name);
-            }
         }
+    }
+
+    /// The `model_type` of each model that llama.cpp has converted into `tests/data/llama-cpp`. Its file must open.
+    fn converted_types() -> BTreeSet<String> {
+        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/llama-cpp");
+        let sources: Value = serde_json::from_slice(&std::fs::read(folder.join("sources.json")).unwrap()).unwrap();
+        let opened = |(name, source): (&String, &Value)| {
+            crate::Checkpoint::open(&folder.join(format!("{name}.gguf"))).unwrap();
+            source.as_str().unwrap().to_owned()
+        };
+        sources.as_object().unwrap().iter().map(opened).collect()
     }
 
     /// `UPDATE_DOCS=1` rewrites the table.
@@ -290,10 +322,16 @@ mod tests {
             (Architecture::Olmo2, "OLMo-2-0425-1B-Instruct"),
             (Architecture::SmolLm3, "SmolLM3-3B"),
         ];
+        let converted = converted_types();
         let row = |(&architecture, models): (&Architecture, &&str)| {
-            let gguf = matches!(architecture.family().gguf, InGguf::Read(_)) || architecture == Architecture::Mistral;
+            let gguf = match (&architecture.family().gguf, converted.contains(architecture.name())) {
+                (InGguf::Read(_), false) => panic!("{architecture} needs a file in tests/data/llama-cpp"),
+                (InGguf::Refused(_), true) => "Without Mamba",
+                (_, true) => "Yes",
+                (_, false) => "No",
+            };
             let weights = published.iter().find(|(of, _)| *of == architecture).map_or("None", |(_, weights)| weights);
-            format!("| {models} | `{architecture}` | {} | {weights} |\n", if gguf { "Yes" } else { "No" })
+            format!("| {models} | `{architecture}` | {gguf} | {weights} |\n")
         };
         let mut rows: Vec<_> =
             Architecture::SUPPORTED.iter().zip(Architecture::MODELS).filter(|(_, models)| !models.is_empty()).map(row).collect();

@@ -93,7 +93,7 @@ impl GenerationDefaults {
     }
 
     pub(crate) fn of_gguf(gguf: &Gguf<'_>) -> Self {
-        let unsupported = ["general.sampling.mirostat", "general.sampling.xtc_probability"];
+        let unsupported = ["general.sampling.mirostat", "general.sampling.xtc_probability", "tokenizer.ggml.suppress_tokens"];
         let number = |key: &str| gguf.float(&format!("general.sampling.{key}")).ok().flatten();
         let found = Self {
             temperature: number("temp"),

@@ -3,10 +3,11 @@
 //! Decides what is well formed, not what it means: `gguf_model` and `gguf_text` do that. Values are kept as places in the file, so a
 //! hostile count costs no memory. Format: <https://github.com/ggml-org/ggml/blob/master/docs/gguf.md>.
 
+use crate::codebook::{Codebook, LowBit};
 use crate::{CheckpointError, TensorType};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// Most metadata keys.
@@ -42,11 +43,42 @@ pub(crate) enum Value {
 pub(crate) struct Info {
     pub(crate) name: String,
     pub(crate) shape: Vec<usize>,
-    pub(crate) dtype: TensorType,
+    pub(crate) dtype: Stored,
     /// Which of the model's files has it, counted from 0.
     pub(crate) file: usize,
     /// Its bytes in that file.
     pub(crate) range: Range<usize>,
+}
+
+/// A tensor type that is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stored {
+    Plain(TensorType),
+    Codebook(Codebook),
+}
+
+impl Stored {
+    /// As [`TensorType::bytes_for`].
+    fn bytes_for(self, shape: &[usize]) -> Option<usize> {
+        match self {
+            Self::Plain(dtype) => dtype.bytes_for(shape),
+            Self::Codebook(codebook) => {
+                let (weights, bytes) = codebook.block();
+                let count = TensorType::F32.bytes_for(shape)? / size_of::<f32>();
+                shape.last()?.is_multiple_of(weights).then_some(count / weights * bytes)
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for Stored {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Plain(dtype) => dtype.fmt(f),
+            Self::Codebook(Codebook::LowBit(kind)) => kind.fmt(f),
+            Self::Codebook(codebook) => codebook.fmt(f),
+        }
+    }
 }
 
 /// A parsed file.
@@ -66,6 +98,11 @@ pub(crate) struct Gguf<'a> {
 impl<'a> Gguf<'a> {
     /// Parses the whole of `bytes` up to the tensor data, and checks that the data lies inside.
     pub(crate) fn parse(file: &'a Path, bytes: &'a [u8]) -> Result<Self> {
+        Self::parse_header(file, bytes, bytes.len())
+    }
+
+    /// The same for the first `bytes` of a file that has `file_bytes`.
+    pub(crate) fn parse_header(file: &'a Path, bytes: &'a [u8], file_bytes: usize) -> Result<Self> {
         let mut reader = Reader { file, bytes, at: 0 };
         if reader.take("magic", 4)? != b"GGUF" {
             return Err(CheckpointError::malformed(file, "magic", "the file does not begin with GGUF"));
@@ -83,7 +120,7 @@ impl<'a> Gguf<'a> {
             gguf.read_key(&mut reader, index)?;
         }
         gguf.weights_start = reader.at;
-        gguf.read_tensors(&mut reader, tensor_count)?;
+        gguf.read_tensors(&mut reader, tensor_count, file_bytes)?;
         Ok(gguf)
     }
 
@@ -99,7 +136,7 @@ impl<'a> Gguf<'a> {
         }
     }
 
-    fn read_tensors(&mut self, reader: &mut Reader<'a>, count: usize) -> Result<()> {
+    fn read_tensors(&mut self, reader: &mut Reader<'a>, count: usize, file_bytes: usize) -> Result<()> {
         let alignment = self.count("general.alignment")?.unwrap_or(32);
         if !alignment.is_power_of_two() || alignment < 8 || alignment as u64 > GGUF_ALIGNMENT_MAX {
             let reason = format!("{alignment} is not a power of two from 8 to {GGUF_ALIGNMENT_MAX}");
@@ -107,7 +144,7 @@ impl<'a> Gguf<'a> {
         }
         let described = (0..count).map(|index| reader.tensor(index)).collect::<Result<Vec<_>>>()?;
         let data_start = reader.at.next_multiple_of(alignment);
-        let data_bytes = self.bytes.len().saturating_sub(data_start);
+        let data_bytes = file_bytes.saturating_sub(data_start);
         let mut names = BTreeSet::new();
         for (name, shape, dtype, offset) in described {
             let broken = |reason: String| CheckpointError::malformed(self.file, format!("tensor {name}"), reason);
@@ -164,6 +201,14 @@ impl<'a> Gguf<'a> {
     /// Takes the tensors of a later file, number `file` of the model's.
     pub(crate) fn join(&mut self, file: usize, later: Gguf<'_>) {
         self.tensors.extend(later.tensors.into_iter().map(|info| Info { file, ..info }));
+    }
+
+    pub(crate) fn tensor(&self, name: &str) -> Option<&Info> {
+        self.tensors.iter().find(|info| info.name == name)
+    }
+
+    pub(crate) fn is_array(&self, key: &str) -> bool {
+        matches!(self.get(key), Some(Value::Array { .. }))
     }
 
     fn get(&self, key: &str) -> Option<&Value> {
@@ -265,22 +310,23 @@ impl<'a> Gguf<'a> {
         (0..count).map(|_| reader.string(key).map(|place| self.str_at(place))).collect::<Result<Vec<_>>>().map(Some)
     }
 
-    /// An array of whole numbers, in order.
+    /// An array of whole numbers, or of truth values as 0 and 1, in order.
     pub(crate) fn integers(&self, key: &str) -> Result<Option<Vec<i64>>> {
-        self.numbers(key, 0..=5, |value| match value {
+        self.numbers(key, &[0, 1, 2, 3, 4, 5, 7], |value| match value {
             Value::Signed(x) => x,
             Value::Unsigned(x) => x as i64, // at most 32 bits wide here
+            Value::Bool(x) => x.into(),
             _ => 0,
         })
     }
 
     /// An array of floating-point numbers, in order.
     pub(crate) fn floats(&self, key: &str) -> Result<Option<Vec<f64>>> {
-        self.numbers(key, 6..=6, |value| if let Value::Float(x) = value { x } else { 0.0 })
+        self.numbers(key, &[6], |value| if let Value::Float(x) = value { x } else { 0.0 })
     }
 
     /// An array whose elements are of one of `kinds`.
-    fn numbers<T>(&self, key: &str, kinds: RangeInclusive<u32>, number: impl Fn(Value) -> T) -> Result<Option<Vec<T>>> {
+    fn numbers<T>(&self, key: &str, kinds: &[u32], number: impl Fn(Value) -> T) -> Result<Option<Vec<T>>> {
         let (kind, count, range) = match self.get(key) {
             None => return Ok(None),
             Some(Value::Array { kind, count, range }) if kinds.contains(kind) => (*kind, *count, range.clone()),
@@ -411,7 +457,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Name, sides outermost first, type and offset of one tensor.
-    fn tensor(&mut self, index: usize) -> Result<(String, Vec<usize>, TensorType, u64)> {
+    fn tensor(&mut self, index: usize) -> Result<(String, Vec<usize>, Stored, u64)> {
         let name = self.name(&format!("tensor {index}"))?;
         let field = format!("tensor {name}");
         let sides = self.u32(&field)?;
@@ -432,25 +478,53 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn tensor_type(kind: u32) -> Option<TensorType> {
+fn tensor_type(kind: u32) -> Option<Stored> {
+    let low_bit = |kind| Stored::Codebook(Codebook::LowBit(kind));
     Some(match kind {
-        0 => TensorType::F32,
-        1 => TensorType::F16,
-        2 => TensorType::Q4_0,
-        3 => TensorType::Q4_1,
-        6 => TensorType::Q5_0,
-        7 => TensorType::Q5_1,
-        8 => TensorType::Q8_0,
-        12 => TensorType::Q4_K,
-        13 => TensorType::Q5_K,
-        14 => TensorType::Q6_K,
-        30 => TensorType::BF16,
+        0 => Stored::Plain(TensorType::F32),
+        1 => Stored::Plain(TensorType::F16),
+        2 => Stored::Plain(TensorType::Q4_0),
+        3 => Stored::Plain(TensorType::Q4_1),
+        6 => Stored::Plain(TensorType::Q5_0),
+        7 => Stored::Plain(TensorType::Q5_1),
+        8 => Stored::Plain(TensorType::Q8_0),
+        10 => low_bit(LowBit::Q2_K),
+        11 => low_bit(LowBit::Q3_K),
+        12 => Stored::Plain(TensorType::Q4_K),
+        13 => Stored::Plain(TensorType::Q5_K),
+        14 => Stored::Plain(TensorType::Q6_K),
+        16 => low_bit(LowBit::IQ2_XXS),
+        17 => low_bit(LowBit::IQ2_XS),
+        18 => low_bit(LowBit::IQ3_XXS),
+        19 => low_bit(LowBit::IQ1_S),
+        20 => Stored::Codebook(Codebook::IQ4_NL),
+        21 => low_bit(LowBit::IQ3_S),
+        22 => low_bit(LowBit::IQ2_S),
+        23 => Stored::Codebook(Codebook::IQ4_XS),
+        29 => low_bit(LowBit::IQ1_M),
+        30 => Stored::Plain(TensorType::BF16),
+        39 => Stored::Codebook(Codebook::MXFP4),
         _ => return None,
     })
 }
 
 /// What users call the ggml types that are not read.
 fn type_name(kind: u32) -> String {
-    let known = [(10, "Q2_K"), (11, "Q3_K"), (15, "Q8_K")];
-    known.iter().find(|(k, _)| *k == kind).map_or_else(|| format!("number {kind}"), |(_, name)| (*name).to_owned())
+    let name = match kind {
+        9 => "Q8_1",
+        15 => "Q8_K",
+        24 => "I8",
+        25 => "I16",
+        26 => "I32",
+        27 => "I64",
+        28 => "F64",
+        34 => "TQ1_0",
+        35 => "TQ2_0",
+        40 => "NVFP4",
+        41 => "Q1_0",
+        42 => "Q2_0",
+        43 => "F8_E4M3",
+        _ => return format!("number {kind}"),
+    };
+    name.into()
 }

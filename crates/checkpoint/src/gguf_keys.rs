@@ -3,10 +3,10 @@
 
 use crate::gguf::Gguf;
 use crate::gguf_model::Keys;
-use crate::{Activation, CheckpointError, Extras, ModelConfig, Positions};
+use crate::{Activation, CheckpointError, Extras, ModelConfig, Positions, Rope, Scaling};
 
 /// Beginnings of the architecture's keys whose value does not matter.
-const HARMLESS: [&str; 19] = [
+const HARMLESS: [&str; 18] = [
     // Read for embeddings.
     "pooling_type",
     "classifier.",
@@ -18,7 +18,6 @@ const HARMLESS: [&str; 19] = [
     // Of the other kind of norm, or of a kind of scaling that the file does not have.
     "attention.layer_norm_",
     "rope.scaling.original_context_length",
-    "rope.scaling.yarn_",
     "rope.scaling.finetuned",
     // They matter only for images, which no GGUF model takes here.
     "rope.dimension_sections",
@@ -42,7 +41,7 @@ const FACTORS: [&str; 7] = [
     "expert_group_used_count",
 ];
 /// Beginnings of the tokenizer's keys whose value does not matter.
-const HARMLESS_IN_TOKENIZER: [&str; 10] = [
+const HARMLESS_IN_TOKENIZER: [&str; 11] = [
     // Templates that no request can choose, and a second copy of the tokenizer.
     "chat_template",
     "huggingface.",
@@ -56,6 +55,8 @@ const HARMLESS_IN_TOKENIZER: [&str; 10] = [
     "ggml.add_padding_token",
     "ggml.add_unknown_token",
     "ggml.clean_spaces",
+    // A default of sampling, which `generation` names in its warning.
+    "ggml.suppress_tokens",
 ];
 
 /// Refuses a key of the architecture that asks for more than `config` and `extras` say.
@@ -71,10 +72,14 @@ fn changes_nothing(keys: &Keys<'_>, key: &str, config: &ModelConfig, extras: &Ex
     let (gguf, name) = (keys.gguf, &keys.name(key));
     let is = |wanted: f64| gguf.number(name).is_some_and(|found| (found - wanted).abs() <= 1e-6 * wanted.abs());
     let has_windows = config.attention.windows.iter().any(Option::is_some);
+    let has_yarn =
+        matches!(config.positions, Positions::Rotary(Rope { scaling: Scaling::Yarn(_), .. })) || extras.rope_scale.is_some();
     match (key, &config.positions) {
         ("attention.causal", _) => is(1.0),
         _ if HARMLESS.iter().any(|harmless| key.starts_with(harmless)) => true,
         _ if key.starts_with("expert") && config.experts.is_none() => true,
+        _ if key.starts_with("rope.scaling.yarn_") && !has_yarn => true,
+        _ if key.starts_with("ssm.") && extras.delta_net.is_none() => true,
         _ if key.ends_with("_swa") && !has_windows => true,
         (_, Positions::Learned) if key.starts_with("rope.") => true,
         // Every family that does not read it normalizes.

@@ -4,25 +4,25 @@
 
 use crate::directory_parts::Heads;
 use crate::families::{GgufFamily, InGguf, RopeExtent};
-use crate::gguf::{Gguf, Info};
+use crate::gguf::{Gguf, Stored};
 use crate::weights::{Order, Slot, Weights};
 use crate::{
     Architecture, Attention, AttentionKind, CheckpointError, Extras, Grouped, LAYERS_MAX, Mlp, ModelConfig, ModelSpec, Norm,
-    NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, gguf_keys, gguf_parts, names,
+    NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, gguf_keys, gguf_parts, gguf_text, names,
 };
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Control tokens that end an answer whatever the file's `eos_token_id` says; some converters left them out.
-const ENDS: [&str; 7] = ["<|im_end|>", "<|eot_id|>", "<|eom_id|>", "<|end|>", "<end_of_turn>", "<|endoftext|>", "<|end_of_text|>"];
 /// `tokenizer.ggml.token_type` of a control token.
 pub(crate) const TOKEN_CONTROL: i64 = 3;
+/// The converter writes 1e30 for the divisor of a rotary pair that does not turn.
+const STILL_DIVISOR_MIN: f32 = 1e29;
 
 /// Reads the configuration. `files` are the bytes of the model's, whole.
 pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(ModelConfig, Extras), CheckpointError> {
     let file = gguf.file;
     let prefix = gguf.text("general.architecture")?.ok_or_else(|| missing(file, "general.architecture"))?;
-    let keys = Keys { gguf, prefix };
+    let keys = Keys { gguf, files, prefix };
     let (architecture, family) = keys.family()?;
     let hidden_size = keys.needed("embedding_length")?;
     // Multi-token prediction layers come last, and are not used.
@@ -32,9 +32,14 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(
         Some(size) => size,
         None => gguf.texts("tokenizer.ggml.tokens")?.ok_or_else(|| missing(file, &keys.name("vocab_size")))?.len(),
     };
-    let rope = (family.rope != RopeExtent::None).then(|| keys.rope(files)).transpose()?;
+    let rope = (family.rope != RopeExtent::None).then(|| keys.rope()).transpose()?;
     let stretched = rope.as_ref().map_or(0, Rope::stretched_positions);
-    let width = keys.count("feed_forward_length")?.filter(|&width| width > 0).or(keys.count("expert_feed_forward_length")?);
+    let width = keys.by_layer("feed_forward_length", layers)?.map(|widths| widths[0]);
+    let width = width.filter(|&width| width > 0).or(keys.count("expert_feed_forward_length")?);
+    let attention = match family.attention {
+        Some(read) => read(&keys, layers)?,
+        None => keys.attention(family.heads, hidden_size, layers)?,
+    };
     let mut config = ModelConfig {
         name,
         architecture,
@@ -43,13 +48,13 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(
         layers,
         norm: keys.norm(family.norm)?,
         positions: rope.map_or(Positions::Learned, Positions::Rotary),
-        attention: keys.attention(family.heads, hidden_size, layers)?,
+        attention,
         mlp: Mlp { width: width.map_or_else(|| keys.needed("feed_forward_length"), Ok)?, kind: family.mlp },
         experts: None,
         max_positions: keys.needed("context_length")?.max(stretched),
-        tie_word_embeddings: !gguf.tensors.iter().any(|t| t.name == "output.weight"),
+        tie_word_embeddings: gguf.tensor("output.weight").is_none(),
         bos: gguf.token("tokenizer.ggml.bos_token_id")?,
-        eos: eos(gguf)?,
+        eos: eos(gguf, family.ends)?,
     };
     let extras = gguf_parts::complete(&keys, family, &mut config)?;
     let config = config.validate(file, &extras)?;
@@ -64,6 +69,8 @@ fn missing(file: &Path, key: &str) -> CheckpointError {
 /// The keys of one architecture.
 pub(crate) struct Keys<'a> {
     pub(crate) gguf: &'a Gguf<'a>,
+    /// The bytes of the model's files.
+    files: &'a [&'a [u8]],
     prefix: &'a str,
 }
 
@@ -84,6 +91,21 @@ impl Keys<'_> {
         self.gguf.float(&self.name(key))
     }
 
+    pub(crate) fn flag(&self, key: &str) -> Result<Option<bool>, CheckpointError> {
+        self.gguf.flag(&self.name(key))
+    }
+
+    /// A count for each of `layers` layers, from an array or from one number for all.
+    pub(crate) fn by_layer(&self, key: &str, layers: usize) -> Result<Option<Vec<usize>>, CheckpointError> {
+        let name = self.name(key);
+        if !self.gguf.is_array(&name) {
+            return Ok(self.count(key)?.map(|count| vec![count; layers]));
+        }
+        let listed = self.gguf.integers(&name)?.unwrap_or_default();
+        let counts = listed.get(..layers).and_then(|own| own.iter().map(|count| usize::try_from(*count).ok()).collect());
+        counts.map(Some).ok_or_else(|| CheckpointError::malformed(self.gguf.file, name, "is not a count for each layer"))
+    }
+
     /// Refuses any count but `allowed`; absent is allowed.
     pub(crate) fn only(&self, key: &str, allowed: usize) -> Result<(), CheckpointError> {
         self.count(key)?.filter(|&found| found != allowed).map_or(Ok(()), |found| Err(self.unsupported(key, found)))
@@ -93,12 +115,14 @@ impl Keys<'_> {
         CheckpointError::unsupported(self.gguf.file, self.name(key), value)
     }
 
-    /// Where two families share a name, as Llama and Mixtral do, the file's experts decide.
+    /// Where two families share a name, as Llama and Mixtral do, the file's experts decide, or else their own test.
     fn family(&self) -> Result<(Architecture, &'static GgufFamily), CheckpointError> {
         let (file, mut named) = (self.gguf.file, Vec::new());
         for &architecture in Architecture::SUPPORTED {
             match &architecture.family().gguf {
-                InGguf::Read(family) if family.name == self.prefix => named.push((architecture, family)),
+                InGguf::Read(family) if family.name == self.prefix || family.aliases.contains(&self.prefix) => {
+                    named.push((architecture, family))
+                }
                 InGguf::Refused(name) if *name == self.prefix => {
                     let value = format!("{name} (other than as a directory of safetensors)");
                     return Err(CheckpointError::unsupported(file, "general.architecture", value));
@@ -107,7 +131,7 @@ impl Keys<'_> {
             }
         }
         let has_experts = self.count("expert_count")?.is_some_and(|experts| experts > 0);
-        let found = named.into_iter().min_by_key(|(_, family)| family.experts.is_some() != has_experts);
+        let found = named.into_iter().min_by_key(|(_, family)| (family.experts.is_some() != has_experts, !(family.claims)(self)));
         found.ok_or_else(|| CheckpointError::Architecture { file: file.into(), architecture: self.prefix.into() })
     }
 
@@ -133,7 +157,11 @@ impl Keys<'_> {
         if let Some(found) = self.count("attention.value_length")?.filter(|&found| found != head_dim) {
             return Err(self.unsupported("attention.value_length", format!("{found} (with heads of {head_dim})")));
         }
-        let kv_heads = self.count("attention.head_count_kv")?.unwrap_or(heads);
+        // A layer without attention has none. The shapes of the tensors refuse counts that differ in a way the family does not read.
+        let kv_heads = match self.by_layer("attention.head_count_kv", layers)? {
+            Some(counts) => counts.into_iter().rfind(|&count| count > 0).unwrap_or(0),
+            None => heads,
+        };
         let Heads { joined, norms, qkv_bias, output_bias } = kind;
         Ok(Attention {
             heads,
@@ -146,15 +174,15 @@ impl Keys<'_> {
     }
 
     /// As llama.cpp has it: scaling is `linear` where the file does not say, and a factor of 0 or 1 is none.
-    fn rope(&self, files: &[&[u8]]) -> Result<Rope, CheckpointError> {
+    fn rope(&self) -> Result<Rope, CheckpointError> {
         let float = |key: &str| self.gguf.float(&self.name(key));
         let theta = float("rope.freq_base")?.unwrap_or(10_000.0);
         let factor = float("rope.scaling.factor")?.or(float("rope.scale_linear")?); // the second is its older name
         let kind = self.name("rope.scaling.type");
-        let factors = self.gguf.tensors.iter().find(|t| t.name == "rope_freqs.weight");
+        let factors = self.rope_factors("rope_freqs.weight")?;
         let scaling = match (self.gguf.text(&kind)?.unwrap_or("linear"), factor.filter(|&f| f != 0.0 && f != 1.0), factors) {
             ("none", _, None) | ("linear", None, None) => Scaling::Plain,
-            ("none", _, Some(info)) | ("linear", None, Some(info)) => Scaling::Factors(self.rope_factors(info, files[info.file])?),
+            ("none", _, Some(factors)) | ("linear", None, Some(factors)) => Scaling::Factors(factors),
             ("linear", Some(factor), None) => Scaling::Linear(factor),
             ("yarn", Some(factor), None) => Scaling::Yarn(self.yarn(factor)?),
             ("yarn", None, None) if factor.is_some() => Scaling::Plain,
@@ -170,10 +198,8 @@ impl Keys<'_> {
     fn yarn(&self, factor: f64) -> Result<Yarn, CheckpointError> {
         let name = |key: &str| self.name(&format!("rope.scaling.{key}"));
         let float = |key: &str| self.gguf.float(&name(key));
-        for (key, off) in [("yarn_ext_factor", 1.0), ("yarn_log_multiplier", 0.0)] {
-            if let Some(found) = float(key)?.filter(|&found| found != off) {
-                return Err(CheckpointError::unsupported(self.gguf.file, name(key), found));
-            }
+        if let Some(found) = float("yarn_ext_factor")?.filter(|&found| found != 1.0) {
+            return Err(CheckpointError::unsupported(self.gguf.file, name("yarn_ext_factor"), found));
         }
         let original_max = self.count("rope.scaling.original_context_length")?.map_or_else(|| self.needed("context_length"), Ok)?;
         let scale = float("yarn_attn_factor")?.unwrap_or(Yarn::sharpening(factor, 1.0));
@@ -186,16 +212,19 @@ impl Keys<'_> {
         })
     }
 
-    fn rope_factors(&self, info: &Info, bytes: &[u8]) -> Result<Vec<f32>, CheckpointError> {
-        if info.dtype != TensorType::F32 || info.shape.len() != 1 || info.shape[0] > crate::HEAD_DIM_MAX {
-            return Err(CheckpointError::malformed(self.gguf.file, "tensor rope_freqs.weight", "is not a short row of F32"));
+    /// What the rotary frequencies are divided by, if the file has that tensor.
+    pub(crate) fn rope_factors(&self, tensor: &str) -> Result<Option<Vec<f32>>, CheckpointError> {
+        let Some(info) = self.gguf.tensor(tensor) else { return Ok(None) };
+        if info.dtype != Stored::Plain(TensorType::F32) || info.shape.len() != 1 || info.shape[0] > crate::HEAD_DIM_MAX {
+            return Err(CheckpointError::malformed(self.gguf.file, format!("tensor {tensor}"), "is not a short row of F32"));
         }
-        let raw = bytes[info.range.clone()].to_vec().into();
-        Ok(TensorView { dtype: info.dtype, shape: info.shape.clone(), bytes: raw }.to_f32())
+        let raw = self.files[info.file][info.range.clone()].to_vec().into();
+        let factors = TensorView { dtype: TensorType::F32, shape: info.shape.clone(), bytes: raw }.to_f32();
+        Ok(Some(factors.into_iter().map(|factor| if factor >= STILL_DIVISOR_MIN { f32::INFINITY } else { factor }).collect()))
     }
 }
 
-fn eos(gguf: &Gguf<'_>) -> Result<Vec<u32>, CheckpointError> {
+fn eos(gguf: &Gguf<'_>, ends: &[&str]) -> Result<Vec<u32>, CheckpointError> {
     let mut eos = Vec::new();
     for key in ["eos_token_id", "eot_token_id", "eom_token_id"] {
         eos.extend(gguf.token(&format!("tokenizer.ggml.{key}"))?);
@@ -203,28 +232,33 @@ fn eos(gguf: &Gguf<'_>) -> Result<Vec<u32>, CheckpointError> {
     // Ollama's converter lists them.
     eos.extend(gguf.integers("tokenizer.ggml.eos_token_ids")?.into_iter().flatten().filter_map(|id| u32::try_from(id).ok()));
     let tokens = gguf.texts("tokenizer.ggml.tokens")?.unwrap_or_default();
-    let kinds = gguf.integers("tokenizer.ggml.token_type")?.unwrap_or_default();
-    let ends = tokens.iter().zip(kinds).enumerate().filter(|(_, (t, kind))| *kind == TOKEN_CONTROL && ENDS.contains(t));
+    let kinds = gguf_text::token_kinds(gguf, &tokens)?;
+    let ends = tokens.iter().zip(kinds).enumerate().filter(|(_, (t, kind))| *kind == TOKEN_CONTROL && ends.contains(t));
     eos.extend(ends.map(|(id, _)| id as u32));
     eos.sort_unstable();
     eos.dedup();
     Ok(eos)
 }
 
-/// Fills the table of weights, whose files are the model's in their order. A bias that the description does not have means that the model is
-/// something else.
+/// Fills the table of weights, whose files are the model's in their order. A bias or a scale that the description does not have
+/// means that the model is something else.
 pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, extras: &Extras, weights: &mut Weights) -> Result<(), CheckpointError> {
     let InGguf::Read(family) = &config.architecture.family().gguf else { unreachable!("`config` was read from this file") };
     let spec = ModelSpec::new(config, extras);
     let described: BTreeSet<&String> = spec.weights().into_iter().map(|weight| &weight.name).collect();
     for info in &gguf.tensors {
         let (file, range, shape) = (info.file, info.range.clone(), info.shape.clone());
-        let slot = Slot { file, range, dtype: Ok(info.dtype), shape, order: Order::Canonical, quantized: None };
+        let (dtype, codebook) = match info.dtype {
+            Stored::Plain(dtype) => (dtype, None),
+            Stored::Codebook(codebook) => (TensorType::F32, Some(codebook)),
+        };
+        let slot = Slot { file, range, dtype: Ok(dtype), shape, order: Order::Canonical, quantized: None, codebook };
         let layer = info.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
         let unused_layer = layer.is_some_and(|layer| layer >= config.layers);
-        for (name, slot) in names::in_gguf(config, family, &info.name, slot) {
-            if info.name.ends_with(".bias") && !described.contains(&name) && !unused_layer {
-                return Err(CheckpointError::unsupported(gguf.file, format!("tensor {}", info.name), "a bias"));
+        let kind = info.name.rsplit('.').next().filter(|kind| matches!(*kind, "bias" | "scale") && !unused_layer);
+        for (name, slot) in names::in_gguf(config, extras, family, &info.name, slot) {
+            if let Some(kind) = kind.filter(|_| !described.contains(&name)) {
+                return Err(CheckpointError::unsupported(gguf.file, format!("tensor {}", info.name), format!("a {kind}")));
             }
             weights.insert(gguf.file, name, slot)?;
         }

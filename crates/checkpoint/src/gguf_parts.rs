@@ -5,27 +5,99 @@ use std::collections::BTreeSet;
 
 use crate::families::{GgufFamily, RopeExtent};
 use crate::gguf_model::Keys;
-use crate::{CheckpointError, Experts, Extras, ModelConfig};
+use crate::parts::count;
+use crate::{CheckpointError, Experts, Extras, Groups, HEAD_DIM_MAX, ModelConfig, Positions, Rope, Scaling, Yarn};
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
 /// Values of `expert_gating_func`.
-const SOFTMAX: usize = 1;
+pub(crate) const SOFTMAX: usize = 1;
 pub(crate) const SIGMOID: usize = 2;
 
 /// Adds the family's own parts to a description that was read as Llama's.
 pub(crate) fn complete(keys: &Keys<'_>, family: &GgufFamily, config: &mut ModelConfig) -> Result<Extras> {
-    match family.experts {
+    let is_dense = family.may_be_dense && keys.count("expert_count")?.unwrap_or(0) == 0;
+    match family.experts.filter(|_| !is_dense) {
         Some(read) => config.experts = Some(read(keys)?),
         None => keys.only("expert_count", 0)?,
     }
     let mut extras = (family.complete)(keys, config)?;
     extras.rotary_dim = rotary_dim(keys, config, family.rope == RopeExtent::Partial)?;
-    if let Some(experts) = &config.experts {
+    if !keys.flag("rope.scaling.yarn_truncate")?.unwrap_or(family.truncates_yarn) {
+        untruncate_yarn(keys, config, &mut extras)?;
+    }
+    if let Some(experts) = config.experts.as_ref().filter(|_| !extras.expert_branch) {
         extras.dense_layers = layers_with(keys, "ffn_down.weight", config.layers);
         extras.dense_layers.retain(|&layer| layer >= experts.first_layer);
     }
     Ok(extras)
+}
+
+/// Gives YaRN the form that a directory with `truncate: false` gets.
+fn untruncate_yarn(keys: &Keys<'_>, config: &mut ModelConfig, extras: &mut Extras) -> Result<()> {
+    let dim = extras.rotated(config);
+    let Positions::Rotary(rope) = &mut config.positions else { return Ok(()) };
+    let Scaling::Yarn(yarn) = rope.scaling else { return Ok(()) };
+    count(keys.gguf.file, "head_dim", dim, HEAD_DIM_MAX)?;
+    rope.validate(keys.gguf.file, dim)?;
+    rope.scaling = Scaling::Factors(yarn.untruncated_divisors(dim, rope.theta));
+    extras.rope_scale = Some(yarn.turn_scale);
+    Ok(())
+}
+
+/// Applies `yarn_log_multiplier`, which is `unit` times transformers' `mscale_all_dim`. `mscale` gives the setting of that name, which no
+/// key has. Returns how much `mscale_all_dim` sharpens attention.
+pub(crate) fn apply_mscale(keys: &Keys<'_>, config: &mut ModelConfig, unit: f64, mscale: fn(f64) -> f64) -> Result<f64> {
+    let Positions::Rotary(Rope { scaling: Scaling::Yarn(yarn), .. }) = &mut config.positions else { return Ok(1.0) };
+    let Some(multiplier) = keys.float("rope.scaling.yarn_log_multiplier")?.filter(|&found| found != 0.0) else { return Ok(1.0) };
+    let all_dim = multiplier / unit;
+    let sharpening = Yarn::sharpening(yarn.factor, all_dim);
+    if !(sharpening.is_finite() && sharpening > 0.0) {
+        return Err(keys.unsupported("rope.scaling.yarn_log_multiplier", multiplier));
+    }
+
+    if keys.float("rope.scaling.yarn_attn_factor")?.is_none() {
+        yarn.turn_scale *= Yarn::sharpening(yarn.factor, mscale(all_dim)) / sharpening / Yarn::sharpening(yarn.factor, 1.0);
+    }
+    Ok(sharpening)
+}
+
+/// Leaves their windows to the layers that `attention.sliding_window_pattern` marks. That is an array, or the period of the layers with
+/// full attention.
+pub(crate) fn apply_window_pattern(keys: &Keys<'_>, config: &mut ModelConfig, default_period: usize) -> Result<()> {
+    let key = "attention.sliding_window_pattern";
+    let slides: Vec<bool> = if keys.gguf.is_array(&keys.name(key)) {
+        keys.by_layer(key, config.layers)?.into_iter().flatten().map(|flag| flag != 0).collect()
+    } else {
+        let period = keys.count(key)?.unwrap_or(default_period);
+        (1..=config.layers).map(|number| !number.is_multiple_of(period)).collect()
+    };
+    for (window, slides) in config.attention.windows.iter_mut().zip(slides) {
+        *window = window.filter(|_| slides);
+    }
+    Ok(())
+}
+
+/// Whether any layer has this tensor.
+pub(crate) fn has_tensor(keys: &Keys<'_>, tensor: &str) -> bool {
+    !layers_with(keys, tensor, crate::LAYERS_MAX).is_empty()
+}
+
+/// The groups among which a router chooses first, each by its `best` experts.
+pub(crate) fn groups(keys: &Keys<'_>, best: usize) -> Result<Option<Groups>> {
+    let Some(count) = keys.count("expert_group_count")?.filter(|&count| count > 1) else { return Ok(None) };
+    Ok(Some(Groups { count, chosen: keys.needed("expert_group_used_count")?, best }))
+}
+
+/// [`top_k`] by sigmoid and, if the file has one, a learned bias.
+pub(crate) fn sigmoid_experts(keys: &Keys<'_>) -> Result<Experts> {
+    keys.only("expert_gating_func", SIGMOID)?;
+    let mut experts = top_k(keys)?;
+    experts.router.score = crate::Score::Sigmoid;
+    experts.router.bias = has_tensor(keys, "exp_probs_b.bias");
+    experts.router.scale = expert_scale(keys)?;
+    experts.first_layer = keys.count("leading_dense_block_count")?.unwrap_or(0);
+    Ok(experts)
 }
 
 /// The layers that have this tensor: no key says which are dense or recurrent.

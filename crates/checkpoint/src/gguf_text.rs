@@ -1,6 +1,6 @@
 //! Builds a tokenizer from a GGUF file's `tokenizer.*` keys.
 //!
-//! SentencePiece's vocabularies (`tokenizer.ggml.model` = `llama`), and byte-level BPE (`gpt2`) with pre-tokenizers that are known to the letter: a
+//! SentencePiece's vocabularies (`tokenizer.ggml.model` = `llama` or `gemma4`), and byte-level BPE (`gpt2`) with pre-tokenizers that are known to the letter: a
 //! guessed one gives wrong tokens silently. Everything else yields a reason, and the model then serves token ids. The expressions are those of the
 //! models' own tokenizer.json files; which name means which is llama.cpp's (`src/llama-vocab.cpp`).
 
@@ -15,6 +15,8 @@ use tokenizers::models::bpe::{BPE, Vocab};
 use tokenizers::{AddedToken, DecoderWrapper, NormalizerWrapper, PreTokenizerWrapper, Tokenizer};
 
 pub(crate) const TOKENS: &str = "tokenizer.ggml.tokens";
+/// The `tokenizer.ggml.model` of pieces whose merges are in the file.
+const GEMMA4: &str = "gemma4";
 const MERGES: &str = "tokenizer.ggml.merges";
 /// `tokenizer.ggml.token_type` of the token for what has no other.
 pub(crate) const TOKEN_UNKNOWN: i64 = 2;
@@ -32,6 +34,27 @@ pub(crate) const TEKKEN_WORDS: &str = concat!(
     r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*|",
     r"\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 );
+/// OpenAI's `o200k_base`: Tekken's words with their contraction, and up to three digits.
+const O200K_WORDS: &str = concat!(
+    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+(?i:'s|'t|'re|'ve|'m|'ll|'d)?|",
+    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*(?i:'s|'t|'re|'ve|'m|'ll|'d)?|",
+    r"\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+);
+/// Applied one after the other.
+const DEEPSEEK_V3_WORDS: [&str; 3] = [
+    r"\p{N}{1,3}",
+    "[\u{4e00}-\u{9fa5}\u{3040}-\u{30ff}]+",
+    r"[!-/:-@\[-`{-~][A-Za-z]+|[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+| ?[\p{P}\p{S}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
+];
+/// Applied one after the other. The model's own second step lists the cased letters of an old Unicode, so a few rare ones differ.
+const DEEPSEEK_V2_WORDS: [&str; 6] = [
+    r"[\r\n]",
+    "\\s?[\\p{Lu}\\p{Ll}\\p{Lt}&&[^\u{560}-\u{588}\u{10d0}-\u{10ff}\u{1d400}-\u{1d7ff}]]+",
+    "\\s?[!-/:-~\u{ff01}-\u{ff0f}\u{ff1a}-\u{ff5e}\u{2018}-\u{201f}\u{3000}-\u{3002}]+",
+    r"\s+$",
+    "[\u{4e00}-\u{9fa5}\u{800}-\u{4e00}\u{ac00}-\u{d7ff}]+",
+    r"\p{N}+",
+];
 /// Applied one after the other.
 const DEEPSEEK_CODER_WORDS: [&str; 5] =
     [r"[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", "[\u{4e00}-\u{9fa5}\u{800}-\u{4e00}\u{ac00}-\u{d7ff}]+", r"\p{N}"];
@@ -108,11 +131,19 @@ pub(crate) fn byte_level_scheme(pre: &str) -> Option<Scheme> {
         }
         "gpt-2" => plain(byte_level(true)),
         "default" => split_scheme(&DEFAULT_WORDS),
-        "llama-bpe" | "llama3" | "llama-v3" => Scheme { whole_words: true, add_bos: true, ..split_scheme(&[LLAMA3_WORDS]) },
-        "tekken" => Scheme { whole_words: true, add_bos: true, ..split_scheme(&[TEKKEN_WORDS]) },
+        "llama-bpe" | "llama3" | "llama-v3" | "lfm2" => {
+            Scheme { whole_words: true, add_bos: true, ..split_scheme(&[LLAMA3_WORDS]) }
+        }
+        "tekken" | "pixtral" => Scheme { whole_words: true, add_bos: true, ..split_scheme(&[TEKKEN_WORDS]) },
         "qwen2" | "deepseek-r1-qwen" => Scheme { normalizer: json!({"type": "NFC"}), ..split_scheme(&[QWEN2_WORDS]) },
         "qwen35" => Scheme { normalizer: json!({"type": "NFC"}), ..split_scheme(&[QWEN35_WORDS]) },
-        "glm4" => Scheme { whole_words: true, ..split_scheme(&[LLAMA3_WORDS]) },
+        "glm4" | "glm5" | "smaug-bpe" => Scheme { whole_words: true, ..split_scheme(&[LLAMA3_WORDS]) },
+        "dbrx" => split_scheme(&[LLAMA3_WORDS]),
+        "gpt-4o" | "llama4" => Scheme { whole_words: true, ..split_scheme(&[O200K_WORDS]) },
+        "minimax-m2" => split_scheme(&[O200K_WORDS]),
+        "kimi-k2" => Scheme { whole_words: true, ..split_scheme(&[crate::tiktoken::KIMI_WORDS]) },
+        "deepseek-v3" => split_scheme(&DEEPSEEK_V3_WORDS),
+        "deepseek-llm" => split_scheme(&DEEPSEEK_V2_WORDS),
         "deepseek-coder" => split_scheme(&DEEPSEEK_CODER_WORDS),
         _ => return None,
     })
@@ -144,11 +175,12 @@ pub(crate) fn codec(gguf: &Gguf<'_>, vocab_size: usize) -> Result<Result<TextCod
     let mut scheme = match gguf.text("tokenizer.ggml.model")? {
         None => return Ok(Err("the file has no tokenizer.ggml.model".into())),
         Some("llama") => pieces_scheme(gguf.flag("tokenizer.ggml.add_space_prefix")?.unwrap_or(true)),
+        Some(GEMMA4) => pieces_scheme(false),
         Some("gpt2") => match byte_level_scheme(pre) {
             Some(scheme) => scheme,
             None => return Ok(Err(format!("tokenizer.ggml.pre {pre:?} is not supported"))),
         },
-        Some(model) => return Ok(Err(format!("tokenizer.ggml.model {model:?} is not supported (supported: gpt2, llama)"))),
+        Some(model) => return Ok(Err(format!("tokenizer.ggml.model {model:?} is not supported (supported: gpt2, llama, gemma4)"))),
     };
     if !scheme.pieces {
         scheme.adjust(gguf)?;
@@ -197,7 +229,8 @@ pub(crate) fn digest(gguf: &Gguf<'_>) -> [u8; 32] {
 fn build(gguf: &Gguf<'_>, tokens: &[&str], scheme: Scheme) -> Result<Tokenizer, CheckpointError> {
     let broken = |field: &str, reason: String| CheckpointError::malformed(gguf.file, field, reason);
     let vocab = vocabulary(gguf, tokens)?;
-    let merges = if scheme.pieces { gguf_pieces::merges(gguf, tokens)? } else { merges(gguf, &vocab)? };
+    let has_scores = scheme.pieces && gguf.text("tokenizer.ggml.model")? != Some(GEMMA4);
+    let merges = if has_scores { gguf_pieces::merges(gguf, tokens)? } else { merges(gguf, &vocab)? };
     let mut bpe = BPE::builder()
         .vocab_and_merges(vocab.iter().map(|(token, &id)| ((*token).to_owned(), id)).collect::<Vocab>(), merges)
         .ignore_merges(scheme.whole_words);
@@ -207,16 +240,39 @@ fn build(gguf: &Gguf<'_>, tokens: &[&str], scheme: Scheme) -> Result<Tokenizer, 
     }
     let bpe = bpe.build().map_err(|e| broken(MERGES, e.to_string()))?;
     let mut tokenizer = scheme.tokenizer(bpe).map_err(|reason| broken("tokenizer.ggml.pre", reason))?;
-    let kinds = gguf.integers("tokenizer.ggml.token_type")?.unwrap_or_default();
-    add_marked_tokens(&mut tokenizer, tokens, &kinds).map_err(|reason| broken(TOKENS, reason))?;
+    // No key says that Phi-3's own markers swallow the spaces after them.
+    let is_phi3 = has_scores && gguf.text("general.architecture")? == Some("phi3");
+    let strips = |token: &str| is_phi3 && !["<unk>", "<s>", "<|endoftext|>"].contains(&token);
+    add_tokens(&mut tokenizer, tokens, &token_kinds(gguf, tokens)?, strips).map_err(|reason| broken(TOKENS, reason))?;
     Ok(tokenizer)
+}
+
+/// The `tokenizer.ggml.token_type` of each token.
+pub(crate) fn token_kinds(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<Vec<i64>, CheckpointError> {
+    let mut kinds = gguf.integers("tokenizer.ggml.token_type")?.unwrap_or_default();
+    // The converter makes text of Gemma 4's markers of reasoning and tool calls, for llama.cpp's parser. The model has them as special.
+    if gguf.text("tokenizer.ggml.model")? == Some(GEMMA4) {
+        for (kind, token) in kinds.iter_mut().zip(tokens) {
+            let is_marker = *kind == TOKEN_USER_DEFINED && (token.starts_with("<|") || token.ends_with("|>"));
+            // Whether the end of a turn is marked at all depends on the tokenizer's config.
+            if is_marker || *token == "<turn|>" {
+                *kind = TOKEN_CONTROL;
+            }
+        }
+    }
+    Ok(kinds)
 }
 
 /// Makes added tokens of those whose token type says that they are matched whole.
 pub(crate) fn add_marked_tokens(tokenizer: &mut Tokenizer, tokens: &[&str], kinds: &[i64]) -> Result<(), String> {
+    add_tokens(tokenizer, tokens, kinds, |_| false)
+}
+
+/// `strips` says whether a token takes the white space after it.
+fn add_tokens(tokenizer: &mut Tokenizer, tokens: &[&str], kinds: &[i64], strips: impl Fn(&str) -> bool) -> Result<(), String> {
     let of_kinds = |wanted: &[i64], special: bool| {
         let matching = tokens.iter().zip(kinds).filter(|(token, kind)| wanted.contains(kind) && !token.is_empty());
-        matching.map(|(token, _)| AddedToken::from(*token, special).normalized(false)).collect::<Vec<_>>()
+        matching.map(|(token, _)| AddedToken::from(*token, special).normalized(false).rstrip(strips(token))).collect::<Vec<_>>()
     };
     let added = tokenizer.add_special_tokens(of_kinds(&[TOKEN_UNKNOWN, TOKEN_CONTROL], true));
     added.and_then(|_| tokenizer.add_tokens(of_kinds(&[TOKEN_USER_DEFINED], false))).map(drop).map_err(|e| e.to_string())

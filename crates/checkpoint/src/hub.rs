@@ -9,6 +9,7 @@ mod client;
 mod commit;
 mod download;
 mod gguf;
+mod gguf_check;
 mod headers;
 mod partial;
 pub mod peers;
@@ -98,7 +99,8 @@ pub struct ModelId {
     pub repository: String,
     /// `main` unless another was given.
     pub revision: String,
-    /// Selects a GGUF model by the end of its file's name, such as `Q4_K_M`.
+    /// Selects a GGUF model by the end of its file's name, such as `Q4_K_M`. Without it, a repository that has no safetensors
+    /// stands for the GGUF model that llama.cpp would take.
     pub quantization: Option<String>,
 }
 
@@ -127,6 +129,12 @@ impl ModelId {
         Self::of_missing_path(model).filter(|id| id.quantization.is_some()).map(|id| id.name())
     }
 
+    /// The same for any id, once it has resolved to `path`. It need not have a quantization.
+    #[doc(hidden)]
+    pub fn name_of_file(model: &Path, path: &Path) -> Option<String> {
+        Self::of_missing_path(model).filter(|_| path.is_file()).map(|id| id.name())
+    }
+
     /// The id at the commit of `path`, which is in a snapshot of the cache.
     #[must_use]
     pub fn pinned_to(&self, path: &Path) -> Option<Self> {
@@ -138,7 +146,10 @@ impl ModelId {
     /// # Errors
     /// `dir` lacks the GGUF file.
     pub fn path_in(&self, dir: &Path) -> Result<PathBuf> {
-        let Some(quantization) = &self.quantization else { return Ok(dir.into()) };
+        let Some(quantization) = &self.quantization else {
+            let has_config = dir.join(commit::CONFIG).exists();
+            return Ok(default_gguf(dir).filter(|_| !has_config).unwrap_or_else(|| dir.into()));
+        };
         Ok(dir.join(GgufModels::in_directory(dir).select(quantization)?))
     }
 
@@ -234,7 +245,10 @@ impl Hub {
         let Some(id) = ModelId::of_missing_path(model) else {
             return Ok(model.join(PULL_MARKER).exists().then(|| only_gguf(model)).flatten().unwrap_or_else(|| model.into()));
         };
-        self.snapshot(&id, files, progress).and_then(|dir| id.path_in(&dir)).map_err(|error| match error.kind {
+        // Some repositories have a config beside their GGUF files, and another program may have downloaded it.
+        let needs_gguf = |dir: &Path| id.quantization.is_none() && files == Files::All && !commit::has_weights(dir);
+        let path_in = |dir: PathBuf| default_gguf(&dir).filter(|_| needs_gguf(&dir)).map_or_else(|| id.path_in(&dir), Ok);
+        self.snapshot(&id, files, progress).and_then(path_in).map_err(|error| match error.kind {
             HubErrorKind::Unsupported | HubErrorKind::Mismatch | HubErrorKind::NoSpace => error,
             _ => error.within("no such file or directory, and as a Hugging Face id"),
         })
@@ -245,6 +259,11 @@ impl Hub {
         let root = self.cache.as_ref().ok_or_else(no_home)?;
         std::path::absolute(root).map_err(HubError::io(root))
     }
+}
+
+/// The GGUF model in `dir` that its repository stands for without a quantization.
+fn default_gguf(dir: &Path) -> Option<PathBuf> {
+    GgufModels::in_directory(dir).default_model().map(|name| dir.join(name))
 }
 
 /// The GGUF model in `dir`, if it has exactly one.

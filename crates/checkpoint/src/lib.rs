@@ -10,6 +10,7 @@
 //! them meaning; all end in [`ModelConfig`] (a description made of `parts`, from which [`spec`] and `digest` follow), `weights` and [`TextCodec`].
 #![cfg_attr(test, allow(deprecated))]
 
+mod codebook;
 #[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
 mod compat;
 mod config;
@@ -74,6 +75,8 @@ mod tiktoken;
 pub mod vision;
 mod weights;
 
+#[doc(hidden)]
+pub use codebook::{CodebookFormat, CodebookMatrix};
 pub use config::{
     EOS_MAX, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, LAYERS_MAX, ModelConfig, POSITIONS_MAX, VOCAB_MAX,
 };
@@ -297,7 +300,7 @@ impl Checkpoint {
         }
     }
 
-    /// The codes and scales of a weight that a safetensors checkpoint stores quantised; `None` for any other tensor.
+    /// The codes and scales of a weight that a safetensors checkpoint stores quantised, or a GGUF file as MXFP4; `None` for any other.
     /// [`Self::tensor`] gives such a weight dequantised, as [`TensorType::F32`].
     pub fn quantized(&self, name: &str) -> Result<Option<QuantizedMatrix>, CheckpointError> {
         self.weights.quantized(name).transpose()
@@ -308,7 +311,7 @@ impl Checkpoint {
         self.weights.quantized_bytes(name)
     }
 
-    /// How a tensor is stored, without reading it.
+    /// How [`Self::tensor`] gives a tensor, without reading it.
     pub fn tensor_type(&self, name: &str) -> Option<TensorType> {
         self.weights.dtype(name)
     }

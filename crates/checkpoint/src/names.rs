@@ -4,7 +4,7 @@
 
 use crate::families::{GgufFamily, Stacked};
 use crate::weights::{Order, Slot};
-use crate::{AttentionKind, ModelConfig, TensorType};
+use crate::{AttentionKind, Extras, ModelConfig, TensorType};
 
 /// Pairs of a name in the file and the canonical one.
 pub(crate) type Renames = [(&'static str, &'static str)];
@@ -23,6 +23,14 @@ const GGUF_PARTS: &Renames = &[
     ("attn_qkv", "self_attn.qkv_proj"),
     ("attn_q_norm", "self_attn.q_norm"),
     ("attn_k_norm", "self_attn.k_norm"),
+    ("attn_q_a", "self_attn.q_a_proj"),
+    ("attn_q_a_norm", "self_attn.q_a_layernorm"),
+    ("attn_q_b", "self_attn.q_b_proj"),
+    ("attn_kv_a_mqa", "self_attn.kv_a_proj_with_mqa"),
+    ("attn_kv_a_norm", "self_attn.kv_a_layernorm"),
+    ("attn_kv_b", "self_attn.kv_b_proj"),
+    ("attn_k_b", "self_attn.k_b_proj"),
+    ("attn_v_b", "self_attn.v_b_proj"),
     ("attn_output", "self_attn.o_proj"),
     ("ffn_norm", "post_attention_layernorm"),
     ("ffn_gate", "mlp.gate_proj"),
@@ -45,10 +53,14 @@ const GGUF_PARTS: &Renames = &[
     ("ssm_conv1d", "linear_attn.conv1d"),
     ("ssm_norm", "linear_attn.norm"),
     ("ssm_out", "linear_attn.out_proj"),
+    ("shortconv.in_proj", "conv.in_proj"),
+    ("shortconv.conv", "conv.conv"),
+    ("shortconv.out_proj", "conv.out_proj"),
 ];
 /// Tensors of a layer whose ending changes too.
 const GGUF_TENSORS: &Renames = &[
     ("exp_probs_b.bias", "mlp.gate.e_score_correction_bias"),
+    ("attn_sinks.weight", "self_attn.sinks"),
     ("ssm_a", "linear_attn.A_log"),
     ("ssm_dt.bias", "linear_attn.dt_bias"),
 ];
@@ -85,7 +97,7 @@ pub(crate) fn in_directory(config: &ModelConfig, name: String, slot: Slot) -> Ve
         }
     }
     let (name, slot) = one_in_directory(config, name, slot);
-    unstacked(config, &name, &slot).unwrap_or_else(|| vec![(name, slot)])
+    unstacked(config, config.architecture.family().stacked, &name, &slot).unwrap_or_else(|| vec![(name, slot)])
 }
 
 /// For a tensor that is some rows of a weight: that weight's name, and the tensor's place among its pieces.
@@ -99,25 +111,41 @@ pub(crate) fn piece_of(name: &str) -> Option<(String, usize)> {
 
 /// The canonical name of a module that a config names.
 pub(crate) fn module(config: &ModelConfig, name: &str) -> String {
-    let empty =
-        Slot { file: 0, range: 0..0, dtype: Ok(TensorType::F32), shape: Vec::new(), order: Order::Canonical, quantized: None };
+    let empty = Slot {
+        file: 0,
+        range: 0..0,
+        dtype: Ok(TensorType::F32),
+        shape: Vec::new(),
+        order: Order::Canonical,
+        quantized: None,
+        codebook: None,
+    };
     let canonical = in_directory(config, format!("{name}.weight"), empty).pop();
     canonical.map_or_else(|| name.into(), |(weight, _)| weight.trim_end_matches(".weight").into())
 }
 
 /// Canonical names and places of a tensor of a GGUF file.
-pub(crate) fn in_gguf(config: &ModelConfig, family: &GgufFamily, name: &str, slot: Slot) -> Vec<(String, Slot)> {
+pub(crate) fn in_gguf(config: &ModelConfig, extras: &Extras, family: &GgufFamily, name: &str, slot: Slot) -> Vec<(String, Slot)> {
     let (name, slot) = one_in_gguf(config, family, name, slot);
-    unstacked(config, &name, &slot).unwrap_or_else(|| vec![(name, slot)])
+    let parts = (family.split)(config, extras, &name, &slot).or_else(|| unstacked(config, Stacked::AsLinear, &name, &slot));
+    parts.unwrap_or_else(|| vec![(name, slot)])
+}
+
+/// Part `index` of `count` equal parts of a tensor, as a matrix of this shape.
+pub(crate) fn part_of(slot: &Slot, (index, count): (usize, usize), shape: [usize; 2]) -> Slot {
+    let bytes = slot.range.len() / count;
+    let start = slot.range.start + index * bytes;
+    Slot { range: start..start + bytes, shape: shape.into(), ..slot.clone() }
 }
 
 /// The tensors of single experts, if `name` holds those of all.
-fn unstacked(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
+fn unstacked(config: &ModelConfig, stacked: Stacked, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
     let (prefix, part) = name.split_once(".experts.")?;
     prefix.strip_prefix("model.layers.")?.trim_end_matches(".mlp").parse().ok().filter(|layer: &usize| *layer < config.layers)?;
-    let (projection, kind) = part.strip_suffix("_bias").map_or((part, "weight"), |projection| (projection, "bias"));
+    let biased = part.strip_suffix("_bias").or_else(|| part.strip_suffix(".bias"));
+    let (projection, kind) = biased.map_or((part, "weight"), |projection| (projection, "bias"));
     let projection = projection.strip_suffix(".weight").unwrap_or(projection);
-    let (count, stacked) = (config.experts.as_ref()?.count, config.architecture.family().stacked);
+    let count = config.experts.as_ref()?.count;
     let names: &[&str] = match projection {
         "gate_up_proj" if !matches!(stacked, Stacked::Fused | Stacked::TransposedFused) => &["gate_proj", "up_proj"],
         "gate_up_proj" | "gate_proj" | "up_proj" | "down_proj" => &[projection],
@@ -181,12 +209,13 @@ fn one_in_gguf(config: &ModelConfig, family: &GgufFamily, name: &str, mut slot: 
     let canonical = canonical.unwrap_or_else(|| name.to_owned());
     // The converter drops sides of length one.
     match (canonical.rsplit('.').nth(1), slot.shape.len()) {
-        (Some("conv1d"), 2) => slot.shape.insert(1, 1),
+        (Some("conv1d" | "conv"), 2) => slot.shape.insert(1, 1),
         (Some("shared_expert_gate"), 1) => slot.shape.insert(0, 1),
         _ if canonical.ends_with(".A_log") => slot.order = Order::NegatedExp,
         _ => {}
     }
-    let AttentionKind::Grouped(grouped) = &config.attention.kind else { return (canonical, slot) };
+    // The converter leaves the rotary pairs of latent attention as they are.
+    let AttentionKind::Grouped(grouped) = &config.attention.kind else { return one_in_directory(config, canonical, slot) };
     let heads = match canonical.rsplit('.').nth(1) {
         Some("q_proj") => config.attention.heads,
         Some("k_proj") => grouped.kv_heads,
@@ -200,9 +229,12 @@ fn one_in_gguf(config: &ModelConfig, family: &GgufFamily, name: &str, mut slot: 
     }
 }
 
-/// Tensors of a layer that `GGUF_PARTS` cannot name: their ending changes, or their meaning depends on the family.
+/// Tensors that `GGUF_WHOLE` and `GGUF_PARTS` cannot name: their ending changes, or their meaning depends on the family.
 fn gguf_exception(family: &GgufFamily, name: &str) -> Option<String> {
-    let (layer, tensor) = name.strip_prefix("blk.")?.split_once('.')?;
+    let Some(of_layer) = name.strip_prefix("blk.") else {
+        return family.renames.iter().find(|(own, _)| *own == name).map(|(_, canonical)| (*canonical).into());
+    };
+    let (layer, tensor) = of_layer.split_once('.')?;
     let (_, canonical) = family.renames.iter().chain(GGUF_TENSORS).find(|(own, _)| *own == tensor)?;
     Some(format!("model.layers.{layer}.{canonical}"))
 }

@@ -76,6 +76,7 @@ impl Info {
             shape: self.shape,
             order: Order::Canonical,
             quantized: None,
+            codebook: None,
         })
     }
 }

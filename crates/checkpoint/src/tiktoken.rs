@@ -18,7 +18,7 @@ const MERGES_EACH_MAX: usize = 8;
 const SPECIAL_TOKENS_MAX: usize = 1 << 16;
 
 /// `pat_str` of Kimi's `TikTokenTokenizer`: runs of Han characters, words with their contraction, up to three digits, punctuation, spaces.
-const KIMI_WORDS: &str = concat!(
+pub(crate) const KIMI_WORDS: &str = concat!(
     r"\p{Han}+|",
     r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]*[\p{Ll}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]+(?i:'s|'t|'re|'ve|'m|'ll|'d)?|",
     r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]+[\p{Ll}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]*(?i:'s|'t|'re|'ve|'m|'ll|'d)?|",

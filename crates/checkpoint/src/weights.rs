@@ -5,10 +5,11 @@
 mod pieces;
 mod slice;
 
+use crate::codebook::Codebook;
 use crate::mapping::MappedFile;
 use crate::quantized::{Layout, QuantizedMatrix};
 use crate::spec::Weight;
-use crate::{CheckpointError, TensorType, TensorView};
+use crate::{CheckpointError, TensorBytes, TensorType, TensorView};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
@@ -35,6 +36,15 @@ pub(crate) struct Slot {
     pub(crate) order: Order,
     /// Set where several tensors make up a quantised weight. `dtype` and `range` then describe it as if it were dequantised.
     pub(crate) quantized: Option<Arc<Layout>>,
+    /// Set where `range` has blocks of this type. `dtype` is then F32, in which a view gives them.
+    pub(crate) codebook: Option<Codebook>,
+}
+
+impl Slot {
+    /// Whether its bytes are GGUF's quantised blocks.
+    fn has_blocks(&self) -> bool {
+        self.codebook.is_some() || self.dtype.as_ref().is_ok_and(|dtype| dtype.block().0 > 1)
+    }
 }
 
 /// In which order a tensor's numbers lie in the file. `Slot::shape` is the canonical one in any case.
@@ -119,6 +129,9 @@ impl Weights {
     }
 
     fn quantized_at(&self, slot: &Slot) -> Option<Result<QuantizedMatrix, CheckpointError>> {
+        if slot.codebook.is_some() {
+            return self.mxfp4_at(slot);
+        }
         let ordered = |matrix: QuantizedMatrix| match slot.order {
             Order::Paired { heads, turned } if heads > 0 && matrix.rows.is_multiple_of(heads) && matrix.rows / heads >= turned => {
                 matrix.select_rows(&rows_in_halves(&(0..matrix.rows).collect::<Vec<_>>(), matrix.rows, heads, turned))
@@ -135,7 +148,12 @@ impl Weights {
 
     pub(crate) fn quantized_bytes(&self, name: &str) -> Option<usize> {
         let slot = self.slots.get(name)?;
-        Some(slot.quantized.as_ref()?.bytes(&slot.range))
+        let of_codebook = || self.codebook_bytes(&Weight::replicated(name.into(), &slot.shape));
+        slot.quantized.as_ref().map(|layout| layout.bytes(&slot.range)).or_else(of_codebook)
+    }
+
+    pub(crate) fn slot(&self, name: &str) -> Option<&Slot> {
+        self.slots.get(name)
     }
 
     /// The tensor of that canonical name, unless it is one for [`Self::quantized`].
@@ -145,14 +163,30 @@ impl Weights {
 
     fn view_at(&self, slot: &Slot) -> Option<TensorView<'_>> {
         let dtype = *slot.dtype.as_ref().ok()?;
-        let raw = self.files[slot.file].lend(slot.range.clone());
+        if let (Order::Transposed, true, &[rows, columns]) = (slot.order, slot.has_blocks(), &slot.shape[..]) {
+            let stored = self.view_at(&Slot { shape: vec![columns, rows], order: Order::Canonical, ..slot.clone() })?;
+            let floats: Vec<u8> = stored.to_f32().into_iter().flat_map(f32::to_le_bytes).collect();
+            let bytes = transposed(&floats, rows, columns).into();
+            return Some(TensorView { dtype: TensorType::F32, shape: slot.shape.clone(), bytes });
+        }
+        let ordered = self.ordered_bytes(slot);
+        let bytes = match slot.codebook {
+            Some(codebook) => codebook.dequantize(&ordered).into(),
+            None => ordered,
+        };
+        let stored = TensorView { dtype, shape: slot.shape.clone(), bytes };
         if let Order::ZeroCentred | Order::NegatedExp = slot.order {
             let number = |x: f32| if slot.order == Order::ZeroCentred { 1.0 + x } else { (-x).ln() };
-            let stored = TensorView { dtype, shape: slot.shape.clone(), bytes: raw };
             let bytes: Vec<u8> = stored.to_f32().into_iter().flat_map(|x| number(x).to_le_bytes()).collect();
             return Some(TensorView { dtype: TensorType::F32, shape: stored.shape, bytes: bytes.into() });
         }
-        let bytes = match (slot.order, slot.shape.as_slice()) {
+        Some(stored)
+    }
+
+    /// A tensor's bytes with its rows in the canonical order.
+    pub(crate) fn ordered_bytes(&self, slot: &Slot) -> TensorBytes<'_> {
+        let raw = self.files[slot.file].lend(slot.range.clone());
+        match (slot.order, slot.shape.as_slice()) {
             (Order::Integers { bytes }, _) => {
                 raw.chunks_exact(bytes).flat_map(|one| integer(one).to_le_bytes()).collect::<Vec<_>>().into()
             }
@@ -165,8 +199,7 @@ impl Weights {
                 transposed(&halves.collect::<Vec<_>>().concat(), rows, columns).into()
             }
             _ => raw,
-        };
-        Some(TensorView { dtype, shape: slot.shape.clone(), bytes })
+        }
     }
 
     /// The numbers of a tensor of 32-bit or 64-bit integers.
@@ -185,7 +218,9 @@ impl Weights {
     }
 
     pub(crate) fn dtype(&self, name: &str) -> Option<TensorType> {
-        self.first_slot(name)?.dtype.as_ref().ok().copied()
+        let slot = self.first_slot(name)?;
+        // Pieces are joined in f32.
+        if slot.has_blocks() && !self.slots.contains_key(name) { Some(TensorType::F32) } else { slot.dtype.as_ref().ok().copied() }
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {

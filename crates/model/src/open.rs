@@ -158,6 +158,9 @@ impl Request<'_> {
         let schedules_async = self.async_scheduling.unwrap_or(self.has_device_pool());
         let (engine, slab): (Box<dyn Engine>, _) = match &self.engine {
             EngineKind::Model { speculative, .. } => {
+                if let Some(note) = checkpoint.repacking_note().filter(|_| self.compute.weights == Weights::Kept) {
+                    tracing::info!("{note}");
+                }
                 let declared = self.lora.declared(&checkpoint, &sizing::rank_specs(&self, &checkpoint)?[0])?;
                 let (mut engine, draft_model) = self.load(&checkpoint, device, head, plan.as_ref())?;
                 engine.speculate(speculative, draft_model);

@@ -202,7 +202,7 @@ def ours(weights, *nodes, sharing=1):
 
 PAIR = ("--prefill", 1, "--decode", 1)
 WHOLE = ("--prefill", 0, "--decode", 1)
-QUANTISED = ("q8_0", "q4_k_m")
+QUANTISED = ("q8_0", "q4_k_m", "iq4_xs")
 
 
 def vllm(dtype, *more):
@@ -262,6 +262,7 @@ FORMATS = {
     "bf16": ["ours-bf16-whole", "vllm-bf16", "vllm-f32", "llama.cpp-bf16", "llama.cpp-f16", "openvino-fp16"],
     "Q8_0": ["ours-q8_0-whole", "llama.cpp-q8_0", "openvino-int8", "openvino-int8-f32"],
     "Q4_K_M": ["ours-q4_k_m-whole", "llama.cpp-q4_k_m", "openvino-int4", "openvino-int4-f32"],
+    "IQ4_XS": ["ours-iq4_xs-whole", "llama.cpp-iq4_xs"],
 }
 for names in FORMATS.values():
     names.extend([f"{name}-no-fa" for name in names if name.startswith("llama.cpp")])

@@ -10,7 +10,7 @@ from typing import Any
 # Without BF16 instructions, f16 can be faster than bf16.
 SETTINGS: dict[str, tuple[str, list[str]]] = {
     f"ik-{weights}{suffix}": (weights, flags)
-    for weights in ("bf16", "f16", "q8_0", "q4_k_m")
+    for weights in ("bf16", "f16", "q8_0", "q4_k_m", "iq4_xs")
     for suffix, flags in (("", []), ("-repacked", ["-rtr"]))
 }
 

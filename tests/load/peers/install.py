@@ -25,7 +25,7 @@ UV = "uv==0.13.9"
 LLAMA = "llama-cpp-python==0.3.36"
 # The exporter traces with torch.jit, which later versions of torch lack.
 OPENVINO = (TORCH, "openvino-genai==2026.4.1.0", "optimum-intel==2.2.0", "nncf==3.4.0")
-GGUF_TYPES = ("bf16", "q8_0", "q4_k_m")
+GGUF_TYPES = ("bf16", "q8_0", "q4_k_m", "iq4_xs")
 OPENVINO_FORMATS = ("fp16", "int8", "int4")
 # No downloads and no usage reports; OpenVINO sends none where CI is set.
 OFFLINE = {"HF_HUB_OFFLINE": "1", "VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "CI": "true"}

@@ -1,5 +1,7 @@
 //! DeepSeek-V2: multi-head latent attention, and experts that are chosen by softmax.
 
+pub(super) mod gguf;
+
 use super::{Family, InGguf, Result};
 use crate::directory_parts::{Parts, layers, refuse_attention_options, turned};
 use crate::directory_rope::{RopeRules, rope_object};
@@ -11,7 +13,7 @@ pub(super) const FAMILY: Family = Family {
     aliases: &["DeepseekV2ForCausalLM"],
     needs_complete_config: true,
     read,
-    gguf: InGguf::Refused("deepseek2"),
+    gguf: InGguf::Read(gguf::V2),
     ..Family::BASE
 };
 

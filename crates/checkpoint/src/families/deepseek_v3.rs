@@ -10,7 +10,7 @@ pub(super) const FAMILY: Family = Family {
     aliases: &["DeepseekV3ForCausalLM"],
     needs_complete_config: true,
     read,
-    gguf: InGguf::Refused("deepseek2"),
+    gguf: InGguf::Read(deepseek_v2::gguf::V3),
     ..Family::BASE
 };
 

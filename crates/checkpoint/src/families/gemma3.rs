@@ -6,6 +6,7 @@ use super::{Family, GgufFamily, InGguf, Result};
 use crate::directory_parts::{Heads, Parts, layer_windows, refuse_options};
 use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
+use crate::gguf_parts;
 use crate::json_file::JsonFile;
 use crate::names::zero_centred_norms;
 use crate::parts::count;
@@ -74,10 +75,8 @@ pub(super) fn gemma_parts(json: &JsonFile, heads: Heads, rules: RopeRules) -> Re
 }
 
 pub(super) fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
-    let (attention, period) = (&mut config.attention, keys.count("attention.sliding_window_pattern")?.unwrap_or(6));
-    for (layer, window) in attention.windows.iter_mut().enumerate() {
-        *window = window.filter(|_| !(layer + 1).is_multiple_of(period));
-    }
+    gguf_parts::apply_window_pattern(keys, config, 6)?;
+    let attention = &mut config.attention;
     if config.layers == GEMMA3_27B_LAYERS {
         attention.scale = (config.hidden_size as f64 / attention.heads as f64).powf(-0.5);
     }

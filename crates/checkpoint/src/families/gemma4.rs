@@ -1,6 +1,8 @@
 //! Gemma 4: heads and RoPE by layer type, a norm on values, a learned scale after each layer and, depending on the size, experts
 //! beside the dense MLP, per-layer embeddings, and last layers that read the KV of earlier ones.
 
+mod gguf;
+
 use serde_json::{Value, json};
 
 use super::gemma3::gemma_parts;
@@ -19,7 +21,7 @@ pub(super) const FAMILY: Family = Family {
     read,
     canonical,
     reads_per_layer_config: true,
-    gguf: InGguf::Refused("gemma4"),
+    gguf: InGguf::Read(gguf::FAMILY),
     ..Family::BASE
 };
 

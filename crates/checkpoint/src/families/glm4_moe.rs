@@ -8,7 +8,7 @@ use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
 use crate::gguf_parts::{self, SIGMOID, layers_with};
 use crate::json_file::JsonFile;
-use crate::{AttentionKind, Experts, Extras, Groups, ModelConfig, Router, Score};
+use crate::{AttentionKind, Experts, Extras, ModelConfig, Router, Score};
 
 pub(super) const FAMILY: Family = Family {
     name: "glm4_moe",
@@ -48,10 +48,7 @@ fn read(json: &JsonFile) -> Result<Parts> {
 fn gguf_experts(keys: &Keys<'_>) -> Result<Experts> {
     let (plain, scale) = (gguf_parts::top_k(keys)?, gguf_parts::expert_scale(keys)?);
     keys.only("expert_gating_func", SIGMOID)?;
-    let groups = match keys.count("expert_group_count")?.filter(|&count| count > 1) {
-        Some(count) => Some(Groups { count, chosen: keys.needed("expert_group_used_count")?, best: 2 }),
-        None => None,
-    };
+    let groups = gguf_parts::groups(keys, 2)?;
     let normalised = keys.gguf.flag(&keys.name("expert_weights_norm"))?.unwrap_or(false);
     Ok(Experts {
         shared_width: plain.width.saturating_mul(keys.needed("expert_shared_count")?),

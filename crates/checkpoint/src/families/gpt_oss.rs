@@ -2,11 +2,13 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result, Stacked};
+use super::{Family, GgufFamily, InGguf, Result, Stacked};
 use crate::directory_parts::{Heads, Parts, layer_windows, refuse_options, top_k};
 use crate::directory_rope::{RopeRules, rope_object};
+use crate::gguf_model::Keys;
+use crate::gguf_parts;
 use crate::json_file::JsonFile;
-use crate::{Activation, GateUp};
+use crate::{Activation, Extras, GateUp, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
     name: "gpt_oss",
@@ -14,9 +16,22 @@ pub(super) const FAMILY: Family = Family {
     defaults,
     read,
     stacked: Stacked::TransposedFused,
-    gguf: InGguf::Refused("gpt-oss"),
+    gguf: InGguf::Read(GgufFamily {
+        name: "gpt-oss",
+        heads: Heads { qkv_bias: true, output_bias: true, ..Heads::PLAIN },
+        truncates_yarn: false,
+        experts: Some(gguf_parts::unshared_experts),
+        complete: complete_gguf,
+        // `<|end|>` also closes the reasoning before an answer.
+        ends: &["<|return|>", "<|call|>", "<|endoftext|>"],
+        ..GgufFamily::BASE
+    }),
     ..Family::BASE
 };
+
+/// The activation of the published models. No key of a GGUF file has it.
+const SWIGLU_ALPHA: f64 = 1.702;
+const SWIGLU_LIMIT: f64 = 7.0;
 
 fn defaults() -> Value {
     json!({
@@ -38,9 +53,17 @@ fn read(json: &JsonFile) -> Result<Parts> {
     parts.attention.windows = layer_windows(json, parts.layers, 2)?;
     // A softmax over the chosen logits equals the renormalised softmax over all.
     parts.experts = Some(top_k(json, 128, "intermediate_size")?);
-    let (alpha, limit) = (json.number("swiglu_alpha")?.unwrap_or(1.702), json.number("swiglu_limit")?.unwrap_or(7.0));
+    let (alpha, limit) =
+        (json.number("swiglu_alpha")?.unwrap_or(SWIGLU_ALPHA), json.number("swiglu_limit")?.unwrap_or(SWIGLU_LIMIT));
     let extras = &mut parts.extras;
     (extras.activation, extras.gate_up) = (Activation::Clamped { alpha, limit }, GateUp::Interleaved);
     (extras.attention_sinks, extras.mlp_bias) = (true, true);
     Ok(parts)
+}
+
+/// The converter splits the interleaved gate and up rows.
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+    gguf_parts::apply_window_pattern(keys, config, 2)?;
+    let activation = Activation::Clamped { alpha: SWIGLU_ALPHA, limit: SWIGLU_LIMIT };
+    Ok(Extras { activation, attention_sinks: true, mlp_bias: true, ..Extras::default() })
 }

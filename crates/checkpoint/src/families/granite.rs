@@ -2,13 +2,18 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result};
+use super::{Family, GgufFamily, InGguf, Result};
 use crate::directory_parts::{Heads, Parts, refuse_options};
 use crate::directory_rope::RopeRules;
+use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
+use crate::{Extras, ModelConfig};
 
 pub(super) const FAMILY: Family =
-    Family { name: "granite", aliases: &["GraniteForCausalLM"], defaults, read, gguf: InGguf::Refused("granite"), ..Family::BASE };
+    Family { name: "granite", aliases: &["GraniteForCausalLM"], defaults, read, gguf: InGguf::Read(GGUF), ..Family::BASE };
+
+/// The converter gives this name to Granite 4.0 too, if it has no Mamba layers.
+pub(super) const GGUF: GgufFamily = GgufFamily { name: "granite", paired_rope: true, complete: complete_gguf, ..GgufFamily::BASE };
 
 fn defaults() -> Value {
     json!({
@@ -28,4 +33,23 @@ pub(super) fn read(json: &JsonFile) -> Result<Parts> {
     parts.extras.residual_scale = json.number("residual_multiplier")?;
     parts.extras.logit_scale = json.number("logits_scaling")?.map(f64::recip);
     Ok(parts)
+}
+
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+    let scale = |key: &str| keys.float(key).map(|found| found.filter(|&scale| scale != 0.0));
+    match scale("attention.scale")? {
+        Some(own) if own.is_finite() && own > 0.0 => config.attention.scale = own,
+        Some(wrong) => return Err(keys.unsupported("attention.scale", wrong)),
+        None => {}
+    }
+    // In Granite's files, this key turns RoPE on and off.
+    let has_rope = keys.flag("rope.scaling.finetuned")?.unwrap_or(true);
+
+    Ok(Extras {
+        embedding_scale: scale("embedding_scale")?,
+        residual_scale: scale("residual_scale")?,
+        logit_scale: scale("logit_scale")?.map(f64::recip),
+        no_rope_layers: (0..config.layers).filter(|_| !has_rope).collect(),
+        ..Extras::default()
+    })
 }

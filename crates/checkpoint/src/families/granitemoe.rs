@@ -2,17 +2,18 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result, granite, granitemoehybrid};
-use crate::GateUp;
+use super::{Family, GgufFamily, InGguf, Result, granite, granitemoehybrid};
 use crate::directory_parts::{Parts, top_k};
+use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
+use crate::{Experts, GateUp, gguf_parts};
 
 pub(super) const FAMILY: Family = Family {
     name: "granitemoe",
     aliases: &["GraniteMoeForCausalLM"],
     defaults,
     read,
-    gguf: InGguf::Refused("granitemoe"),
+    gguf: InGguf::Read(GgufFamily { name: "granitemoe", experts: Some(gguf_experts), ..granite::GGUF }),
     ..granitemoehybrid::FAMILY
 };
 
@@ -27,4 +28,9 @@ fn read(json: &JsonFile) -> Result<Parts> {
     parts.experts = Some(top_k(json, 8, "intermediate_size")?);
     parts.extras.gate_up = GateUp::Concatenated;
     Ok(parts)
+}
+
+fn gguf_experts(keys: &Keys<'_>) -> Result<Experts> {
+    let shared_width = keys.count("expert_shared_feed_forward_length")?.unwrap_or(0);
+    Ok(Experts { shared_width, ..gguf_parts::softmax_experts(keys)? })
 }

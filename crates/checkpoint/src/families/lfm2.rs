@@ -2,13 +2,15 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result};
-use crate::ShortConv;
+use super::{Family, GgufFamily, InGguf, Result};
 use crate::directory_parts::{Heads, Parts, layers_of_type, numbers, positive_count, refuse_options};
 use crate::directory_rope::RopeRules;
+use crate::gguf_model::Keys;
+use crate::gguf_parts::{has_tensor, layers_with};
 use crate::json_file::JsonFile;
 use crate::names::Renames;
 use crate::weights::Slot;
+use crate::{Extras, ModelConfig, ShortConv};
 
 pub(super) const FAMILY: Family = Family {
     name: "lfm2",
@@ -18,8 +20,17 @@ pub(super) const FAMILY: Family = Family {
     tied_field: Some("tie_embedding"),
     read,
     canonical,
-    gguf: InGguf::Refused("lfm2"),
+    gguf: InGguf::Read(GGUF),
     ..Family::BASE
+};
+
+pub(super) const GGUF: GgufFamily = GgufFamily {
+    name: "lfm2",
+    heads: Heads { norms: true, ..Heads::PLAIN },
+    complete: complete_gguf,
+    // In spite of its name, it is the final norm.
+    renames: &[("token_embd_norm.weight", "model.norm.weight")],
+    ..GgufFamily::BASE
 };
 
 /// Parts of the names of a layer's tensors, replaced in this order.
@@ -87,4 +98,13 @@ fn canonical(name: String, slot: Slot) -> (String, Slot) {
         _ => name,
     };
     (name, slot)
+}
+
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+    let conv = ShortConv {
+        layers: layers_with(keys, "shortconv.conv.weight", config.layers),
+        taps: keys.needed("shortconv.l_cache")?,
+        bias: has_tensor(keys, "shortconv.conv.bias"),
+    };
+    Ok(Extras { short_conv: Some(conv).filter(|conv| !conv.layers.is_empty()), ..Extras::default() })
 }

@@ -2,13 +2,20 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result, lfm2};
+use super::{Family, GgufFamily, InGguf, Result, lfm2};
 use crate::directory_parts::{Parts, refuse_options, top_k};
+use crate::gguf_parts;
 use crate::json_file::JsonFile;
 use crate::{Experts, Router, Score};
 
-pub(super) const FAMILY: Family =
-    Family { name: "lfm2_moe", aliases: &["Lfm2MoeForCausalLM"], defaults, read, gguf: InGguf::Refused("lfm2moe"), ..lfm2::FAMILY };
+pub(super) const FAMILY: Family = Family {
+    name: "lfm2_moe",
+    aliases: &["Lfm2MoeForCausalLM"],
+    defaults,
+    read,
+    gguf: InGguf::Read(GgufFamily { name: "lfm2moe", experts: Some(gguf_parts::sigmoid_experts), ..lfm2::GGUF }),
+    ..lfm2::FAMILY
+};
 
 fn defaults() -> Value {
     json!({

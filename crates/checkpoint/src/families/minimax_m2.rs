@@ -2,18 +2,26 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result};
+use super::{Family, GgufFamily, InGguf, Result, RopeExtent};
 use crate::directory_parts::{Heads, Parts, numbers, positive_count, refuse_options, top_k};
 use crate::directory_rope::RopeRules;
+use crate::gguf_parts;
 use crate::json_file::JsonFile;
-use crate::{CheckpointError, QkNorm, Score};
+use crate::{CheckpointError, Extras, QkNorm, Score};
 
 pub(super) const FAMILY: Family = Family {
     name: "minimax_m2",
     aliases: &["MiniMaxM2ForCausalLM"],
     defaults,
     read,
-    gguf: InGguf::Refused("minimax-m2"),
+    gguf: InGguf::Read(GgufFamily {
+        name: "minimax-m2",
+        heads: Heads { norms: true, ..Heads::PLAIN },
+        rope: RopeExtent::Partial,
+        experts: Some(gguf_parts::sigmoid_experts),
+        complete: |_, _| Ok(Extras { qk_norm: QkNorm::AcrossHeads, ..Extras::default() }),
+        ..GgufFamily::BASE
+    }),
     ..Family::BASE
 };
 

@@ -2,18 +2,21 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result};
-use crate::QueryScale;
+use super::{Family, GgufFamily, InGguf, Result};
 use crate::directory_parts::{Heads, Parts, positive_count, refuse_options, same_window};
 use crate::directory_rope::{RopeRules, rope_object};
+use crate::gguf_model::Keys;
+use crate::gguf_parts;
 use crate::json_file::JsonFile;
+use crate::parts::count;
+use crate::{Extras, ModelConfig, QueryScale};
 
 pub(super) const FAMILY: Family = Family {
     name: "ministral3",
     aliases: &["Ministral3ForCausalLM"],
     defaults,
     read,
-    gguf: InGguf::Refused("mistral3"),
+    gguf: InGguf::Read(GgufFamily { name: "mistral3", paired_rope: true, complete: complete_gguf, ..GgufFamily::BASE }),
     ..Family::BASE
 };
 
@@ -43,4 +46,17 @@ pub(super) fn query_scale(json: &JsonFile, max_positions: usize) -> Result<Optio
     let field = "original_max_position_embeddings";
     let period = positive_count(&rope, field, json.count(field)?.unwrap_or(max_positions))?;
     Ok(Some(QueryScale { beta, period, offset: 0, with_rope: true }))
+}
+
+/// Mistral Small 3.1 has this architecture's name too, without YaRN or a query scale.
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+    gguf_parts::apply_mscale(keys, config, 1.0, |_| 1.0)?;
+    let Some(beta) = keys.float("attention.temperature_scale")?.filter(|&beta| beta != 0.0) else { return Ok(Extras::default()) };
+    if !beta.is_finite() {
+        return Err(keys.unsupported("attention.temperature_scale", beta));
+    }
+    let key = "rope.scaling.original_context_length";
+    let period = keys.needed(key)?;
+    count(keys.gguf.file, &keys.name(key), period, usize::MAX)?;
+    Ok(Extras { query_scale: Some(QueryScale { beta, period, offset: 0, with_rope: true }), ..Extras::default() })
 }

@@ -2,14 +2,25 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result};
-use crate::GateUp;
+use super::{Family, GgufFamily, InGguf, Result, RopeExtent};
 use crate::directory_parts::{Heads, Parts, refuse_options, same_window};
 use crate::directory_rope::RopeRules;
+use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
+use crate::parts::count;
+use crate::{Extras, GateUp, LongRope, ModelConfig, POSITIONS_MAX, Positions, Rope, Scaling};
 
 pub(super) const FAMILY: Family =
-    Family { name: "phi3", aliases: &["Phi3ForCausalLM"], defaults, read, gguf: InGguf::Refused("phi3"), ..Family::BASE };
+    Family { name: "phi3", aliases: &["Phi3ForCausalLM"], defaults, read, gguf: InGguf::Read(GGUF), ..Family::BASE };
+
+const GGUF: GgufFamily = GgufFamily {
+    name: "phi3",
+    heads: Heads { joined: true, ..Heads::PLAIN },
+    rope: RopeExtent::Partial,
+    complete: complete_gguf,
+    renames: &[("ffn_up.weight", "mlp.gate_up_proj.weight")],
+    ..GgufFamily::BASE
+};
 
 fn defaults() -> Value {
     json!({
@@ -26,4 +37,25 @@ fn read(json: &JsonFile) -> Result<Parts> {
     parts.attention.windows = same_window(json, parts.layers, json.count("sliding_window")?)?;
     parts.extras.gate_up = GateUp::Concatenated;
     Ok(parts)
+}
+
+/// The window and the switch to LongRoPE's long factors are as in transformers. llama.cpp has neither.
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+    let mut extras = Extras { gate_up: GateUp::Concatenated, ..Extras::default() };
+    let short = keys.rope_factors("rope_factors_short.weight")?;
+    let long = keys.rope_factors("rope_factors_long.weight")?;
+    let (short, long, rope) = match (short, long, &mut config.positions) {
+        (None, None, _) => return Ok(extras),
+        (Some(short), Some(long), Positions::Rotary(rope)) if rope.scaling == Scaling::Plain => (short, long, rope),
+        _ => return Err(keys.unsupported("rope.scaling.type", "LongRoPE with one list of factors, or beside other scaling")),
+    };
+
+    let key = "rope.scaling.original_context_length";
+    let short_tokens = keys.needed(key)?;
+    count(keys.gguf.file, &keys.name(key), short_tokens, POSITIONS_MAX)?;
+    rope.scaling = Scaling::Factors(short);
+    let long = LongRope { short_tokens, rope: Rope { theta: rope.theta, scaling: Scaling::Factors(long) } };
+    extras.long_rope = (config.max_positions > short_tokens).then_some(long);
+    extras.rope_scale = keys.float("rope.scaling.attn_factor")?;
+    Ok(extras)
 }

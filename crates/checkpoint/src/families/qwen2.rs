@@ -14,7 +14,12 @@ pub(super) const FAMILY: Family = Family {
     defaults,
     needs_complete_config: true,
     read,
-    gguf: InGguf::Read(GgufFamily { name: "qwen2", heads: Heads { qkv_bias: true, ..Heads::PLAIN }, ..GgufFamily::BASE }),
+    gguf: InGguf::Read(GgufFamily {
+        name: "qwen2",
+        aliases: &["qwen2vl"],
+        heads: Heads { qkv_bias: true, ..Heads::PLAIN },
+        ..GgufFamily::BASE
+    }),
     ..Family::BASE
 };
 

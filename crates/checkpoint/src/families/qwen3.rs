@@ -13,7 +13,12 @@ pub(super) const FAMILY: Family = Family {
     defaults: qwen2::defaults,
     needs_complete_config: true,
     read,
-    gguf: InGguf::Read(GgufFamily { name: "qwen3", heads: Heads { norms: true, ..Heads::PLAIN }, ..GgufFamily::BASE }),
+    gguf: InGguf::Read(GgufFamily {
+        name: "qwen3",
+        aliases: &["qwen3vl"],
+        heads: Heads { norms: true, ..Heads::PLAIN },
+        ..GgufFamily::BASE
+    }),
     ..Family::BASE
 };
 

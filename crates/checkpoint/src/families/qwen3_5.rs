@@ -10,6 +10,7 @@ use crate::gguf_parts::layers_with;
 use crate::json_file::JsonFile;
 use crate::names::zero_centred_norms;
 use crate::parts::count;
+use crate::weights::Slot;
 use crate::{DeltaNet, Extras, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
@@ -27,7 +28,12 @@ pub(super) const GGUF: GgufFamily = GgufFamily {
     heads: Heads { norms: true, ..Heads::PLAIN },
     rope: RopeExtent::Partial,
     complete: complete_gguf,
-    renames: &[("attn_qkv.weight", "linear_attn.in_proj_qkv.weight")],
+    renames: &[
+        ("attn_qkv.weight", "linear_attn.in_proj_qkv.weight"),
+        ("attn_qkv_gate.weight", "linear_attn.in_proj_qkv+z.weight"),
+        ("ssm_beta_alpha.weight", "linear_attn.in_proj_b+a.weight"),
+    ],
+    split: joined_projections,
     ..GgufFamily::BASE
 };
 
@@ -80,4 +86,16 @@ fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
     };
     let (delta_net, shared_expert_gate) = (Some(net).filter(|net| !net.layers.is_empty()), config.experts.is_some());
     Ok(Extras { attention_gate: true, shared_expert_gate, delta_net, ..Extras::default() })
+}
+
+/// Newer converters put two projections of one input into one tensor, the second below the first.
+fn joined_projections(_: &ModelConfig, extras: &Extras, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
+    let (module, projections) = name.strip_suffix(".weight")?.split_once(".in_proj_")?;
+    let (first, second) = projections.split_once('+')?;
+    let net = extras.delta_net.as_ref()?;
+    let &[rows, _] = &slot.shape[..] else { return None };
+    let second_rows = if second == "z" { net.value_heads * net.value_dim } else { net.value_heads };
+    let cut = rows.checked_sub(second_rows).filter(|cut| *cut > 0)?;
+    let part = |projection: &str, rows| (format!("{module}.in_proj_{projection}.weight"), slot.rows(&rows));
+    Some(vec![part(first, 0..cut), part(second, cut..rows)])
 }

@@ -16,9 +16,11 @@ pub(super) const FAMILY: Family = Family {
     defaults,
     read,
     canonical: zero_centred_norms,
-    gguf: InGguf::Read(GgufFamily { name: "qwen35moe", experts: Some(gguf_experts), ..qwen3_5::GGUF }),
+    gguf: InGguf::Read(GGUF),
     ..Family::BASE
 };
+
+pub(super) const GGUF: GgufFamily = GgufFamily { name: "qwen35moe", experts: Some(gguf_experts), ..qwen3_5::GGUF };
 
 /// No layer is dense, so `intermediate_size` is never used.
 fn defaults() -> Value {

@@ -15,6 +15,7 @@ pub(super) const FAMILY: Family = Family {
     read,
     gguf: InGguf::Read(GgufFamily {
         name: "qwen3moe",
+        aliases: &["qwen3vlmoe"],
         heads: Heads { norms: true, ..Heads::PLAIN },
         experts: Some(gguf_parts::unshared_experts),
         ..GgufFamily::BASE

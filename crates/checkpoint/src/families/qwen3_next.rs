@@ -2,10 +2,14 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result, qwen3_5_moe};
+use super::{Family, GgufFamily, InGguf, Result, qwen3_5_moe};
 use crate::directory_parts::{Parts, dense_layers};
+use crate::gguf_model::Keys;
+use crate::gguf_parts::has_tensor;
 use crate::json_file::JsonFile;
-use crate::names::zero_centred_norms;
+use crate::names::{part_of, zero_centred_norms};
+use crate::weights::Slot;
+use crate::{Extras, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
     name: "qwen3_next",
@@ -13,7 +17,17 @@ pub(super) const FAMILY: Family = Family {
     defaults,
     read,
     canonical: zero_centred_norms,
-    gguf: InGguf::Refused("qwen3next"),
+    gguf: InGguf::Read(GgufFamily {
+        name: "qwen3next",
+        complete: complete_gguf,
+        renames: &[
+            ("attn_qkv.weight", "linear_attn.in_proj_qkv.weight"),
+            ("ssm_in.weight", "linear_attn.in_proj_qkvz.weight"),
+            ("ssm_ba.weight", "linear_attn.in_proj_ba.weight"),
+        ],
+        split: beta_and_decay_by_head,
+        ..qwen3_5_moe::GGUF
+    }),
     ..Family::BASE
 };
 
@@ -37,4 +51,27 @@ fn read(json: &JsonFile) -> Result<Parts> {
     parts.extras.dense_layers = dense_layers(json, parts.layers)?;
     parts.extras.delta_inputs_by_head = true;
     Ok(parts)
+}
+
+/// Unlike Qwen3.5's, the value heads keep their order. Early files also keep the input projections as they are.
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+    let mut extras = (qwen3_5_moe::GGUF.complete)(keys, config)?;
+    if let Some(net) = &mut extras.delta_net {
+        net.tiled = false;
+    }
+    extras.delta_inputs_by_head = has_tensor(keys, "ssm_in.weight");
+    Ok(extras)
+}
+
+/// The converter regroups `in_proj_qkvz` but not `in_proj_ba`. Each key head's rows of that become pieces of two projections.
+fn beta_and_decay_by_head(_: &ModelConfig, extras: &Extras, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
+    let module = name.strip_suffix(".in_proj_ba.weight").filter(|_| !extras.delta_inputs_by_head)?;
+    let net = extras.delta_net.as_ref()?;
+    let &[rows, columns] = &slot.shape[..] else { return None };
+    let count = 2 * net.key_heads;
+    let piece = |index: usize| {
+        let name = format!("{module}.in_proj_{}.shard_{}.weight", ["b", "a"][index % 2], index / 2);
+        (name, part_of(slot, (index, count), [rows / count, columns]))
+    };
+    (rows == 2 * net.value_heads).then(|| (0..count).map(piece).collect())
 }

@@ -2,13 +2,21 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, InGguf, Result};
+use super::{Family, GgufFamily, InGguf, Result};
 use crate::directory_parts::{Heads, Parts, layer_windows, no_rope_layers, refuse_options};
 use crate::directory_rope::RopeRules;
+use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
+use crate::{Extras, ModelConfig};
 
-pub(super) const FAMILY: Family =
-    Family { name: "smollm3", aliases: &["SmolLM3ForCausalLM"], defaults, read, gguf: InGguf::Refused("smollm3"), ..Family::BASE };
+pub(super) const FAMILY: Family = Family {
+    name: "smollm3",
+    aliases: &["SmolLM3ForCausalLM"],
+    defaults,
+    read,
+    gguf: InGguf::Read(GgufFamily { name: "smollm3", paired_rope: true, complete: complete_gguf, ..GgufFamily::BASE }),
+    ..Family::BASE
+};
 
 fn defaults() -> Value {
     json!({
@@ -28,4 +36,11 @@ fn read(json: &JsonFile) -> Result<Parts> {
     };
     parts.extras.no_rope_layers = no_rope;
     Ok(parts)
+}
+
+/// Older files have no pattern. Every fourth layer of the published model lacks RoPE.
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+    let pattern = keys.by_layer("attention.rope_pattern", config.layers)?;
+    let lacks_rope = |layer: &usize| pattern.as_ref().map_or(layer % 4 == 3, |flags| flags[*layer] == 0);
+    Ok(Extras { no_rope_layers: (0..config.layers).filter(lacks_rope).collect(), ..Extras::default() })
 }

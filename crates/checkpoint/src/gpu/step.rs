@@ -59,7 +59,8 @@ impl Kernels {
 
     /// The same for a checkpoint. Marlin takes no GGUF.
     pub fn of(checkpoint: &Checkpoint, capability: i32) -> Self {
-        let is_gguf_block = |name| checkpoint.tensor_type(name).is_some_and(|stored| stored.block().0 > 1);
+        let has_blocks = |name| checkpoint.tensor_type(name).is_some_and(|stored| stored.block().0 > 1);
+        let is_gguf_block = |name| has_blocks(name) || checkpoint.quantized_bytes(name).is_some();
         Self { dequantizes: checkpoint.path().is_file() && checkpoint.tensor_names().any(is_gguf_block), ..Self::all(capability) }
     }
 

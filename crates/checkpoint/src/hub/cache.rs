@@ -44,7 +44,7 @@ impl Hub {
         let dir = store.snapshot(commit.hash());
         commit.each_missing(&dir, files, progress, |download, name| store.fetch(download, commit.hash(), name))?;
         // A read-only cache that already has the snapshot still serves.
-        let names = if id.quantization.is_some() { commit.ggufs().record(&dir) } else { Ok(()) };
+        let names = if commit.id.quantization.is_some() { commit.ggufs().record(&dir) } else { Ok(()) };
         if let Err(error) = store.record(commit.hash()).and(names) {
             progress(&format!("{}@{} is not recorded for offline use: {error}", id.repository, id.revision));
         }
@@ -89,6 +89,10 @@ impl<'a> Store<'a> {
         let by_ref = fs::read_to_string(&self.ref_path).ok().map(|commit| self.snapshot(&commit));
         if self.id.quantization.is_some() {
             return by_ref.into_iter().chain([self.snapshot(&self.id.revision)]).find(|dir| self.id.path_in(dir).is_ok());
+        }
+        let is_gguf = |dir: &PathBuf| files != Files::Adapter && self.id.path_in(dir).is_ok_and(|path| path.is_file());
+        if let Some(dir) = by_ref.iter().cloned().chain([self.snapshot(&self.id.revision)]).find(is_gguf) {
+            return Some(dir);
         }
         let config = if files == Files::Adapter { crate::lora::CONFIG } else { CONFIG };
         let dir = by_ref.filter(|dir| dir.join(config).exists()).unwrap_or_else(|| self.snapshot(&self.id.revision));

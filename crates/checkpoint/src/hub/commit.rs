@@ -53,8 +53,8 @@ const LISTING_BYTES_MAX: u64 = 64 << 20;
 
 /// The file list of one commit.
 pub struct Commit {
-    hub: Hub,
-    /// With the commit as its revision.
+    pub(super) hub: Hub,
+    /// With the commit as its revision, and with the quantization of a GGUF model also where none was named.
     pub(super) id: ModelId,
     files: Vec<HubFile>,
 }
@@ -92,8 +92,7 @@ impl Hub {
     /// Asks which commit `id` names and which files it has.
     ///
     /// # Errors
-    /// When the Hub refuses or cannot be reached, or the repository holds no safetensors model, or no GGUF model of that
-    /// quantization.
+    /// When the Hub refuses or cannot be reached, or the repository holds no model, or no GGUF model of that quantization.
     pub fn commit(&self, id: &ModelId) -> Result<Commit> {
         self.list(id, Files::All, Some(&|line: &str| self.notify.iter().for_each(|notify| notify(line))))
     }
@@ -111,7 +110,7 @@ impl Hub {
         if !is_plain(&sha) {
             return Err(HubError::failed(format_args!("{sha:?} is not a commit")));
         }
-        let commit = Commit { hub: self.clone(), id: id.at(&sha), files };
+        let mut commit = Commit { hub: self.clone(), id: id.at(&sha), files };
         match (&id.quantization, needed) {
             (None, Files::Adapter) => return Ok(commit),
             (Some(_), Files::Adapter) => return Err(HubError::failed("LoRA adapters are not read from GGUF files")),
@@ -120,9 +119,12 @@ impl Hub {
         }
         if commit.single_weights().is_none() && commit.file(INDEX).is_none() {
             let ggufs = commit.ggufs();
-            let choice = || format!("GGUF files; name one as {}:QUANTIZATION, with one of {}", id.repository, ggufs.labels());
-            let found = (!ggufs.names().is_empty()).then(choice);
-            let found = found.or_else(|| crate::misplaced::other_weights(commit.files.iter().map(|file| file.name.as_str())));
+            if let Some(name) = ggufs.default_model() {
+                let quantization = ggufs.label(name);
+                commit.id.quantization = Some(quantization.into());
+                return commit.gguf_files(quantization).map(|_| commit);
+            }
+            let found = crate::misplaced::other_weights(commit.files.iter().map(|file| file.name.as_str()));
             let found = found.map(|found| format!(", but {found}")).unwrap_or_default();
             return Err(HubError::failed(format_args!("the repository has neither {WEIGHTS} nor {INDEX}{found}")));
         }
@@ -177,7 +179,11 @@ impl Commit {
                 in_parallel(missing.collect(), |name| large(name).map_err(|error| error.within(name)))
             };
             if let Some(quantization) = &self.id.quantization {
-                return all_large(self.gguf_files(quantization)?.iter().map(String::as_str).collect());
+                let names = self.gguf_files(quantization)?;
+                if !names.iter().all(|name| self.file(name).is_some_and(|file| file.is_at(&dir.join(name)))) {
+                    self.check_gguf(client, &names[0], progress)?;
+                }
+                return all_large(names.iter().map(String::as_str).collect());
             }
             if files == Files::Adapter {
                 let weights = crate::lora::WEIGHTS.into_iter().find(|name| self.file(name).is_some());
@@ -242,7 +248,7 @@ impl Commit {
         }
     }
 
-    fn file(&self, name: &str) -> Option<&HubFile> {
+    pub(super) fn file(&self, name: &str) -> Option<&HubFile> {
         self.files.iter().find(|file| file.name == name)
     }
 }

@@ -10,6 +10,8 @@ const FIRST_PART: &str = "-00001-of-";
 /// Repositories keep split models in a directory for each quantization.
 const DEPTH_MAX: usize = 3;
 
+/// What llama.cpp takes of a repository if no quantization is named, in this order, and else the first model.
+const DEFAULTS: [&str; 2] = ["Q4_K_M", "Q8_0"];
 /// Draft heads and importance matrices begin so.
 const OTHER_PREFIXES: [&str; 4] = ["mtp-", "eagle3-", "dflash-", "imatrix"];
 /// Beside a repository's `snapshots`. It has a file for each commit, with the names of its GGUF models on the Hub.
@@ -88,6 +90,20 @@ impl GgufModels {
             }
         };
         Err(HubError::new(HubErrorKind::NotFound, message))
+    }
+
+    /// All models, the one that a repository without a quantization stands for first.
+    pub(super) fn by_preference(&self) -> Vec<&str> {
+        let mut all: Vec<&str> = self.names.iter().chain(&self.absent).map(String::as_str).collect();
+        let preferred: Vec<&str> =
+            DEFAULTS.iter().filter_map(|quantization| self.matching(quantization).first().copied()).collect();
+        all.sort_by_key(|name| (preferred.iter().position(|own| own == name).unwrap_or(DEFAULTS.len()), *name));
+        all
+    }
+
+    /// The model that a repository without a quantization stands for, if it is here.
+    pub(super) fn default_model(&self) -> Option<&str> {
+        self.by_preference().first().copied().filter(|name| self.absent.iter().all(|absent| absent != name))
     }
 
     /// By the end of the file's name, or else of its directory's.
@@ -185,6 +201,15 @@ mod tests {
         assert_eq!(parts(&select("Q8_0")), ["Q8_0/m-Q8_0-00001-of-00002.gguf", "Q8_0/m-Q8_0-00002-of-00002.gguf"]);
         assert!(select("Q2").contains("several GGUF files; give one of a-Q2, b-Q2"));
         assert!(select("Q5").ends_with("it has Q8_0, a-Q2, b-Q2, BF16, Q4_K, Q4_K_M, UD-Q4_K_M, f16"), "{}", select("Q5"));
+    }
+
+    #[test]
+    fn a_repository_without_a_quantization_gets_the_choice_of_llama_cpp() {
+        let default = |names: &str| GgufModels::among(names.split(' ')).default_model().map(str::to_owned);
+        assert_eq!(default("m-BF16.gguf m-Q8_0.gguf m-UD-Q4_K_M.gguf m-Q4_K_M.gguf").unwrap(), "m-Q4_K_M.gguf");
+        assert_eq!(default("m-BF16.gguf m-Q8_0.gguf").unwrap(), "m-Q8_0.gguf");
+        assert_eq!(default("mmproj-Q8_0.gguf m-Q6_K.gguf m-MXFP4.gguf").unwrap(), "m-MXFP4.gguf");
+        assert_eq!(default("README.md"), None);
     }
 
     #[test]

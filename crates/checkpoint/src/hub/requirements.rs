@@ -120,7 +120,7 @@ fn check_gpu(model: &Checkpoint, parallel: Parallel, gpu_bytes: u64) -> Result<(
     Err(HubError::new(HubErrorKind::Mismatch, message))
 }
 
-fn unsupported(error: impl std::fmt::Display) -> HubError {
+pub(super) fn unsupported(error: impl std::fmt::Display) -> HubError {
     HubError::new(HubErrorKind::Unsupported, error)
 }
 
@@ -140,8 +140,15 @@ fn is_quantized(model: &Checkpoint) -> bool {
 /// The LM head may be tied, or absent from an embedding model.
 fn check_index(model: &Checkpoint, tensors: &[String]) -> std::result::Result<(), CheckpointError> {
     let group = |name: &str| name.split_once(".experts.").map_or(name, |(layer, _)| layer).to_owned();
-    let slot =
-        Slot { file: 0, range: 0..0, dtype: Ok(TensorType::F32), shape: vec![0, 0], order: Order::Canonical, quantized: None };
+    let slot = Slot {
+        file: 0,
+        range: 0..0,
+        dtype: Ok(TensorType::F32),
+        shape: vec![0, 0],
+        order: Order::Canonical,
+        quantized: None,
+        codebook: None,
+    };
     let canonical = |name: &String| {
         let weight = CODES.iter().find_map(|(codes, weight)| Some(format!("{}{weight}", name.strip_suffix(codes)?)));
         names::in_directory(&model.config, weight.unwrap_or_else(|| name.clone()), slot.clone())

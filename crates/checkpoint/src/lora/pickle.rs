@@ -206,7 +206,7 @@ impl<'a> Machine<'a> {
         let bytes_for = |sides: &[usize]| sides.iter().try_fold(*element_bytes, |product, side| product.checked_mul(*side));
         let start = bytes.start.checked_add(bytes_for(&[self.count(offset)?])?)?;
         let end = start.checked_add(bytes_for(&shape)?).filter(|end| *end <= bytes.end)?;
-        Some(Slot { file: 0, range: start..end, dtype: dtype.clone(), shape, order, quantized: None })
+        Some(Slot { file: 0, range: start..end, dtype: dtype.clone(), shape, order, quantized: None, codebook: None })
     }
 
     fn tensors(&self) -> Result<Vec<(String, Slot)>> {

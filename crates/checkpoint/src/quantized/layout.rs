@@ -351,8 +351,8 @@ impl Tensors<'_> {
             return self.misfit(&layout.scales, &format!("at most {GROUPS_MAX} groups"));
         }
         let (file, range) = (layout.codes.slot.file, 0..4 * layout.rows * columns);
-        let slot =
-            Slot { file, range, dtype: Ok(TensorType::F32), shape, order: Order::Canonical, quantized: Some(Arc::new(layout)) };
+        let quantized = Some(Arc::new(layout));
+        let slot = Slot { file, range, dtype: Ok(TensorType::F32), shape, order: Order::Canonical, quantized, codebook: None };
         Ok((name.into(), slot))
     }
 

@@ -74,7 +74,8 @@ impl Checkpoint {
 
     /// The columns of a whole matrix that share a scale. `None` unless a row has several such groups.
     pub(crate) fn group_columns(&self, weight: &Weight) -> Option<usize> {
-        let of_gguf = || self.tensor_type(&weight.name).map(|stored| stored.block().0);
+        let of_codebook = || Some(self.weights.slot(&weight.name)?.codebook?.block().0);
+        let of_gguf = || of_codebook().or_else(|| self.tensor_type(&weight.name).map(|stored| stored.block().0));
         self.format(weight).map(|format| format.group).or_else(of_gguf).filter(|group| (2..weight.shape[1]).contains(group))
     }
 

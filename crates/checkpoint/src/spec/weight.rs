@@ -128,7 +128,7 @@ pub struct Norm {
 
 impl Weight {
     /// A stored tensor that is not split.
-    pub(super) fn replicated(name: String, shape: &[usize]) -> Self {
+    pub(crate) fn replicated(name: String, shape: &[usize]) -> Self {
         Self { name, shape: shape.to_vec(), shard: Shard::Replicated, cut: None, values: Values::Stored }
     }
 

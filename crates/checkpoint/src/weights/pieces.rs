@@ -1,4 +1,5 @@
-//! Weights that files store as several tensors, rows after rows: the shards of an n-gram table, and KDA's three convolutions.
+//! Weights that files store as several tensors, rows after rows: the shards of an n-gram table, KDA's three convolutions, and the
+//! heads of projections that GGUF's converter regroups.
 
 use std::collections::BTreeMap;
 use std::path::Path;

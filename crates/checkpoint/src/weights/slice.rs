@@ -69,6 +69,9 @@ impl Checkpoint {
 
     /// As [`Self::quantized_bytes`], for that slice.
     pub fn quantized_weight_bytes(&self, weight: &Weight) -> Option<usize> {
+        if let Some(bytes) = self.weights.codebook_bytes(weight) {
+            return Some(bytes);
+        }
         let (layout, columns) = (self.weights.first_slot(&weight.name)?.quantized.as_ref()?, *weight.shape.last()?);
         Some(weight.elements() / columns * layout.row_bytes(columns))
     }
@@ -115,7 +118,7 @@ impl Slot {
     }
 
     /// Some rows as a tensor of their own. Where rows lie as rotary pairs, they must be whole heads.
-    fn rows(&self, rows: &Range<usize>) -> Self {
+    pub(crate) fn rows(&self, rows: &Range<usize>) -> Self {
         let at = |row: usize| self.range.start + row * self.row_bytes();
         let order = match self.order {
             Order::Paired { heads, turned } => Order::Paired { heads: heads * rows.len() / self.shape[0], turned },

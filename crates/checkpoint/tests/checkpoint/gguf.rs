@@ -226,7 +226,7 @@ fn tensors_of_hostile_files() {
     refused(&norm(|t| t.shape = vec![u64::MAX, 2]), &["output_norm.weight", "overflows"]);
     refused(&norm(|t| t.shape = vec![1 << 33, 1 << 33, 1 << 33]), &["output_norm.weight", "overflows"]);
     refused(&norm(|t| t.shape = vec![1; 5]), &["output_norm.weight: sides", "limit is 4"]);
-    refused(&norm(|t| t.kind = 10), &["output_norm.weight", "Q2_K", "supported: F32"]);
+    refused(&norm(|t| t.kind = 35), &["output_norm.weight", "TQ2_0", "supported: F32"]);
     refused(&norm(|t| t.kind = 999), &["output_norm.weight", "number 999"]);
     refused(&norm(|t| (t.kind, t.shape) = (8, vec![33])), &["output_norm.weight", "broken blocks"]);
     refused(&tiny_gguf().with("blk.2.ffn_up.weight", |t| t.name = "blk.2.ffn_gate.weight".into()).build(), &["twice"]);
@@ -245,7 +245,7 @@ fn tensors_of_hostile_files() {
 #[test]
 fn configurations_that_do_not_add_up() {
     let cases: [(Gguf, &str); 15] = [
-        (tiny_gguf().text("general.architecture", "deepseek2"), "deepseek2 (other than as a directory"),
+        (tiny_gguf().text("general.architecture", "olmo2"), "olmo2 (other than as a directory"),
         (tiny_gguf().without("general.architecture"), "general.architecture"),
         (tiny_gguf().u32("llama.block_count", 0), "num_hidden_layers"),
         (tiny_gguf().u32("llama.block_count", u32::MAX), "num_hidden_layers"),

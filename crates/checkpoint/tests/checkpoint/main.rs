@@ -7,6 +7,7 @@ mod extras;
 mod families;
 mod gemma4;
 mod gguf;
+mod gguf_converted;
 mod gguf_keys;
 mod grammar;
 mod lora;

@@ -87,15 +87,15 @@ pub async fn up(mut args: UpArgs) -> Result<()> {
         tell("note: --revision is ignored: the model is a local path");
     }
     let named = args.served.at_revision(&args.model).map_err(|reason| Exit::Usage.error(reason))?;
-    if args.first_name().is_none() {
-        args.served.served_model_name.extend(ModelId::name_of_gguf(&named));
-    }
     let joins = bind_joins(&args).await?;
     let requirements = args.requirements();
     let ranks: Vec<usize> =
         requirements.parallel.iter().map(|parallel| parallel.world().div_ceil(args.nodes.hosts.into())).collect();
     args.nodes.devices.flags(&ranks).map_err(|reason| Exit::Usage.error(reason))?;
     args.model = args.nodes.hub.fetch("--model", &named, &requirements)?;
+    if args.first_name().is_none() {
+        args.served.served_model_name.extend(ModelId::name_of_file(&named, &args.model));
+    }
     // Mock engines have no experts.
     if args.checksum_engine.is_none() {
         args.nodes.resolve_data_parallel(&args.model, &requirements)?;

@@ -30,7 +30,7 @@ pub struct PullArgs {
     /// Download only the config and tokenizer, which is all that a coordinator needs; a GGUF file is downloaded whole
     #[arg(long)]
     no_weights: bool,
-    /// Download the weights even if the config or the tensor index shows that Millrace cannot serve the model
+    /// Download the weights even if the config, the tensor index or a GGUF header shows that Millrace cannot serve the model
     #[arg(long)]
     no_check: bool,
     #[arg(
@@ -67,8 +67,9 @@ pub fn run(args: &PullArgs) -> Result<()> {
             (dir, commit)
         }
     };
-    let (path, dir) = (args.source.path_in(&dir)?.display().to_string(), dir.display().to_string());
-    let weights = !args.no_weights || args.source.quantization.is_some();
+    let path = args.source.path_in(&dir)?;
+    let weights = !args.no_weights || path.is_file();
+    let (path, dir) = (path.display().to_string(), dir.display().to_string());
     let answer = json!({"name": name, "commit": commit, "dir": dir, "path": path, "weights": weights});
     args.shape.print(&answer, &Page::new().line(format_args!("{path}: {name}@{commit}")).named("model", "name", [&answer]))
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use half::f16;
 use millrace_checkpoint::spec::{self, Shard, Weight};
-use millrace_checkpoint::{Checkpoint, ModelSpec, TensorType, TensorView};
+use millrace_checkpoint::{Checkpoint, CodebookFormat, CodebookMatrix, ModelSpec, TensorType, TensorView};
 use millrace_kernels::matrix::BLOCK;
 use millrace_kernels::{BlockFormat, Format, Isa, Matrix, Norm, Packer, Source, convert};
 use tch::{Device, Kind, Tensor};
@@ -145,7 +145,7 @@ impl<'a> Loader<'a> {
         let order = quantized::shared_order(&parts);
         let mut matrices = weights.iter().zip(parts).map(|(weight, part)| match part {
             Some(part) => quantized::pack(&self.packer, part, order.as_deref()),
-            None => self.pack(&self.checkpoint.weight_reblocked(weight, &|rows| self.reblocked(rows))?),
+            None => self.pack_weight(weight),
         });
         let mut matrix = matrices.next().expect("a linear layer has weights")?;
         matrices.try_for_each(|part| part.map(|part| matrix.append(part)))?;
@@ -153,6 +153,21 @@ impl<'a> Loader<'a> {
             matrix.set_column_order(order);
         }
         Ok(matrix)
+    }
+
+    fn pack_weight(&self, weight: &Weight) -> Result<Matrix, ModelError> {
+        let is_kept = self.compute.weights == Weights::Kept;
+        let Some(CodebookMatrix { format, columns, bytes, .. }) =
+            is_kept.then(|| self.checkpoint.codebook_weight(weight)).flatten()
+        else {
+            return self.pack(&self.checkpoint.weight_reblocked(weight, &|rows| self.reblocked(rows))?);
+        };
+        Ok(match format {
+            CodebookFormat::IQ4_NL => self.packer.pack_blocks(columns, BlockFormat::IQ4_NL, &bytes)?,
+            CodebookFormat::IQ4_XS => self.packer.pack_blocks(columns, BlockFormat::IQ4_XS, &bytes)?,
+            CodebookFormat::Lut4(table) => self.packer.pack_lut(columns, table, &bytes)?,
+            other => unreachable!("no kernel for {other:?}"),
+        })
     }
 
     fn pack(&self, view: &TensorView<'_>) -> Result<Matrix, ModelError> {
@@ -164,7 +179,7 @@ impl<'a> Loader<'a> {
         Ok(self.packer.pack(columns, &[Source { format, bytes: &bytes }])?)
     }
 
-    /// Whether the kernels keep any weights in the form of a quantised safetensors checkpoint.
+    /// Whether the kernels keep any weights in the form of a quantised safetensors checkpoint, or as codes into a table.
     pub(crate) fn keeps_quantized(&self) -> bool {
         self.compute.weights == Weights::Kept
             && self.checkpoint.tensor_names().any(|name| self.checkpoint.quantized_bytes(name).is_some())

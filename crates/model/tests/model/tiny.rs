@@ -68,6 +68,14 @@ fn gguf_files_give_the_answers_of_their_directories() {
 }
 
 #[test]
+fn files_of_llama_cpp_give_the_reference_answers() {
+    each(tiny::gguf_files(), |file| {
+        support::golden_batch(file, &mut load(file, fixed(Dtype::F32)), 64);
+        support::golden_batch(file, &mut support::in_tensors(file, tch::Device::Cpu, Dtype::F32), 64);
+    });
+}
+
+#[test]
 fn a_recurrent_state_is_not_rewound() {
     let mut engine = load(&support::repository().join("tests/data/tiny-qwen3-5"), fixed(Dtype::F32));
     engine.step(&Step { rows: vec![row(&[5; 9], 0, [0])] }, &mut |_| ()).unwrap();

@@ -294,7 +294,7 @@ fn take(sequence: &mut Sequence, logits: &[f32]) {
 }
 
 pub fn goldens(model: &Path) -> Vec<Golden> {
-    read_golden(&model.join("golden.jsonl"))
+    read_golden(&tiny::golden_file(model))
 }
 
 /// The reference's tokens and logits in f32, with all prompts in one batch.

@@ -62,7 +62,7 @@ async fn holds_no_block(fleet: &Fleet, model: &Path) {
 }
 
 async fn check(fleet: &Fleet, path: &Path) {
-    let (at, model, rows) = (fleet.gateways[0], name(path), read(&path.join("golden.jsonl")));
+    let (at, model, rows) = (fleet.gateways[0], name(path), read(&tiny::golden_file(path)));
     for row in &rows {
         let answer = ask(at, model, row).await;
         assert!(answer["millrace"]["handover"]["bytes"].as_u64() > Some(0), "{model}: no KV transfer: {answer}");
@@ -177,6 +177,14 @@ async fn the_families_of_a_slice_give_the_reference_ids_through_a_kv_transfer() 
     let (sliced, representative) = sliced_and_representative();
     // Another folder of models, named by `MILLRACE_TINY_MODELS`, has no slices.
     check_all(if sliced.is_empty() { &representative } else { &sliced }).await;
+}
+
+/// Every architecture and tensor type, as llama.cpp's own tools write them.
+#[tokio::test(flavor = "multi_thread")]
+async fn ci_gguf_files_give_the_reference_ids_through_a_kv_transfer() {
+    for files in tiny::gguf_files().chunks(3 * MODELS_AT_ONCE) {
+        check_all(files).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -141,9 +141,10 @@ impl Loader<'_> {
         for (weight, codes) in weights.iter().zip(codes) {
             let part = match codes {
                 Some(codes) => kept(codes, target, capability)?,
-                None if checkpoint.packed_bytes(weight).is_some() => {
-                    Matrix::Packed(Packed::of_blocks(&checkpoint.weight(weight)?, target)?)
-                }
+                None if checkpoint.packed_bytes(weight).is_some() => Matrix::Packed(match checkpoint.codebook_weight(weight) {
+                    Some(blocks) => Packed::of_codebook(&blocks, target)?,
+                    None => Packed::of_blocks(&checkpoint.weight(weight)?, target)?,
+                }),
                 None => Matrix::Plain(self.tensor(weight, self.dtype)?),
             };
             match parts.last().map(|last| last.joined(&part)).transpose()?.flatten() {

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use millrace_checkpoint::{Code, QuantizedMatrix, TensorType, TensorView};
+use millrace_checkpoint::{Code, CodebookFormat, CodebookMatrix, QuantizedMatrix, TensorType, TensorView};
 use millrace_kernels::cuda::{PackedFormat, PackedMatrix, PackedOps, PackedRows};
 use tch::{Device, Kind, Tensor};
 
@@ -85,6 +85,18 @@ impl Packed {
         };
         let form = Form { format, columns: view.shape[1], groups: 1, group_columns: Some(view.shape[1]) };
         Self::new(form, view.shape[0], [&view.bytes, &[], &[]], target)
+    }
+
+    pub(super) fn of_codebook(matrix: &CodebookMatrix, target: &Target) -> Result<Self, ModelError> {
+        // Each row has LUT4's table, so that matrices of different types can be joined.
+        let (format, tables) = match matrix.format {
+            CodebookFormat::IQ4_NL => (PackedFormat::IQ4_NL, Vec::new()),
+            CodebookFormat::IQ4_XS => (PackedFormat::IQ4_XS, Vec::new()),
+            CodebookFormat::Lut4(table) => (PackedFormat::Lut4, table.map(i8::cast_unsigned).repeat(matrix.rows)),
+            other => unreachable!("no kernel for {other:?}"),
+        };
+        let form = Form { format, columns: matrix.columns, groups: 1, group_columns: Some(matrix.columns) };
+        Self::new(form, matrix.rows, [&matrix.bytes, &tables, &[]], target)
     }
 
     fn new(form: Form, rows: usize, [codes, scales, table]: [&[u8]; 3], target: &Target) -> Result<Self, ModelError> {

@@ -82,6 +82,24 @@ fn every_gguf_type_gives_its_weights() {
 }
 
 #[test]
+fn every_codebook_type_gives_its_weights_in_the_planned_memory() {
+    let _driver = mocks::ops();
+    let checkpoint = Checkpoint::open(&mocks::tiny("llama-cpp/types.gguf")).unwrap();
+    let (loader, target) = loader(Some(&checkpoint), Dtype::F32);
+    let spec = checkpoint.spec();
+    let matrices: Vec<&Weight> = spec.weights().into_iter().filter(|weight| weight.shape.len() == 2).collect();
+    assert_eq!(matrices.len(), 16);
+    for weight in matrices {
+        let few = checkpoint.row_chunks(weight, 64).next().unwrap();
+        let parts = loader.packed_matrices((&checkpoint, std::slice::from_ref(&few)), &target, None).unwrap();
+        let [Matrix::Packed(packed)] = &parts[..] else { panic!("{} is not packed", weight.name) };
+        assert_eq!(Some(packed.bytes()), checkpoint.packed_bytes(&few), "{}", weight.name);
+        let error = relative_error(&packed.dequantized(0..64).unwrap(), &exact(&checkpoint.weight(&few).unwrap()));
+        assert!(error < 1e-6, "{}: {error}", weight.name);
+    }
+}
+
+#[test]
 fn libtorchs_operators_get_the_matrices_that_they_take() {
     let _driver = mocks::ops();
     let cases = [

@@ -398,6 +398,17 @@ mod slow {
         }
     }
 
+    /// Slices of whole blocks and through blocks, and weights that are joined from pieces.
+    #[test]
+    fn files_of_llama_cpp_on_both_backends() {
+        for name in ["types", "types-moe", "gpt-oss", "deepseek-v3", "qwen3next"] {
+            let checkpoint = open(&format!("llama-cpp/{name}.gguf"));
+            for backend in [CPU, CUDA] {
+                Case::f32(&checkpoint, backend).check(&[Parallel::new(2, 1, false)], 1e-4);
+            }
+        }
+    }
+
     #[test]
     fn quantised_weights_on_the_cpu() {
         check_folder("quantized", 14, CPU);
