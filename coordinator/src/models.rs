@@ -108,7 +108,8 @@ impl ModelSpec {
         if let Some(sanitize) = defaults.api.sanitizes() {
             checkpoint.text = checkpoint.text.map(|text| text.with_sanitized_chats(sanitize));
         }
-        let model = self.name.clone().or_else(|| ModelId::name_of_gguf(&self.path)).unwrap_or_else(|| checkpoint.default_name());
+        let model =
+            self.name.clone().or_else(|| ModelId::name_of_file(&self.path, &path)).unwrap_or_else(|| checkpoint.default_name());
         if let Some(note) = defaults.api.defaults.apply(&mut checkpoint).map_err(anyhow::Error::msg)? {
             info!(model, "{note}");
         }

@@ -1,7 +1,7 @@
 //! `/v1/embeddings`. The first token of each input carries its embedding.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use axum::body::Body;
 use axum::extract::State;
@@ -36,6 +36,29 @@ pub(super) fn configs(checkpoints: &Checkpoints) -> Configs {
     )
 }
 
+/// The models whose files do not say that they embed. They answer all the same, so the log warns once for each.
+#[derive(Clone)]
+pub(super) struct ChatModels(Arc<BTreeMap<String, Once>>);
+
+impl ChatModels {
+    pub(super) fn of(checkpoints: &Checkpoints) -> Self {
+        let undeclared = checkpoints.iter().filter(|(_, files)| !files.declares_embeddings());
+        Self(Arc::new(undeclared.map(|(name, _)| (name.clone(), Once::new())).collect()))
+    }
+
+    /// For a request that pools the hidden states of `model`.
+    pub(super) fn warn_once(&self, model: &str) {
+        let Some(warned) = self.0.get(model) else { return };
+        warned.call_once(|| {
+            tracing::warn!(
+                model,
+                "this model has no pooling settings, so it was probably not trained to embed or rerank, and its results will be poor; \
+                 serve a model such as Qwen/Qwen3-Embedding-0.6B or Qwen/Qwen3-Reranker-0.6B beside it"
+            );
+        });
+    }
+}
+
 pub(super) async fn create(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Response {
     let call = gateway.begin_call(Api::Completions, &headers);
     call.set_operation("embeddings");
@@ -48,6 +71,7 @@ impl Gateway {
             let target = gateway.target(caller, gateway.model_name(body)?)?;
             let refuse = |reason: String| ApiError::invalid("model", format!("this model gives no embeddings: {reason}"));
             let config = gateway.embeddings[target.served.name()].clone().map_err(refuse)?;
+            gateway.chat_models.warn_once(target.served.name());
             Ok(((Embeddings::read(&gateway.context(caller, &target.served), config, body)?, config), target))
         };
         let (caller, turns, ((request, config), target)) = self.read_batch(headers, body, call, read).await?;

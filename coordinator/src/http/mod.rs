@@ -14,6 +14,7 @@ mod images;
 pub(crate) mod limits;
 mod lora;
 mod metrics;
+mod misdirected;
 mod models;
 mod parsing;
 mod pause;
@@ -101,6 +102,7 @@ struct Gateway {
     checkpoints: Checkpoints,
     metrics: Arc<Metrics>,
     embeddings: embeddings::Configs,
+    chat_models: embeddings::ChatModels,
     scorers: scores::Scorers,
     responses: Option<Arc<ResponseStore>>,
     limiter: Arc<Limiter>,
@@ -152,6 +154,7 @@ pub(crate) fn serve(
     let memory = app.dispatcher.memory().clone();
     let gateway = Gateway {
         embeddings: embeddings::configs(&checkpoints),
+        chat_models: embeddings::ChatModels::of(&checkpoints),
         scorers: scores::scorers(&checkpoints),
         responses: app.responses.clone(),
         app,
@@ -171,7 +174,8 @@ pub(crate) fn serve(
     };
     health.attach(Arc::new(gateway.clone()));
     let rules = gateway.app.dispatcher.gateway().clone();
-    let router = port.api.cors().into_iter().fold(router(gateway), Router::layer).merge(port.ui.router());
+    let router = port.api.cors().into_iter().fold(router(gateway), Router::layer);
+    let router = router.layer(axum::middleware::from_fn(misdirected::explain_preflight)).merge(port.ui.router());
     async move {
         // On the threads of the requests, so that the ticks show how far those are behind.
         tokio::spawn(async move {
@@ -234,10 +238,7 @@ fn router(gateway: Gateway) -> Router {
             let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "this path takes another method");
             Api::of_path(request.uri().path()).error_response(error)
         })
-        .fallback(|request: Request| async move {
-            let message = format!("Unknown request URL: {} {}", request.method(), request.uri().path());
-            Api::of_path(request.uri().path()).error_response(ApiError::new(StatusCode::NOT_FOUND, "unknown_url", message))
-        })
+        .fallback(misdirected::unknown_url)
         .with_state(gateway)
 }
 

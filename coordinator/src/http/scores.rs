@@ -62,6 +62,9 @@ impl Gateway {
             let target = gateway.target(caller, gateway.scoring_model_name(body)?)?;
             let refuse = |reason: String| ApiError::invalid("model", format!("this model gives no scores: {reason}"));
             let scorer = gateway.scorers[target.served.name()].clone().map_err(refuse)?;
+            if matches!(scorer, Scorer::Cosine(_)) {
+                gateway.chat_models.warn_once(target.served.name());
+            }
             Ok((ScoreRequest::read(&gateway.context(caller, &target.served), scorer, route, body)?, target))
         };
         let (caller, turns, (request, target)) = self.read_batch(headers, body, call, read).await?;

@@ -7,6 +7,7 @@ mod completions;
 mod diagnostics;
 mod embeddings;
 mod guess;
+mod infill;
 mod logprobs;
 mod messages;
 mod parts;

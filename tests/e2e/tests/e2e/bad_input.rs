@@ -84,7 +84,7 @@ fn cases(model: &str) -> Vec<Case> {
         case(json!({"stream_options": {"include_usage": true}}), 400, Some("stream_options"), &["stream"]),
         case(json!({"n": 0}), 400, Some("n"), &["1", "16384"]),
         case(json!({"best_of": 3}), 400, Some("best_of"), &["not supported"]),
-        case(json!({"suffix": "x"}), 400, Some("suffix"), &["not supported"]),
+        case(json!({"suffix": "x"}), 400, Some("suffix"), &["no tokenizer"]),
         case(json!({"logprobs": 21}), 400, Some("logprobs"), &["20"]),
         case(json!({"logit_bias": {"300": 1}}), 400, Some("logit_bias"), &["300"]),
         case(json!({"presence_penalty": 3}), 400, Some("presence_penalty"), &["-2", "2"]),

@@ -40,6 +40,7 @@ mod e2e {
     mod matrix;
     mod migration;
     mod millctl;
+    mod misdirected;
     mod misses;
     mod models;
     mod network;
