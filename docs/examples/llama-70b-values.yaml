@@ -1,5 +1,5 @@
-# Simulated: llama-70b on h100; 90.0 % of 100 requests must meet TTFT 2000 ms, TPOT 50 ms
-# Recommended: 8 GPUs for 4.99 requests/s: pinned, 1 x TP4 + 1 x TP4
+# Simulated: llama-70b on h100; 90.0 % of 100 requests must meet TTFT 2.0 s, TPOT 50 ms
+# Recommended: 8 x h100 for 4.99 requests/s: pinned, 1 x TP4 + 1 x TP4
 modelDefaults: {blockTokens: 64, kvDtype: bf16}
 settings:
   slo.tpot_ms: "50"

@@ -12,6 +12,8 @@ pub mod table;
 pub mod text;
 #[doc(hidden)]
 pub mod timestamp;
+#[doc(hidden)]
+pub mod units;
 
 use std::fmt::Display;
 use std::io::Write;

@@ -3,7 +3,7 @@
 //! The lines are those of format 2, and each class is named `TENANT/KIND`. A tenant may be a closed loop. The sessions that its users
 //! have yet to reach are then due at [`QUEUED_NS`]: the next of them begins when another session of that tenant ends.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand};
@@ -184,6 +184,16 @@ impl Mixer {
 #[must_use]
 pub fn has_closed_loop(plan: &Plan) -> bool {
     plan.header.millload_plan == VERSION && plan.requests.iter().any(|request| request.due_ns == QUEUED_NS)
+}
+
+/// The requests that arrive at their own pace, which are those of the tenants that are no closed loop.
+#[doc(hidden)]
+#[must_use]
+pub fn open_requests(plan: &Plan) -> Vec<&Planned> {
+    let tenant = |request: &Planned| class_and_kind(plan, request.class).0;
+    let queued = plan.requests.iter().filter(|request| plan.header.millload_plan == VERSION && request.due_ns == QUEUED_NS);
+    let closed = HashSet::<_>::from_iter(queued.map(tenant));
+    plan.requests.iter().filter(|request| !closed.contains(tenant(request))).collect()
 }
 
 /// The sessions that wait for a user of their tenant's closed loop. A single request counts as a session.

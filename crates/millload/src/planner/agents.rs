@@ -18,14 +18,15 @@ use clap::{Args, value_parser};
 use millload::command::Verdict;
 use millload::plan::Plan;
 use millrace_files::text::Lines;
-use millrace_simulator::{Pool, Setup};
+use millrace_simulator::Setup;
 
 use self::estimate::Estimate;
 use self::load::Load;
 use self::report::Report;
 use self::search::{Candidate, Question};
 use self::trial::Runner;
-use super::layouts::{Family, Mode, Search, describe_ranks};
+use super::idle::IdleCheck;
+use super::layouts::{Family, Mode};
 use super::size::SizeArgs;
 use super::workload::WorkloadArgs;
 
@@ -78,12 +79,12 @@ impl AgentArgs {
         if self.sessions.is_some() && !is_plan(&workload)? {
             workload.max_concurrency = Some(1);
         }
-        let plan = workload.plan()?;
-        ensure!(
-            !millload::mix::has_closed_loop(&plan),
-            "a tenant of this plan is a closed loop, which only `simulate` and `run` take"
-        );
-        Ok(plan)
+        workload.plan()
+    }
+
+    /// The nodes of the cluster, if the flags state them.
+    pub fn stated_nodes(&self) -> Option<u32> {
+        Some(self.decode? + self.prefill.unwrap_or(0))
     }
 
     /// `None` if the search is for a request rate. The users of a closed loop count as `--sessions`.
@@ -125,37 +126,26 @@ pub fn main(args: &SizeArgs, goal: Goal, plan: &Plan, base: &Setup) -> Result<Ve
     if !args.quiet {
         question.show_estimates()?;
     }
-    let findings = question.answer()?;
+    let (findings, absent) = question.answer()?;
     // `simulate` cannot change the users of a plan.
     let shared_flags = if is_plan(workload)? { None } else { commands::shared_flags(!base.other_devices.is_empty()) };
-    let mut report = Report::new(&question, &findings, shared_flags);
+    let mut report = Report::new(&question, &findings, &absent, shared_flags);
     report.warnings.extend(question.limits(findings.first())?);
     report.files().save(&args.out)?;
     println!("{}\nwritten {}", report.text(), args.out.join("size.html").display());
     Ok(if findings.is_empty() { Verdict::Fails } else { Verdict::Holds })
 }
 
-/// Prints the GPUs that arithmetic expects a request rate to need, on nodes like those of `pool`.
-pub fn show_rate_estimate(search: &Search<'_>, pool: &Pool) -> Result<()> {
-    let trace = search.plan;
-    let load = Load { trace, sessions: vec![trace.requests.iter().collect()], warnings: Vec::new() };
-    let mut setup = search.base.clone();
-    setup.decode = *pool;
-    let per_replica = Estimate::new(&load, &setup, &search.workload.slo)?.turns_per_s * pool.parallel.data as f64;
-    let rate = search.rate() * search.workload.speed;
-    let gpus = (rate / per_replica).ceil() * pool.parallel.world() as f64;
-    let ranks = describe_ranks(&setup, pool);
-    eprintln!(
-        "estimate: a {ranks} node serves {per_replica:.2} requests/s, so {rate:.2} need {gpus} x {}",
-        setup.device_of(pool).name
-    );
-    Ok(())
-}
-
 /// One for each mode, parallel size and step that the flags allow. Both pools have the same parallel size.
 fn candidates(args: &SizeArgs, goal: Goal, base: &Setup, load: &Load) -> Result<Vec<Candidate>> {
     let is_given = args.devices.is_some() || args.agents.decode.is_some();
     ensure!(is_given || goal != Goal::Most, "--sessions max needs a cluster; give --devices, or --decode and --prefill");
+
+    // A run measures only some of the sessions, and those may miss the SLO less often than all do.
+    let miss_share = 2.0 * (1.0 - args.attainment);
+    let (groups, turns) = (args.tenants.groups(load.trace), load.sessions.concat());
+    let idle = IdleCheck::new(base, &groups, &args.workload.about(load.trace, 1.0), &turns, miss_share);
+
     let mut candidates = Vec::new();
     for family in args.families(&MODES, &args.pools(base, load.longest_tokens())?) {
         if family.prefill.parallel != family.decode.parallel {
@@ -163,6 +153,8 @@ fn candidates(args: &SizeArgs, goal: Goal, base: &Setup, load: &Load) -> Result<
         }
         let estimate = Estimate::new(load, &family.setup(base), &args.workload.slo)?;
         let mut candidate = Candidate::new(family, estimate, args.devices_max);
+        candidate.too_slow = idle.too_slow(&family);
+        candidate.is_tight = idle.is_tight(&family);
         if is_given {
             let Some(layout) = given_layout(args, &candidate) else { continue };
             candidate.fix(layout);

@@ -3,10 +3,12 @@
 use std::sync::PoisonError;
 
 use anyhow::Result;
-use millload::report::text::{ms, percent};
+use millload::report::text::percent;
 use millrace_core::holders::BLOCKS_MAX;
 use millrace_core::tier::TierConfig;
+use millrace_files::units::duration;
 use millrace_simulator::{Pool, Setup};
+use millrace_timing::Device;
 
 use super::layouts::{Search, Trial};
 use super::length::{CHANGE_MAX, Settled};
@@ -24,7 +26,7 @@ const UNMEASURED: &str = "the experts' exchange is unmeasured beyond 8 GPUs; it 
 
 /// The warnings about the winner. `is_limit` says that the search was for the highest rate.
 pub fn warnings(search: &Search<'_>, settled: &Settled, is_limit: bool) -> Result<Vec<String>> {
-    let Some((_, Some(best))) = settled.found.first() else { return of_limits(search, None) };
+    let Some((_, Ok(best))) = settled.found.first() else { return of_limits(search, None) };
     let margin = match is_limit {
         true => Some("this rate is the layout's limit, so it barely passes; plan for less".into()),
         false => margin(search, best)?,
@@ -38,7 +40,7 @@ fn of_limits(search: &Search<'_>, best: Option<&Trial>) -> Result<Vec<String>> {
     let Some(Trial { layout, speed, .. }) = limits::nearest(search.base, failed, best, |trial| (trial.layout, trial.speed)) else {
         return Ok(Vec::new());
     };
-    let success = format!("{} serves {:.2} requests/s", layout.name(search.base), search.rate() * speed);
+    let success = format!("{} serves {}", layout.name(search.base), search.describe_load(speed));
     limits::warnings(&layout.setup(search.base), &success, |base| {
         Ok(Search { base, shows_progress: false, ..*search }.run(layout, speed)?.summary.is_some())
     })
@@ -47,7 +49,16 @@ fn of_limits(search: &Search<'_>, best: Option<&Trial>) -> Result<Vec<String>> {
 /// The warnings that hold for a cluster under any load.
 pub fn of_cluster(setup: &Setup) -> Vec<String> {
     let spans_hosts = |pool: &Pool| pool.replicas > 0 && pool.parallel.data > 1 && pool.parallel.world() > MEASURED_GPUS_MAX;
-    [setup.prefill, setup.decode].iter().any(spans_hosts).then(|| UNMEASURED.into()).into_iter().chain(index(setup)).collect()
+    let unmeasured = [setup.prefill, setup.decode].iter().any(spans_hosts).then(|| UNMEASURED.into());
+    [timing_sources(setup), unmeasured, index(setup)].into_iter().flatten().collect()
+}
+
+/// Kinds of GPU compare fairly only if one source measured them all. A credit names its source before the first bracket.
+fn timing_sources(setup: &Setup) -> Option<String> {
+    let source = |device: &Device| device.credit.split(" (").next().unwrap_or_default().to_owned();
+    let each = Vec::from_iter(setup.kinds().map(|device| format!("{}: {}", device.name, source(device))));
+    let differ = setup.kinds().any(|device| source(device) != source(&setup.device));
+    differ.then(|| format!("the GPUs' timings come from different sources, so they may not compare fairly. {}", each.join(". ")))
 }
 
 /// Whether a run has most of the misses that the required attainment allows.
@@ -84,7 +95,7 @@ fn length(best: &Trial, settled: &Settled) -> Option<String> {
     };
     let [short, long] = [best, doubled].map(|trial| trial.summary.as_ref().map_or(f64::NAN, |summary| summary.mean_ms("ttft")));
     (long > TTFT_GROWTH * short).then(|| {
-        let (short, long) = (ms(short), ms(long));
-        format!("the queue still grows: mean TTFT is {short} ms over {requests} requests and {long} ms over twice as many; raise --requests-min")
+        let (short, long) = (duration(short), duration(long));
+        format!("the queue still grows: mean TTFT is {short} over {requests} requests and {long} over twice as many; raise --requests-min")
     })
 }

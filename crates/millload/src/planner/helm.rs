@@ -16,7 +16,7 @@ use super::layouts::{Family, Mode};
 /// What one data connection carries with one core at either end, and how many a node may have (docs/tuning.md).
 const CONNECTION_BYTES_PER_S: f64 = 0.5e9;
 const CONNECTIONS_MAX: u32 = 32;
-/// What one core loads from a storage tier with small pages (docs/tuning.md).
+/// What one core loads from a storage tier into a nearly full pool (docs/tuning.md).
 const STORAGE_BYTES_PER_CORE_S: f64 = 2e9;
 /// As in the chart's default for a GPU pool.
 const CPUS_PER_GPU: usize = 2;

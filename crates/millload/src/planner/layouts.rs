@@ -1,17 +1,17 @@
-//! The layouts that `millload size` tries, and its two searches: for the fewest GPUs at a given load, and for the most load on given GPUs.
+//! The layouts that `millload size` tries, one simulated run of a layout, and the search for the most load on given GPUs.
 //!
-//! Both assume that more nodes or less load never hurt. A run stops as soon as too many requests have missed the SLO.
+//! That search assumes that less load never hurts. A run stops as soon as too many requests have missed the SLO.
 
 use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::Result;
 use clap::ValueEnum;
+use millload::mix::open_requests;
 use millload::plan::Plan;
 use millload::record::Record;
 use millload::served::Served;
-use millload::summary::{Summary, good, summarise};
-use millrace_core::cluster::NODES_MAX;
+use millload::summary::{About, Summary, good, summarise};
 use millrace_core::route::policy::Policy;
 use millrace_options::StepFlags;
 use millrace_simulator::{Pool, Setup, Simulator};
@@ -19,6 +19,7 @@ use millrace_simulator::{Pool, Setup, Simulator};
 use super::prices::{Cost, Prices};
 use super::progress::{Progress, Runs};
 use super::replay::Replay;
+use super::tenants::{Groups, TenantArgs};
 use super::workload::WorkloadArgs;
 
 /// A search for a rate ends when the rates that pass and fail are this close.
@@ -62,6 +63,8 @@ pub struct Trial {
     pub summary: Option<Summary>,
     /// Empty without a summary.
     pub served: Served,
+    /// By [`Groups::names`], the share of requests that met the SLO.
+    pub attainments: Vec<f64>,
 }
 
 /// What is common to all runs.
@@ -70,7 +73,9 @@ pub struct Search<'a> {
     pub base: &'a Setup,
     pub plan: &'a Plan,
     pub workload: &'a WorkloadArgs,
-    /// The share of requests that must meet the SLO.
+    pub tenants: &'a TenantArgs,
+    pub groups: &'a Groups,
+    /// The share of each group's requests that must meet the SLO.
     pub attainment: f64,
     pub prices: Option<&'a Prices>,
     pub shows_progress: bool,
@@ -85,8 +90,9 @@ impl Trial {
         self.speed / f64::from(self.layout.devices())
     }
 
-    pub const fn attained(&self) -> f64 {
-        self.served.all.attainment
+    /// The SLO attainment of the group that has the lowest.
+    pub fn attained(&self) -> f64 {
+        self.attainments.iter().copied().fold(1.0, f64::min)
     }
 }
 
@@ -135,25 +141,33 @@ impl Family {
 
 /// Such as `6 x TP4`.
 pub fn describe_pool(base: &Setup, pool: &Pool) -> String {
-    match (pool.replicas, pool.parallel.pipeline) {
-        (0, _) => "none".into(),
-        (replicas, 1) => format!("{replicas} x {}", describe_ranks(base, pool)),
-        (replicas, stages) => format!("{replicas} x {} PP{stages}", describe_ranks(base, pool)),
-    }
+    if pool.replicas == 0 { "none".into() } else { format!("{} x {}", pool.replicas, describe_ranks(base, pool)) }
 }
 
-/// Such as `TP4` or `DP8`, or `h100 TP4` where there are several kinds of GPU.
+/// Such as `TP4`, `TP8 PP2` or `DP8`, or `h100 TP4` where there are several kinds of GPU.
 pub fn describe_ranks(base: &Setup, pool: &Pool) -> String {
-    let ranks = match (pool.parallel.data, pool.parallel.tensor) {
+    let mut ranks = match (pool.parallel.data, pool.parallel.tensor) {
         (1, tensor) => format!("TP{tensor}"),
         (data, 1) => format!("DP{data}"),
         (data, tensor) => format!("DP{data} TP{tensor}"),
     };
+    if pool.parallel.pipeline > 1 {
+        ranks += &format!(" PP{}", pool.parallel.pipeline);
+    }
     if base.other_devices.is_empty() { ranks } else { format!("{} {ranks}", base.device_of(pool).name) }
 }
 
 pub fn describe_pools(setup: &Setup) -> String {
     format!("prefill {}, decode {}", describe_pool(setup, &setup.prefill), describe_pool(setup, &setup.decode))
+}
+
+/// Such as `8 x h100`, or `4 x a100 and 8 x h100`.
+pub fn describe_gpus(setup: &Setup) -> String {
+    let gpus = |count: u32, pool| format!("{count} x {}", setup.device_of(pool).name);
+    if setup.prefill.device == setup.decode.device {
+        return gpus(setup.devices(), &setup.decode);
+    }
+    format!("{} and {}", gpus(setup.prefill.devices(), &setup.prefill), gpus(setup.decode.devices(), &setup.decode))
 }
 
 /// Such as `h100` or `h100 and a100`.
@@ -169,11 +183,32 @@ pub fn device_credits(base: &Setup) -> String {
 }
 
 impl Search<'_> {
-    /// Requests a second at speed 1.
+    /// Requests a second at speed 1, without those of closed loops.
     pub fn rate(&self) -> f64 {
-        let firsts = self.plan.requests.iter().filter(|request| request.turn == 0).map(|request| request.due_ns);
+        let open = open_requests(self.plan);
+        let firsts = open.iter().filter(|request| request.turn == 0).map(|request| request.due_ns);
         let span_ns = firsts.clone().max().unwrap_or(0) - firsts.min().unwrap_or(0);
-        self.plan.requests.len() as f64 * 1e9 / span_ns as f64
+        open.len() as f64 * 1e9 / span_ns as f64
+    }
+
+    /// The requests a second of a trial that passed. Those of a closed loop depend on the layout.
+    pub fn rate_of(&self, trial: &Trial) -> f64 {
+        match &trial.summary {
+            Some(summary) if millload::mix::has_closed_loop(self.plan) => summary.requests_per_s,
+            _ => self.rate() * trial.speed,
+        }
+    }
+
+    /// Such as `2.50 requests/s`.
+    pub fn describe_load(&self, speed: f64) -> String {
+        match millload::mix::has_closed_loop(self.plan) {
+            true => "this mix of tenants".into(),
+            false => format!("{:.2} requests/s", self.rate() * speed),
+        }
+    }
+
+    pub fn about(&self, speed: f64) -> About {
+        self.tenants.judge(self.plan, self.workload.about(self.plan, speed))
     }
 
     /// `None` without prices.
@@ -181,95 +216,58 @@ impl Search<'_> {
         Some(self.prices?.cost(&layout.setup(self.base)))
     }
 
-    /// The speed for each unit of cost, or without prices for each GPU.
+    /// What an hour costs, or without prices the number of GPUs.
+    pub fn price(&self, layout: &Family) -> f64 {
+        self.cost(layout).map_or(layout.devices().into(), |cost| cost.per_hour)
+    }
+
+    /// The speed for each unit of [`Self::price`].
     pub fn merit(&self, trial: &Trial) -> f64 {
-        self.cost(&trial.layout).map_or(trial.load(), |cost| trial.speed / cost.per_hour)
+        trial.speed / self.price(&trial.layout)
     }
 
     pub fn run(&self, layout: Family, speed: f64) -> Result<Trial> {
-        let (mut simulator, about) = (Simulator::new(layout.setup(self.base))?, self.workload.about(self.plan, speed));
-        let (mut missed, misses_max) = (0.0, (1.0 - self.attainment) * self.plan.requests.len() as f64 + 1e-9);
-        let name = self.shows_progress.then(|| format!("{} at {:.2} requests/s", layout.name(self.base), self.rate() * speed));
+        let (mut simulator, about) = (Simulator::new(layout.setup(self.base))?, self.about(speed));
+        let name = self.shows_progress.then(|| format!("{} for {}", layout.name(self.base), self.describe_load(speed)));
         let mut progress = Progress::new(self.runs, name, self.plan.requests.len());
+        let is_enough = |missed: &[f64], counts: &[f64]| {
+            missed.iter().zip(counts).all(|(missed, count)| *missed <= (1.0 - self.attainment) * count + 1e-9)
+        };
+
+        let planned = self.groups.count(self.plan.requests.iter().map(|request| request.class));
+        let mut missed = vec![0.0; planned.len()];
         let count = |record: &Record| {
             progress.request_ended();
-            missed += f64::from(about.counts(record) && !good(record, &about.slo(record.class)));
-            if missed > misses_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if let Some(group) = self.groups.of(record.class) {
+                missed[group] += f64::from(about.counts(record) && !good(record, &about.slo(record.class)));
+            }
+            if is_enough(&missed, &planned) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
-        let records = Replay::new(&mut simulator, self.plan, &self.workload.options(speed)).run(count);
-        let counted = records.iter().filter(|record| about.counts(record)).count() as f64;
-        let passes = missed <= misses_max && missed <= (1.0 - self.attainment) * counted + 1e-9;
+        let options = self.tenants.send_as(self.plan, self.workload.options(speed));
+        let records = Replay::new(&mut simulator, self.plan, &options).run(count);
+
+        let counted = self.groups.count(records.iter().filter(|record| about.counts(record)).map(|record| record.class));
+        let passes = is_enough(&missed, &counted);
         progress.end(if passes { "passes" } else { "fails" });
+        let attainments = missed.iter().zip(counted).map(|(missed, count)| (count.max(1.0) - missed) / count.max(1.0)).collect();
         let served = if passes { Served::new(&about, self.plan, &records) } else { Served::default() };
-        let trial = Trial { layout, speed, summary: passes.then(|| summarise(about, self.plan, &records)), served };
+        let trial = Trial { layout, speed, summary: passes.then(|| summarise(about, self.plan, &records)), served, attainments };
         if !passes {
             self.failed.lock().unwrap_or_else(PoisonError::into_inner).push(trial.clone());
         }
         Ok(trial)
     }
 
-    /// The family's smallest layout that meets the SLO, within `devices_max`.
-    pub fn fewest_devices(&self, family: Family, devices_max: u32) -> Result<Option<Trial>> {
-        let most =
-            |pool: Pool, devices: u32| (devices / pool.parallel.world() as u32).min((NODES_MAX / 2 / pool.parallel.data) as u32);
-        let decode_max = most(family.decode, devices_max);
-        match family.mode {
-            Mode::Aggregated => self.fewest(decode_max, |nodes| family.with(0, nodes)),
-            Mode::Elastic if !family.is_mixed() => self.fewest(decode_max, |nodes| family.with(nodes / 3, nodes - nodes / 3)),
-            Mode::Elastic | Mode::Disaggregated | Mode::Pinned => {
-                self.smallest_pools(family, devices_max, (most(family.prefill, devices_max), decode_max))
-            }
-        }
-    }
-
-    /// Finds the fewest decode nodes beside plenty of prefill nodes, and then trades one kind for the other while that lowers the GPUs' price.
-    fn smallest_pools(&self, family: Family, devices_max: u32, (prefill_max, decode_max): (u32, u32)) -> Result<Option<Trial>> {
-        let Some(first) = self.fewest(decode_max, |nodes| family.with(prefill_max.max(1), nodes))? else { return Ok(None) };
-        let mut best: Option<Trial> = None;
-        for decode in first.layout.decode.replicas..=decode_max {
-            let left = devices_max.saturating_sub(family.with(0, decode).devices());
-            let is_cheaper = |nodes: &u32| {
-                best.as_ref().is_none_or(|best| self.gpu_price(&family.with(*nodes, decode)) < self.gpu_price(&best.layout))
-            };
-            let prefill_max = (1..=prefill_max.min(left / family.with(1, 0).devices())).take_while(is_cheaper).last().unwrap_or(0);
-            match self.fewest(prefill_max, |nodes| family.with(nodes, decode))? {
-                Some(trial) => best = Some(trial),
-                None if best.is_some() || prefill_max == 0 => break,
-                None => {}
-            }
-        }
-        Ok(best)
-    }
-
-    /// What a layout's GPUs cost. Where they are of one kind, their number says the same.
-    fn gpu_price(&self, layout: &Family) -> f64 {
-        match self.prices.filter(|_| layout.is_mixed()) {
-            Some(prices) => prices.gpus_per_hour(self.base, &layout.prefill) + prices.gpus_per_hour(self.base, &layout.decode),
-            None => layout.devices().into(),
-        }
-    }
-
-    /// The smallest number up to `most` whose layout meets the SLO. It counts up, because small clusters fail fast.
-    fn fewest(&self, most: u32, layout: impl Fn(u32) -> Family) -> Result<Option<Trial>> {
-        let (mut failed, mut passed, mut best) = (0, most + 1, None);
-        while failed + 1 < passed {
-            let nodes = if best.is_some() { (failed + passed) / 2 } else { (2 * failed).clamp(1, most) };
-            match self.run(layout(nodes), self.workload.speed)? {
-                trial if trial.summary.is_some() => (passed, best) = (nodes, Some(trial)),
-                _ => failed = nodes,
-            }
-        }
-        Ok(best)
-    }
-
-    /// Of `layouts`, the one that meets the SLO at the highest speed. One that cannot beat the best so far costs one run.
-    /// `hint` is a speed that is probably near.
-    pub fn fastest(&self, layouts: &[Family], hint: Option<f64>) -> Result<Option<Trial>> {
+    /// Of `layouts`, the one that meets the SLO at the highest speed. One that cannot beat the best so far, or reach `merit_needed`,
+    /// costs one run. `hint` is a speed that is probably near.
+    pub fn fastest(&self, layouts: &[Family], hint: Option<f64>, merit_needed: f64) -> Result<Option<Trial>> {
         let mut best: Option<Trial> = None;
         for layout in layouts {
             let speed = |rate: f64| rate * f64::from(layout.devices()) / self.rate();
             let (mut passed, mut failed, mut stride) = (None::<f64>, None::<f64>, if hint.is_some() { 1.04 } else { 2.0 });
-            let mut next = best.as_ref().map_or(hint.unwrap_or(speed(RATE_FIRST)), |best| best.speed * RATE_RESOLUTION);
+            let needed = Some(merit_needed * self.price(layout)).filter(|speed| *speed > 0.0);
+            let to_beat = best.as_ref().map(|best| best.speed * RATE_RESOLUTION).or(needed);
+            let mut next = to_beat.or(hint).unwrap_or(speed(RATE_FIRST));
             while (speed(RATE_MIN)..=speed(RATE_MAX)).contains(&next) {
                 match self.run(*layout, next)? {
                     trial if trial.summary.is_some() => (passed, best) = (Some(next), Some(trial)),
@@ -278,7 +276,7 @@ impl Search<'_> {
                 next = match (passed, failed) {
                     (Some(passed), Some(failed)) if failed / passed > RATE_RESOLUTION * 1.01 => (passed * failed).sqrt(),
                     (Some(passed), None) => passed * stride,
-                    (None, Some(failed)) if best.is_none() => failed / stride,
+                    (None, Some(failed)) if to_beat.is_none() => failed / stride,
                     _ => break,
                 };
                 stride = f64::min(stride * stride, 2.0);

@@ -1,17 +1,21 @@
 //! How long the runs of `millload size` are. A short run ends before its queues have grown, so it flatters a layout. The trace is
 //! therefore repeated until doubling it no longer changes the result.
 
+use std::collections::HashSet;
+
 use anyhow::Result;
+use millload::mix::{QUEUED_NS, open_requests};
 use millload::plan::Plan;
 use millload::rng::mix;
 
 use super::layouts::{Family, Search, Trial};
+use super::pruning::Absent;
 
 /// Doubling a run must change the load for each GPU by less.
 pub const CHANGE_MAX: f64 = 0.03;
 
 /// Each family of layouts, with its best layout if it has one.
-pub type Found = Vec<(Family, Option<Trial>)>;
+pub type Found = Vec<(Family, Result<Trial, Absent>)>;
 
 /// A search whose runs were long enough, or as long as allowed.
 pub struct Settled {
@@ -39,9 +43,10 @@ pub fn settle(
     loop {
         let (plan, searched) = (repeated(search.plan, laps), laps);
         let mut found = search_all(&Search { plan: &plan, ..*search })?;
-        let merit = |trial: &Option<Trial>| trial.as_ref().map_or((0.0, 0.0), |trial| (search.merit(trial), trial.attained()));
+        let merit =
+            |trial: &Result<Trial, Absent>| trial.as_ref().map_or((0.0, 0.0), |trial| (search.merit(trial), trial.attained()));
         found.sort_by(|(_, a), (_, b)| merit(b).partial_cmp(&merit(a)).unwrap_or(std::cmp::Ordering::Equal));
-        let (mut winner, mut doubled) = (found.first().and_then(|(_, trial)| trial.clone()), None);
+        let (mut winner, mut doubled) = (found.first().and_then(|(_, trial)| trial.clone().ok()), None);
         // Only the winner is followed to the final length, since a whole search costs many times more.
         while let Some(shorter) = winner.take().filter(|_| 2 * laps * search.plan.requests.len() <= lengths.max) {
             match again(&Search { plan: &repeated(search.plan, 2 * laps), ..*search }, &shorter)? {
@@ -56,12 +61,15 @@ pub fn settle(
 }
 
 /// The plan so many times in a row. Each lap has its own tokens and sessions, so it hits nothing that an earlier one cached.
+/// A tenant that is a closed loop keeps its users, and only gets more sessions.
 fn repeated(plan: &Plan, laps: usize) -> Plan {
     let (units, count) = (plan.units(), plan.requests.len());
-    let due_ns = |unit: &Vec<u32>| plan.requests[unit[0] as usize].due_ns;
-    let span_ns = units.last().map_or(0, due_ns) - units.first().map_or(0, due_ns);
-    let lap_ns = span_ns + span_ns / (units.len() as u64).saturating_sub(1).max(1);
-    let taken: std::collections::HashSet<u32> = plan.requests.iter().filter_map(|request| request.session).collect();
+    let open = HashSet::<u32>::from_iter(open_requests(plan).iter().map(|request| request.i));
+    let open_units = units.iter().filter(|unit| open.contains(&unit[0]));
+    let starts_ns = Vec::from_iter(open_units.map(|unit| plan.requests[unit[0] as usize].due_ns));
+    let span_ns = starts_ns.last().unwrap_or(&0) - starts_ns.first().unwrap_or(&0);
+    let lap_ns = span_ns + span_ns / (starts_ns.len() as u64).saturating_sub(1).max(1);
+    let taken: HashSet<u32> = plan.requests.iter().filter_map(|request| request.session).collect();
     let (mut sessions, mut longer) = ((0..).filter(|session| !taken.contains(session)), plan.clone());
     for lap in 1..laps {
         let mut requests = plan.requests.clone();
@@ -69,7 +77,8 @@ fn repeated(plan: &Plan, laps: usize) -> Plan {
             for &at in unit {
                 let request = &mut requests[at as usize];
                 request.i += (lap * count) as u32;
-                request.due_ns = request.due_ns.saturating_add(lap_ns.saturating_mul(lap as u64));
+                let later_ns = request.due_ns.saturating_add(lap_ns.saturating_mul(lap as u64));
+                request.due_ns = if open.contains(&at) { later_ns } else { QUEUED_NS };
                 request.session = request.session.map(|_| session);
                 request.prompt.iter_mut().for_each(|piece| piece.key ^= mix(lap as u64));
             }

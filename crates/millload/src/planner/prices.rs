@@ -129,6 +129,9 @@ impl Cost {
         ];
         let paid = parts.into_iter().filter(|(_, cost)| *cost > 0.0);
         let parts: Vec<String> = paid.map(|(name, cost)| format!("{} for {name}", money(cost))).collect();
+        if parts.len() < 2 {
+            return format!("An hour costs {}.", money(self.per_hour));
+        }
         format!("An hour costs {}: {}.", money(self.per_hour), parts.join(", "))
     }
 }

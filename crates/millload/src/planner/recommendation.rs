@@ -2,20 +2,25 @@
 
 use std::fmt::Write;
 
+use millload::plan::Slo;
 use millload::report::html::{card, document_head};
-use millload::report::svg::{bars, escape};
+use millload::report::svg::escape;
 use millload::report::text::{ms, percent};
 use millrace_files::escape::terminal;
+use millrace_files::units::duration;
 use millrace_simulator::Pool;
 use serde_json::{Value, json};
 
 use super::control_plane::Demand;
 use super::flags::NodeArgs;
 use super::helm::Values;
-use super::layouts::{Family, Mode, Search, Trial, describe_devices, describe_pool, describe_ranks, device_credits};
+use super::layouts::{Family, Search, Trial, describe_devices, describe_gpus, describe_pool, describe_ranks, device_credits};
 use super::length::Settled;
-use super::output::{Files, describe_slo, gib, html_table, pool_json};
+use super::output::{
+    Files, best_by_gpu, cost_bars, describe_slo, gib, html_table, layout_names, left_out, paragraph, pool_json, text_table,
+};
 use super::prices::money;
+use super::pruning::Absent;
 
 const HEAD: [&str; 12] = [
     "mode",
@@ -32,14 +37,15 @@ const HEAD: [&str; 12] = [
     "tokens served",
 ];
 const COST_HEAD: [&str; 2] = ["cost/hour", "/M output"];
-const WIDTHS: [usize; 14] = [14, 13, 13, 12, 6, 12, 9, 9, 13, 13, 9, 15, 11, 11];
+/// The terminal and the chart show so many layouts. The table of the page has all.
+const LAYOUTS_SHOWN_MAX: usize = 8;
 
 pub struct Recommendation<'a> {
     search: &'a Search<'a>,
     nodes: &'a NodeArgs,
     /// The best layout of each family that has one, best first.
     trials: Vec<Trial>,
-    failed: Vec<Family>,
+    absent: Vec<(Family, Absent)>,
     /// The winner over twice the requests.
     doubled: Option<&'a Trial>,
     warnings: Vec<String>,
@@ -52,9 +58,9 @@ fn p90(trial: &Trial, time: &str) -> f64 {
 
 impl<'a> Recommendation<'a> {
     pub fn new(search: &'a Search<'a>, nodes: &'a NodeArgs, settled: &'a Settled, warnings: Vec<String>) -> Self {
-        let failed = settled.found.iter().filter(|(_, trial)| trial.is_none()).map(|(family, _)| *family).collect();
-        let trials = settled.found.iter().filter_map(|(_, trial)| trial.clone()).collect();
-        Self { search, nodes, trials, failed, doubled: settled.doubled.as_ref(), warnings }
+        let absent = settled.found.iter().filter_map(|(family, trial)| Some((*family, trial.clone().err()?))).collect();
+        let trials = settled.found.iter().filter_map(|(_, trial)| trial.clone().ok()).collect();
+        Self { search, nodes, trials, absent, doubled: settled.doubled.as_ref(), warnings }
     }
 
     pub fn best(&self) -> Option<&Trial> {
@@ -63,27 +69,64 @@ impl<'a> Recommendation<'a> {
 
     /// Requests a second, and those of one GPU.
     fn rates(&self, trial: &Trial) -> (f64, f64) {
-        let rate = self.search.rate() * trial.speed;
+        let rate = self.search.rate_of(trial);
         (rate, rate / f64::from(trial.layout.devices()))
     }
 
     fn question(&self) -> String {
         let Search { base, plan, workload, attainment, .. } = self.search;
-        let slo = describe_slo(&workload.slo);
         let (model, device, requests) = (&base.model.name, describe_devices(base), plan.requests.len());
-        format!("Simulated: {model} on {device}; {} of {requests} requests must meet {slo}", percent(*attainment))
+        let must = match self.search.tenants.has_tenants(plan) {
+            true => format!("each tenant's requests must meet its SLO, over {requests} requests in all"),
+            false => format!("{requests} requests must meet {}", describe_slo(&workload.slo)),
+        };
+        format!("Simulated: {model} on {device}; {} of {must}", percent(*attainment))
     }
 
     fn answer(&self) -> String {
-        self.best().map_or("No layout meets the SLO. Loosen it, or allow more GPUs or a larger parallel size.".into(), |best| {
-            let gpus = best.layout.devices();
-            format!(
-                "Recommended: {gpus} GPU{} for {:.2} requests/s: {}",
-                if gpus == 1 { "" } else { "s" },
-                self.rates(best).0,
-                best.layout.name(self.search.base)
-            )
+        self.best().map_or("No layout meets the SLO. Loosen it, or allow more GPUs.".into(), |best| {
+            let gpus = describe_gpus(&best.layout.setup(self.search.base));
+            format!("Recommended: {gpus} for {}: {}", self.search.describe_load(best.speed), best.layout.name(self.search.base))
         })
+    }
+
+    /// What the answer costs, and the best layout of each kind of GPU.
+    fn costs(&self) -> Vec<String> {
+        let Some(cost) = self.best().and_then(|best| self.search.cost(&best.layout)) else { return Vec::new() };
+        let by_gpu = best_by_gpu(self.search.base, |device| {
+            let best = self.trials.iter().find(|trial| !trial.layout.is_mixed() && trial.layout.decode.device == device)?;
+            let (price, load) = (money(self.search.price(&best.layout)), self.search.describe_load(best.speed));
+            Some(format!("{price} an hour for {load}: {}", best.layout.name(self.search.base)))
+        });
+        [vec![cost.text()], by_gpu].concat()
+    }
+
+    /// Sentences about the families without a layout.
+    fn without_layout(&self) -> Vec<String> {
+        let found = Vec::from_iter(self.trials.iter().map(|trial| trial.layout));
+        let mut lines = left_out(self.search.base, &found, self.absent.iter().map(|(family, absent)| (family, absent)));
+        let is_found = |family: &Family| found.iter().any(|layout| layout.with(0, 0).decode == family.with(0, 0).decode);
+        let failed = self.absent.iter().filter(|(family, absent)| *absent == Absent::Fails && !is_found(family));
+        let mut sizes = Vec::from_iter(failed.map(|(family, _)| describe_ranks(self.search.base, &family.decode)));
+        sizes.sort();
+        sizes.dedup();
+        if !sizes.is_empty() {
+            lines.push(format!("No layout within the limit of GPUs: {}.", sizes.join(", ")));
+        }
+        lines
+    }
+
+    /// Each tenant's SLO and attainment, with their titles first. `None` without tenants.
+    fn tenant_table(&self, best: &Trial) -> Option<Vec<Vec<String>>> {
+        let Search { tenants, groups, plan, .. } = self.search;
+        let about = self.search.about(best.speed);
+        let mut rows = vec![["tenant", "SLO", "met SLO"].map(String::from).to_vec()];
+        for (group, (name, attained)) in groups.names.iter().zip(&best.attainments).enumerate() {
+            let slo = about.slo((0..about.classes.len() as u16).find(|class| groups.of(*class) == Some(group))?);
+            let slo = if slo == Slo::default() { "completes".into() } else { describe_slo(&slo) };
+            rows.push(vec![name.clone(), slo, percent(*attained)]);
+        }
+        tenants.has_tenants(plan).then_some(rows)
     }
 
     /// What doubling the winner's run did.
@@ -143,36 +186,75 @@ impl<'a> Recommendation<'a> {
             let served = [trial.served.all.refused.to_string(), percent(trial.served.all.prompt_tokens_served)];
             [layout.mode_name()].into_iter().chain(pools).chain(counts).chain(figures).chain(times).chain(served).collect()
         });
-        let failed = self.failed.iter().map(|family| {
-            let size = |pool: Pool| describe_ranks(self.search.base, &pool);
-            let prefill = if family.mode == Mode::Aggregated { "none".into() } else { size(family.prefill) };
-            let cells = [family.mode_name(), prefill, size(family.decode), family.decode.step_tokens.to_string()];
-            cells.into_iter().chain(["–", "–", "–", "never", "–", "–", "–", "–"].map(String::from)).collect()
-        });
-        passed.chain(failed).collect()
+        passed.collect()
+    }
+
+    /// The best layouts, and their names.
+    fn shown(&self) -> impl Iterator<Item = (&Trial, String)> {
+        let layouts = Vec::from_iter(self.trials.iter().map(|trial| trial.layout));
+        self.trials.iter().zip(layout_names(self.search.base, &layouts)).take(LAYOUTS_SHOWN_MAX)
+    }
+
+    /// Whether the search was for the highest rate of given GPUs.
+    fn rates_differ(&self) -> bool {
+        self.trials.iter().any(|trial| trial.speed != self.search.workload.speed)
+    }
+
+    /// The best layouts for a terminal. It has means, because a short run has no percentiles.
+    fn short_table(&self) -> Vec<Vec<String>> {
+        let load = if self.rates_differ() { "requests/s" } else { "GPUs" };
+        let mut rows = vec![["layout", load, "met SLO", "mean TTFT", "mean TPOT"].map(String::from).to_vec()];
+        rows[0].extend(self.search.prices.map(|_| COST_HEAD[0].into()));
+        for (trial, name) in self.shown() {
+            let load = if self.rates_differ() { format!("{:.2}", self.rates(trial).0) } else { trial.layout.devices().to_string() };
+            let mut row = vec![name, load, percent(trial.attained())];
+            let mean_ms = |time| trial.summary.as_ref().map_or(f64::NAN, |summary| summary.mean_ms(time));
+            row.extend(["ttft", "tpot"].map(|time| duration(mean_ms(time))));
+            row.extend(self.search.cost(&trial.layout).map(|cost| money(cost.per_hour)));
+            rows.push(row);
+        }
+        rows
     }
 
     pub fn text(&self) -> String {
-        let mut out = format!("{}\n\n", terminal(&self.question()));
-        let table = self.table();
-        let width = |column: usize| table.iter().map(|row| row[column].chars().count() + 1).fold(WIDTHS[column], usize::max);
-        for row in &table {
-            let _ = write!(out, "{:<1$}", row[0], WIDTHS[0]);
-            row.iter().enumerate().skip(1).for_each(|(column, cell)| _ = write!(out, "{cell:>0$}", width(column)));
-            out.push('\n');
-        }
-        let _ = writeln!(out, "\n{}", self.answer());
+        let warnings = self.warnings.iter().map(|warning| format!("warning: {warning}"));
+        let mut parts = vec![
+            paragraph([self.answer()].into_iter().chain(self.costs())),
+            paragraph([self.question()].into_iter().chain(self.best().and_then(|best| self.length_check(best))).chain(warnings)),
+        ];
+        parts.extend(self.best().map(|_| text_table(&self.short_table())));
+        parts.push(paragraph(self.without_layout()));
+
         if let Some(best) = self.best() {
-            self.length_check(best).iter().for_each(|line| _ = writeln!(out, "{line}"));
+            let commands = self.search.tenants.commands();
+            parts.extend(self.tenant_table(best).map(|rows| text_table(&rows) + &paragraph(commands)));
+            parts.push(best.served.text());
+            let control_plane = self.values(best).control_plane().to_string();
+            parts.push(paragraph(self.host_memory(best).lines().map(String::from).chain([control_plane])));
         }
-        for warning in &self.warnings {
-            let _ = writeln!(out, "warning: {warning}");
-        }
-        if let Some(best) = self.best() {
-            let _ = writeln!(out, "\n{}\n{}", best.served.text(), self.host_memory(best));
-            let _ = writeln!(out, "{}", self.values(best).control_plane());
-        }
-        out
+        parts.retain(|part| !part.is_empty());
+        parts.join("\n")
+    }
+
+    /// A card with a bar for each layout: what it costs, or without prices the GPUs that it needs.
+    fn chart(&self, out: &mut String) {
+        let (title, unit) = match (self.search.prices.is_some(), self.rates_differ()) {
+            (true, false) => ("Cost of an hour", "an hour"),
+            (true, true) => ("Cost of a million output tokens", "for a million"),
+            (false, false) => ("GPUs needed", "GPUs"),
+            (false, true) => ("GPUs for each request a second", "GPUs"),
+        };
+        let value = |trial: &Trial| match (self.search.cost(&trial.layout), self.rates_differ()) {
+            (Some(cost), true) => cost.per_million(self.tokens_per_s(trial).1),
+            (None, true) => self.rates(trial).1.recip(),
+            (_, false) => self.search.price(&trial.layout),
+        };
+        let is_count = self.search.prices.is_none() && !self.rates_differ();
+        let bar = |(trial, name): (&Trial, String)| {
+            let shown = if is_count { value(trial).to_string() } else { money(value(trial)) };
+            (name, value(trial), format!("{shown} {unit}"))
+        };
+        card(out, title, "Simulated. Shorter is better.", &cost_bars(&Vec::from_iter(self.shown().map(bar))));
     }
 
     fn page(&self) -> String {
@@ -180,17 +262,15 @@ impl<'a> Recommendation<'a> {
         let _ = write!(out, "<h1>Simulated sizing</h1><p>{}</p>", escape(&self.question()));
         let class = if self.best().is_some() { "" } else { "bad" };
         let _ = write!(out, "<div class=\"verdict {class}\">{}</div>", escape(&self.answer()));
+        self.costs().iter().for_each(|line| _ = write!(out, "<p>{}</p>", escape(line)));
         self.warnings.iter().for_each(|warning| _ = write!(out, "<p><b>Warning:</b> {}</p>", escape(warning)));
         self.best().and_then(|best| self.length_check(best)).iter().for_each(|line| _ = write!(out, "<p>{}</p>", escape(line)));
         out.push_str("<div class=\"grid\">");
         if let Some(best) = self.best() {
-            let bar =
-                |(at, trial): (usize, &Trial)| (format!("{}. {}", at + 1, trial.layout.mode_name()), vec![self.rates(trial).1]);
-            let plot =
-                bars(&["simulated goodput per GPU"], &self.trials.iter().enumerate().map(bar).collect::<Vec<_>>(), "requests/s");
-            card(&mut out, "Simulated goodput per GPU", "Numbered as in the table below. Longer is better.", &plot);
+            self.chart(&mut out);
             card(&mut out, "Helm values", "Also in values.yaml.", &format!("<pre>{}</pre>", escape(&self.helm_values(best))));
             card(&mut out, "Host memory", &self.host_memory(best), "");
+            out.extend(self.tenant_table(best).map(|rows| html_table("Tenants", &rows)));
             out.push_str(&best.served.html());
         }
         let mut rows = self.table();
@@ -198,7 +278,9 @@ impl<'a> Recommendation<'a> {
             row.insert(0, if number == 0 { "#".into() } else { number.to_string() });
         }
         out.push_str(&html_table("Simulated layouts", &rows));
-        let _ = write!(out, "</div><p>Timing model: {}</p></main></body></html>", escape(&device_credits(self.search.base)));
+        out.push_str("</div>");
+        self.without_layout().iter().for_each(|line| _ = write!(out, "<p>{}</p>", escape(line)));
+        let _ = write!(out, "<p>Timing model: {}</p></main></body></html>", escape(&device_credits(self.search.base)));
         out
     }
 
@@ -212,19 +294,29 @@ impl<'a> Recommendation<'a> {
                 "attainment": trial.attained(), "ttft_p90_ms": p90(trial, "ttft"), "tpot_p90_ms": p90(trial, "tpot"),
                 "served": trial.served, "kv_host_bytes": {"prefill": host_bytes(layout.prefill), "decode": host_bytes(layout.decode)},
             });
+            if self.search.tenants.has_tenants(self.search.plan) {
+                let each = self.search.groups.names.iter().zip(&trial.attainments);
+                json["tenants"] = each.map(|(name, attained)| json!({"name": name, "attainment": attained})).collect();
+            }
             if let Some(cost) = self.search.cost(layout) {
                 let (prompt_tokens_per_s, output_tokens_per_s) = self.tokens_per_s(trial);
                 json["cost"] = cost.json(prompt_tokens_per_s, output_tokens_per_s);
             }
             json
         };
-        let failed = |family: &Family| json!({"mode": family.mode, "prefill": pool_json(self.search.base, family.prefill), "decode": pool_json(self.search.base, family.decode)});
+        let (beaten, failed): (Vec<_>, Vec<_>) = self.absent.iter().partition(|(_, absent)| *absent == Absent::Beaten);
+        let family = |(family, absent): &(Family, Absent)| {
+            let [prefill, decode] = [family.prefill, family.decode].map(|pool| pool_json(self.search.base, pool));
+            let too_slow = if let Absent::TooSlow(cause) = absent { Some(cause) } else { None };
+            json!({"mode": family.mode, "prefill": prefill, "decode": decode, "too_slow": too_slow})
+        };
         let Search { base, plan, workload, attainment, .. } = self.search;
         json!({
             "millload_size": 1, "simulated": true, "model": base.model.name, "device": base.device.name, "plan": plan.digest,
             "slo": workload.slo, "attainment": attainment, "requests": plan.requests.len(),
             "doubled": self.doubled.map(layout), "warnings": self.warnings,
-            "layouts": self.trials.iter().map(layout).collect::<Vec<_>>(), "failed": self.failed.iter().map(failed).collect::<Vec<_>>(),
+            "layouts": self.trials.iter().map(layout).collect::<Vec<_>>(),
+            "failed": Value::from_iter(failed.into_iter().map(family)), "beaten": Value::from_iter(beaten.into_iter().map(family)),
         })
     }
 
@@ -240,7 +332,8 @@ impl<'a> Recommendation<'a> {
 
     fn helm_values(&self, trial: &Trial) -> String {
         let values = self.values(trial);
-        format!("# {}\n# {}\n{values}", terminal(&self.question()), self.answer())
+        let comments = [vec![self.question(), self.answer()], self.search.tenants.commands()].concat();
+        comments.iter().map(|line| format!("# {}\n", terminal(line))).collect::<String>() + &values.to_string()
     }
 
     pub fn files(&self) -> Files {

@@ -9,22 +9,23 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, value_parser};
 use millload::command::Verdict;
 use millload::faults::{self, Act, Done, Step};
-use millload::kind::{self, class_and_kind};
-use millload::plan::{Plan, Slo};
+use millload::kind;
+use millload::plan::Plan;
 use millload::record::Outcome;
 use millload::report::{Report, Results, text};
 use millload::run::GAPS_MAX;
 use millload::summary::{About, Summary, summarise};
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::cluster::{NodeState, TenantSetting};
+use millrace_core::cluster::NodeState;
 use millrace_core::route::policy::Policy;
 use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::{Fault, NodeStats, Setup, Simulator};
 
 use super::flags::{NodeArgs, positive};
-use super::layouts::describe_pools;
+use super::layouts::{describe_gpus, describe_pools};
 use super::prices::{Prices, money};
 use super::replay::{Options, Replay};
+use super::tenants::TenantArgs;
 use super::workload::WorkloadArgs;
 
 /// The table of nodes is left out of the terminal's report when there are more.
@@ -88,30 +89,17 @@ pub struct SimulateArgs {
     /// Send turns as plain token ids, without the breakpoints at which a hybrid model keeps its state
     #[arg(long)]
     no_breakpoints: bool,
-    /// Send each class of requests as the tenant of its name, as the tenants of a mixed plan are sent
-    #[arg(long)]
-    class_tenants: bool,
-    /// Send the tenants of a mixed plan as one, like a server without API keys
-    #[arg(long, conflicts_with = "class_tenants")]
-    no_tenants: bool,
-    /// The weight of such a tenant; may be repeated [default: 1]
-    #[arg(long, value_name = "CLASS=WEIGHT", value_parser = weight)]
-    tenant_weight: Vec<(String, u32)>,
-    /// The SLO of such a tenant, such as chat:ttft=1s,tpot=40ms; may be repeated [default: --slo]
-    #[arg(long, value_name = "CLASS:SLO", value_parser = tenant_slo)]
-    tenant_slo: Vec<(String, Slo)>,
     /// Send nothing after this time, and let the requests in flight end
     #[arg(long, value_name = "SECONDS", value_parser = positive)]
     duration: Option<f64>,
-    /// Send this class of requests at the flex tier; may be repeated
-    #[arg(long, value_name = "CLASS")]
-    flex: Vec<String>,
     /// Faults and their times, such as 'at 30s kill decode-2; at 60s start decode-2'; also term, cordon, uncordon and drain
     #[arg(long, value_name = "TIMELINE")]
     faults: Option<String>,
     /// Also print the cost, at prices such as gpu=2.5/hour,host=0; `gpu.a100` prices one kind of GPU
     #[arg(long, value_name = "LIST", value_parser = Prices::parse)]
     prices: Option<Prices>,
+    #[command(flatten)]
+    tenants: TenantArgs,
     #[command(flatten)]
     nodes: NodeArgs,
     #[command(flatten, next_help_heading = "Simulated nodes")]
@@ -132,60 +120,7 @@ fn gbps(text: &str) -> Result<f64, String> {
     if text.parse() == Ok(0.0) { Ok(0.0) } else { positive(text) }
 }
 
-fn weight(text: &str) -> Result<(String, u32), String> {
-    let parsed = text.rsplit_once('=').and_then(|(class, weight)| Some((class.to_owned(), weight.parse().ok()?)));
-    let valid = parsed.filter(|(_, weight)| (1..=TenantSetting::WEIGHT_MAX).contains(weight));
-    valid.ok_or_else(|| format!("expected CLASS=WEIGHT, with a weight from 1 to {}", TenantSetting::WEIGHT_MAX))
-}
-
-fn tenant_slo(text: &str) -> Result<(String, Slo), String> {
-    let (class, slo) = text.split_once(':').ok_or("expected CLASS:SLO, such as chat:ttft=1s,tpot=40ms")?;
-    let slo = Slo::parse(slo)?;
-    if slo.e2e_ms.is_some() || slo.gap_ms.is_some() {
-        return Err("a tenant's SLO has only ttft and tpot".into());
-    }
-    Ok((class.to_owned(), slo))
-}
-
 impl SimulateArgs {
-    fn has_tenants(&self, plan: &Plan) -> bool {
-        self.class_tenants || plan.header.millload_plan == millload::mix::VERSION && !self.no_tenants
-    }
-
-    /// Makes a tenant of each class, with its weight and its SLO.
-    fn add_tenants(&self, plan: &Plan, setup: &mut Setup) -> Result<()> {
-        if !self.has_tenants(plan) {
-            let has_settings = !self.tenant_weight.is_empty() || !self.tenant_slo.is_empty();
-            ensure!(!has_settings, "--tenant-weight and --tenant-slo need --class-tenants, or the tenants of a mixed plan");
-            return Ok(());
-        }
-
-        setup.tenants = (0..plan.header.classes.len()).map(|class| (class_and_kind(plan, class as u16).0.to_owned(), 1)).collect();
-        setup.tenants.dedup();
-        for (class, weight) in &self.tenant_weight {
-            let tenant = setup.tenants.iter_mut().find(|(name, _)| name == class);
-            tenant.with_context(|| format!("--tenant-weight: the workload has no class {class:?}"))?.1 = *weight;
-        }
-        for (class, slo) in &self.tenant_slo {
-            ensure!(setup.tenants.iter().any(|(name, _)| name == class), "--tenant-slo: the workload has no class {class:?}");
-            for (setting, ms) in [(TenantSetting::SLO_TTFT_MS, slo.ttft_ms), (TenantSetting::SLO_TPOT_MS, slo.tpot_ms)] {
-                setup.tenant_settings.extend(ms.map(|ms| (class.clone(), setting, (ms.ceil() as u64).max(1))));
-            }
-        }
-        Ok(())
-    }
-
-    /// The report judges each tenant by the SLO that the cluster has for it.
-    fn judge_tenants(&self, plan: &Plan, about: &mut About) {
-        for (number, class) in (0..).zip(&mut about.classes) {
-            let name = class_and_kind(plan, number).0;
-            if let Some((_, own)) = self.tenant_slo.iter().rfind(|(tenant, _)| tenant == name) {
-                let default = about.slo;
-                class.slo = Slo { ttft_ms: own.ttft_ms.or(default.ttft_ms), tpot_ms: own.tpot_ms.or(default.tpot_ms), ..default };
-            }
-        }
-    }
-
     fn setup(&self, plan: &Plan) -> Result<Setup> {
         let mut setup = self.nodes.for_plan(plan).setup(&self.workload.slo, self.step)?;
         let [prefill_devices, devices] = self.nodes.devices_by_role();
@@ -218,11 +153,7 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
         prices.check(&setup, false)?;
     }
     let speed = args.workload.speed;
-    for flex in &args.flex {
-        let mut classes = (0..plan.header.classes.len()).map(|class| class_and_kind(&plan, class as u16).0);
-        anyhow::ensure!(classes.any(|class| class == flex), "--flex: the workload has no class {flex:?}");
-    }
-    args.add_tenants(&plan, &mut setup)?;
+    args.tenants.add_to(&plan, &mut setup)?;
     let (began, mut simulator) = (Instant::now(), Simulator::new(setup.clone())?);
     warn_of_lowered_limits(&setup)?;
     warn_of_context(&plan, simulator.context_tokens() as u64);
@@ -232,9 +163,8 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let steps = faults::parse(&timeline).map_err(anyhow::Error::msg).context("--faults")?;
     let faults = steps.iter().map(|step| fault(step, &simulator.node_stats())).collect::<Result<_>>()?;
     let is_detailed = plan.requests.iter().map(|request| u64::from(request.out)).sum::<u64>() <= GAPS_MAX;
-    let mut options = Options { is_detailed, class_tenants: args.has_tenants(&plan), faults, ..args.workload.options(speed) };
+    let mut options = args.tenants.send_as(&plan, Options { is_detailed, faults, ..args.workload.options(speed) });
     options.no_breakpoints = args.no_breakpoints;
-    options.flex_classes.clone_from(&args.flex);
     options.stop_us = args.duration.map(|seconds| (seconds * 1e6) as u64);
     let (mut records, engine_times) =
         Replay::new(&mut simulator, &plan, &options).run_with_engine_times(|_| ControlFlow::Continue(()));
@@ -244,8 +174,7 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     let label = format!("Simulated: {} on {}, {}", setup.model.name, describe_gpus(&setup), describe_pools(&setup));
     let mut about = About { label, model: setup.model.name.clone(), ..args.workload.about(&plan, speed) };
     about.partial = records.len() < plan.requests.len();
-    args.judge_tenants(&plan, &mut about);
-    let mut summary = summarise(about, &plan, &records);
+    let mut summary = summarise(args.tenants.judge(&plan, about), &plan, &records);
     let done =
         |step: &Step| Done { at_s: step.at.as_secs_f64(), act: step.text.replace("millctl start", "start"), ..Done::default() };
     summary.faults =
@@ -253,7 +182,7 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     faults::judge(&mut summary.faults, &summary.about, &records);
     let results = Results { summary, records };
     let mut report = Report::new(&results, &plan);
-    if args.class_tenants || plan.header.millload_plan == millload::mix::VERSION {
+    if args.tenants.class_tenants || plan.header.millload_plan == millload::mix::VERSION {
         report = report.with_tenants(&plan, &engine_times);
     }
     report.save(&args.out)?;
@@ -265,15 +194,6 @@ pub fn main(args: &SimulateArgs) -> Result<Verdict> {
     }
     println!("simulated {simulated_s:.1} s in {took_s:.1} s\n\nwritten {}", args.out.join("report.html").display());
     Ok(if results.summary.faults.iter().any(|fault| fault.error.is_some()) { Verdict::Fails } else { Verdict::Holds })
-}
-
-/// Such as `8 x h100`, or `4 x a100 and 8 x h100`.
-fn describe_gpus(setup: &Setup) -> String {
-    let gpus = |count: u32, pool| format!("{count} x {}", setup.device_of(pool).name);
-    if setup.prefill.device == setup.decode.device {
-        return gpus(setup.devices(), &setup.decode);
-    }
-    format!("{} and {}", gpus(setup.prefill.devices(), &setup.prefill), gpus(setup.decode.devices(), &setup.decode))
 }
 
 fn warn_of_lowered_limits(setup: &Setup) -> Result<()> {

@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use anyhow::{Result, ensure};
 use clap::{Args, value_parser};
 use millload::command::Verdict;
+use millload::mix::has_closed_loop;
 use millload::plan::{REQUESTS_MAX, Slo};
 use millrace_checkpoint::spec::Parallel;
 use millrace_options::{FromNode, StepFlags};
@@ -14,21 +15,25 @@ use millrace_simulator::{Pool, Setup};
 
 use super::agents::{self, AgentArgs};
 use super::caveats;
+use super::cheapest::Cheapest;
 use super::flags::{NodeArgs, share};
+use super::idle::IdleCheck;
 use super::layouts::{Family, Mode, Search, Trial};
 use super::length::{Found, Lengths, settle};
 use super::map_parallel;
 use super::prices::Prices;
 use super::progress::Runs;
+use super::pruning::{Absent, Pruning};
 use super::recommendation::Recommendation;
+use super::tenants::TenantArgs;
 use super::workload::WorkloadArgs;
 
 /// By default tensor parallelism stays within a host of eight GPUs, and beyond it come pipeline stages.
 const PARALLEL_SIZES: [(usize, usize); 7] = [(1, 1), (2, 1), (4, 1), (8, 1), (8, 2), (8, 4), (8, 8)];
 /// For a model with experts these data-parallel sizes are tried too, each rank on one GPU.
 const DATA_SIZES: [usize; 6] = [2, 4, 8, 16, 32, 64];
-/// So many of the smallest of each list that fit are tried.
-const SIZES_TRIED: usize = 2;
+/// So many of the smallest of each list that fit are kept even if they exceed the limit of GPUs, so that the report names them.
+const SIZES_MIN: usize = 2;
 /// About so many runs find a family's best layout.
 pub const RUNS_PER_FAMILY: usize = 6;
 const MODES: [Mode; 3] = [Mode::Elastic, Mode::Aggregated, Mode::Disaggregated];
@@ -39,6 +44,7 @@ const MODES: [Mode; 3] = [Mode::Elastic, Mode::Aggregated, Mode::Disaggregated];
     after_help = "Examples:\n  millload size conversation.jsonl --model llama-70b --device h100 --slo ttft=5s,tpot=30ms --speed 2\n  \
     millload size conversation.jsonl --model llama-8b --slo ttft=2s,tpot=15ms --devices 8\n  \
     millload size conversation.jsonl --slo ttft=2s,tpot=15ms --device h100,a100 --prices gpu.h100=2.5,gpu.a100=1.3,host=0\n  \
+    millload size mix.jsonl --slo ttft=10s,tpot=50ms --tenant-slo chat:ttft=1s,tpot=30ms --flex batch\n  \
     millload size sessions.jsonl --model llama-70b --slo ttft=10s,tpot=40ms --sessions 64\n  \
     millload size sessions.jsonl --model llama-70b --slo ttft=10s,tpot=40ms --sessions max --devices 16"
 )]
@@ -48,7 +54,7 @@ pub struct SizeArgs {
     /// Folder for size.json, size.html and values.yaml
     #[arg(short, long, default_value = "sizing", value_name = "DIR")]
     pub out: PathBuf,
-    /// Share of the requests that must meet the SLO
+    /// Share of the requests that must meet the SLO; with tenants, of each tenant's
     #[arg(long, default_value_t = 0.9, value_name = "SHARE", value_parser = share)]
     pub attainment: f64,
     /// Try only layouts of so many GPUs. Without --sessions, find the one that serves the highest rate
@@ -61,12 +67,10 @@ pub struct SizeArgs {
     #[arg(long, value_enum, value_delimiter = ',')]
     modes: Vec<Mode>,
     #[arg(from_node = "tensor-parallel-size", value_delimiter = ',', default_value = None)]
-    #[arg(help = "Sizes to try, such as 2,4,8 [default: the two smallest that hold the longest request]")]
+    #[arg(help = "Sizes to try, such as 2,4,8 [default: all that hold the longest request and could win]")]
     tensor_parallel_size: Vec<u8>,
     #[arg(from_node = "data-parallel-size", value_delimiter = ',', default_value = None)]
-    #[arg(
-        help = "Sizes of groups that share a MoE model's experts to try, such as 1,8,16 [default: 1, and the two smallest that fit]"
-    )]
+    #[arg(help = "Sizes of groups that share a MoE model's experts to try, such as 1,8,16 [default: all that fit and could win]")]
     data_parallel_size: Vec<u8>,
     #[arg(from_node = "step-tokens", value_delimiter = ',', default_value = None)]
     #[arg(help = "Token budgets of a step to try on aggregated nodes; the other modes take the largest [default: the GPU's]")]
@@ -92,6 +96,8 @@ pub struct SizeArgs {
     #[arg(long, value_name = "LIST", value_parser = Prices::parse)]
     pub prices: Option<Prices>,
     #[command(flatten)]
+    pub tenants: TenantArgs,
+    #[command(flatten)]
     pub agents: AgentArgs,
     #[command(flatten)]
     pub nodes: NodeArgs,
@@ -99,39 +105,53 @@ pub struct SizeArgs {
 
 pub fn main(args: &SizeArgs) -> Result<Verdict> {
     let plan = args.agents.plan(&args.workload)?;
-    let base = args.nodes.for_plan(&plan).setup(&args.workload.slo, args.largest_step())?;
+    let is_for_fewest_gpus = args.devices.is_none() && args.agents.goal(&plan)?.is_none();
+    ensure!(
+        is_for_fewest_gpus || !has_closed_loop(&plan),
+        "a tenant of this plan is a closed loop, so its load is fixed; leave out --devices and --sessions"
+    );
+    let mut base = args.nodes.for_plan(&plan).setup(&args.workload.slo, args.largest_step())?;
     let has_slo = args.workload.slo != Slo::default() || plan.header.classes.iter().any(|class| class.slo != Slo::default());
-    ensure!(has_slo, "give an SLO, such as --slo ttft=2s,tpot=30ms");
+    ensure!(has_slo || args.tenants.has_slo(), "give an SLO, such as --slo ttft=2s,tpot=30ms");
     ensure!(
         base.other_devices.is_empty() || args.prices.is_some(),
         "several kinds of GPU need prices, such as --prices gpu.h100=2.5/hour,gpu.a100=1.3/hour,host=0"
     );
     if let Some(goal) = args.agents.goal(&plan)? {
+        ensure!(
+            args.tenants == TenantArgs::default(),
+            "sizing by sessions has one tenant; for several, make a plan with `millload plan mix` and leave out --sessions"
+        );
         return agents::main(args, goal, &plan, &base);
     }
+
+    args.tenants.add_to(&plan, &mut base)?;
+    let groups = args.tenants.groups(&plan);
+    ensure!(!groups.names.is_empty(), "--flex names every class, and flex work has no SLO to size for");
     let search = Search {
         base: &base,
         plan: &plan,
         workload: &args.workload,
+        tenants: &args.tenants,
+        groups: &groups,
         attainment: args.attainment,
         prices: args.prices.as_ref(),
         shows_progress: !args.quiet,
         runs: &Runs::new(),
         failed: &Mutex::default(),
     };
-    ensure!(search.rate().is_finite(), "sizing needs requests that arrive over time; give --rate, or --sessions");
+    let has_load = search.rate().is_finite() || has_closed_loop(&plan);
+    ensure!(has_load, "sizing needs requests that arrive over time; give --rate, or --sessions");
     if let Some(prices) = &args.prices {
         prices.check(&base, false)?;
     }
     let lengths = plan.requests.iter().map(|request| request.prompt_tokens() + u64::from(request.out));
     let pools = args.pools(&base, lengths.max().unwrap_or(0))?;
-    if !args.quiet {
-        pools.iter().try_for_each(|pool| agents::show_rate_estimate(&search, pool))?;
-    }
+
     let families = args.families(&MODES, &pools);
     let again = |search: &Search<'_>, winner: &Trial| match args.devices {
         None => Ok(Some(search.run(winner.layout, winner.speed)?).filter(|trial| trial.summary.is_some())),
-        Some(_) => search.fastest(&[winner.layout], Some(winner.speed)),
+        Some(_) => search.fastest(&[winner.layout], Some(winner.speed), 0.0),
     };
     let lengths = Lengths { min: args.requests_min as usize, max: args.requests_max as usize };
     let settled = settle(&search, &lengths, |search| args.search(search, &families), again)?;
@@ -145,18 +165,51 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
 }
 
 impl SizeArgs {
+    /// The best layout of each family that could be the best of its mode or of its kind of GPU.
     fn search(&self, search: &Search<'_>, families: &[Family]) -> Result<Found> {
-        search.runs.expect(RUNS_PER_FAMILY * families.len());
-        let Some(devices) = self.devices else {
-            return map_parallel(families, self.jobs, |family| Ok((*family, search.fewest_devices(*family, self.devices_max)?)));
+        let requests = Vec::from_iter(&search.plan.requests);
+        let idle = IdleCheck::new(search.base, search.groups, &search.about(1.0), &requests, 1.0 - self.attainment);
+        let groups: Vec<Vec<Family>> = match self.devices {
+            Some(devices) => families.iter().flat_map(|family| groups(*family, devices)).collect(),
+            None => families.iter().map(|family| vec![*family]).collect(),
         };
-        let groups: Vec<_> = families.iter().flat_map(|family| groups(*family, devices)).collect();
+        let devices = self.devices.unwrap_or_default();
         ensure!(!groups.is_empty(), "no layout of these modes and parallel sizes has exactly {devices} GPUs");
-        let first = search.fastest(&groups[0], None)?;
-        let hint = first.as_ref().map(|trial| trial.speed);
-        let mut found = vec![(groups[0][0], first)];
-        found.extend(map_parallel(&groups[1..], self.jobs, |layouts| Ok((layouts[0], search.fastest(layouts, hint)?)))?);
-        Ok(found)
+
+        let families = Vec::from_iter(groups.iter().map(|group| group[0]));
+        let mut rounds = self.pruning().rounds(&families, |at| idle.is_tight(&families[at]));
+        // The later rounds together take about as many runs as the first.
+        search.runs.expect(RUNS_PER_FAMILY * families.len().min(2 * rounds[0].len()));
+        if self.devices.is_some() {
+            // The first rate that is found tells the other searches where to start.
+            let rest = rounds[0].split_off(1);
+            rounds.insert(1, rest);
+        }
+
+        let mut found: Vec<(usize, Result<Trial, Absent>)> = Vec::new();
+        for round in rounds {
+            let trials = || found.iter().filter_map(|(_, trial)| trial.as_ref().ok());
+            let merits = Vec::from_iter(trials().map(|trial| (trial.layout, search.merit(trial))));
+            let hint = trials().next().map(|trial| trial.speed);
+            let results = map_parallel(&round, self.jobs, |&at| {
+                if let Some(cause) = idle.too_slow(&families[at]) {
+                    return Ok((at, Err(Absent::TooSlow(cause))));
+                }
+                let merit = self.pruning().merit_needed(&families[at], &merits);
+                let best = match self.devices {
+                    Some(_) => search.fastest(&groups[at], hint, merit)?,
+                    None => Cheapest::find(search, families[at], self.devices_max, self.workload.speed / merit)?,
+                };
+                Ok((at, best.ok_or(Absent::after(merit))))
+            })?;
+            found.extend(results);
+        }
+        found.sort_by_key(|(at, _)| *at);
+        Ok(found.into_iter().map(|(at, best)| (families[at], best)).collect())
+    }
+
+    pub const fn pruning(&self) -> Pruning {
+        Pruning { is_on: self.tensor_parallel_size.is_empty() && self.data_parallel_size.is_empty() }
     }
 
     /// The flags of a node with each budget to try.
@@ -192,7 +245,7 @@ impl SizeArgs {
             pool.step_tokens = base.limits(&pool).map_or(pool.step_tokens, |limits| limits.step_tokens);
             pool
         };
-        if !self.tensor_parallel_size.is_empty() || !self.data_parallel_size.is_empty() {
+        if !self.pruning().is_on {
             let sizes =
                 |given: &[u8]| if given.is_empty() { vec![1] } else { given.iter().map(|size| usize::from(*size)).collect() };
             let with_data = |tensor| sizes(&self.data_parallel_size).into_iter().map(move |data| pool((tensor, 1), data));
@@ -201,8 +254,12 @@ impl SizeArgs {
         }
         let longest = longest_tokens.min(base.model.spec.max_positions as u64);
         let fits = |pool: &Pool| base.device_tokens(pool).is_ok_and(|tokens| tokens >= longest);
-        let mut pools: Vec<_> = PARALLEL_SIZES.into_iter().map(|sizes| pool(sizes, 1)).filter(fits).take(SIZES_TRIED).collect();
-        pools.extend(DATA_SIZES.into_iter().map(|data| pool((1, 1), data)).filter(fits).take(SIZES_TRIED));
+        let gpus_max = self.devices.unwrap_or(self.devices_max / self.agents.stated_nodes().unwrap_or(1)) as usize;
+        let mut pools = Vec::new();
+        for sizes in [PARALLEL_SIZES.map(|sizes| pool(sizes, 1)).to_vec(), DATA_SIZES.map(|data| pool((1, 1), data)).to_vec()] {
+            let fitting = sizes.into_iter().filter(fits).enumerate();
+            pools.extend(fitting.filter(|(at, pool)| *at < SIZES_MIN || pool.parallel.world() <= gpus_max).map(|(_, pool)| pool));
+        }
         ensure!(
             !pools.is_empty(),
             "no node of up to 64 x {} holds {} and {longest} tokens of KV",

@@ -2,15 +2,17 @@
 
 use std::fmt::Write;
 
+use millrace_files::units::duration;
+
 use super::super::figures::PERCENTILES;
 use super::super::record::{Outcome, Record};
 use super::super::served::Served;
 use super::super::sessions::Sessions;
-use super::super::summary::{Phases, Summary, Validity, good};
+use super::super::summary::{About, Phases, Summary, Validity, good};
 use super::super::tenants::Tenants;
 use super::super::transfers::Transfers;
 use super::svg::{Plot, Scale, Series, bars, escape};
-use super::text::{TIMES, cells, ms, percent, verdict};
+use super::text::{TIMES, cells, percent, verdict};
 use super::{Report, Results};
 
 #[allow(deprecated)]
@@ -18,6 +20,7 @@ pub use crate::compat::page;
 
 /// Windows of the plots over time.
 const WINDOWS: usize = 60;
+const TILES_IN_ROW_MAX: usize = 5;
 
 const STYLE: &str = "
 :root{--ink:#1d2733;--soft:#66727f;--line:#e3e7eb;--card:#fff;--back:#f4f6f8;--c0:#2667c9;--c1:#e0762f;--c2:#2c9a6b;--c3:#9a5bc4;--c4:#0f8a9d;--c5:#d1a413;--c6:#c2527f;--c7:#b9c2cc;--bad:#c4392f}
@@ -26,9 +29,12 @@ const STYLE: &str = "
 main{max-width:1380px;margin:0 auto;padding:28px 20px 60px}h1{font-size:24px;margin:0 0 2px}h2{font-size:15px;margin:0 0 8px}
 p{margin:0 0 10px;color:var(--soft)}.grid{display:grid;grid-template-columns:repeat(auto-fit,minmax(min(100%,520px),1fr));gap:16px;margin-top:16px}
 .card{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:14px 16px;min-width:0;overflow-x:auto}.wide{grid-column:1/-1}
-.tiles{display:grid;grid-template-columns:repeat(auto-fit,minmax(max(150px,22%),1fr));gap:12px;margin-top:16px}.tile{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:10px 14px}
+.tiles{display:grid;grid-template-columns:repeat(var(--columns),1fr);gap:12px;margin-top:16px}@media(max-width:700px){.tiles{grid-template-columns:1fr 1fr}.tile:last-child:nth-child(odd){grid-column:1/-1}}
+.tile{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:10px 14px}
 .tile b{display:block;font-size:23px;font-variant-numeric:tabular-nums}.tile span{color:var(--soft);font-size:13px}
-.verdict{display:inline-block;margin-top:8px;padding:3px 12px;border-radius:99px;background:var(--c2);color:#fff;font-weight:600}.verdict.bad{background:var(--bad)}.verdict.soft{background:var(--soft)}
+.verdict{display:inline-block;margin:8px 0;padding:3px 12px;border-radius:15px;background:var(--c2);color:#fff;font-weight:600}.verdict.bad{background:var(--bad)}.verdict.soft{background:var(--soft)}
+.verdict.simulated{display:block;position:sticky;top:0;z-index:1;padding:8px 14px;border-radius:6px;background:#f5c542;color:#1d2733}
+pre{white-space:pre-wrap;overflow-wrap:anywhere;font-size:13px}
 table{border-collapse:collapse;width:100%;font-variant-numeric:tabular-nums}th,td{padding:4px 8px;text-align:right;border-bottom:1px solid var(--line)}th:first-child,td:first-child{text-align:left}th{color:var(--soft);font-weight:600}
 svg{width:100%;height:auto;display:block}svg text{fill:var(--ink);font:11px system-ui,sans-serif}svg .tick{fill:var(--soft)}svg .mark{fill:var(--bad)}
 svg .grid{stroke:var(--line)}svg .axis{stroke:var(--soft)}svg .limit{stroke:var(--bad);stroke-dasharray:4 3}
@@ -44,20 +50,21 @@ pub(crate) fn render(Report { results, served, sessions, transfers, tenants }: &
     let kind = workload.split([':', ',']).next().unwrap_or_default();
     let title = if about.label.is_empty() { format!("Load test: {kind}") } else { about.label.clone() };
     let mut out = document_head(&title);
+    let server = if is_simulated(summary) { String::new() } else { format!(" at {}", escape(&about.url)) };
     let class = match summary.validity {
+        _ if is_simulated(summary) => "simulated",
         Validity::Invalid(_) => "bad",
         Validity::Closed => "soft",
         Validity::Valid => "",
     };
     let _ = write!(
         out,
-        "<h1>{}</h1><p>{} · {} · speed {} · {} at {} · plan {}</p>",
+        "<h1>{}</h1><p>{} · {} · speed {} · {}{server} · plan {}</p>",
         escape(&title),
         escape(&workload),
         escape(&about.arrivals),
         about.speed,
         escape(&about.model),
-        escape(&about.url),
         about.plan
     );
     let _ = write!(out, "<div class=\"verdict {class}\">{}</div>", escape(&verdict(summary)));
@@ -73,18 +80,19 @@ pub(crate) fn render(Report { results, served, sessions, transfers, tenants }: &
     card(&mut out, "Inter-token latency", "Cumulative share of the intervals between two chunks.", &gap_curve(&records));
     card(&mut out, "Load over time", "Scheduled, completed and in-flight requests.", &load(&records));
     if summary.phases.is_some() {
-        card(
-            &mut out,
-            "TTFT breakdown",
-            "Means, measured by the client, the proxy, the gateway and the nodes. Other is the time that none of them saw.",
-            &phases(summary),
-        );
+        let note = match is_simulated(summary) {
+            true => "Means of the simulated times.",
+            false => {
+                "Means, measured by the client, the proxy, the gateway and the nodes. Other is the time that none of them saw."
+            }
+        };
+        card(&mut out, "TTFT breakdown", note, &phases(summary));
     }
     if summary.reuse.is_some() {
         card(
             &mut out,
             "Prefix cache hit rate",
-            "Measured, and predicted for one unlimited cache and for one of the cluster's size.",
+            "Of this run, and predicted for one unlimited cache and for one of the cluster's size.",
             &reuse(summary),
         );
     }
@@ -111,6 +119,10 @@ pub fn card(out: &mut String, title: &str, note: &str, content: &str) {
     let _ = write!(out, "<section class=\"card\"><h2>{}</h2><p>{}</p>{content}</section>", escape(title), escape(note));
 }
 
+fn is_simulated(summary: &Summary) -> bool {
+    summary.about.url == About::SIMULATED
+}
+
 fn counted(results: &Results) -> Vec<&Record> {
     results.records.iter().filter(|record| results.summary.about.counts(record)).collect()
 }
@@ -123,7 +135,7 @@ fn tiles(out: &mut String, summary: &Summary, transfers: Option<&Transfers>) {
     let mut tiles = Vec::new();
     for (name, title) in [("ttft", "TTFT"), ("tpot", "TPOT"), ("e2e", "E2E")] {
         if let Some((value, what)) = time(name) {
-            tiles.push((format!("{} ms", ms(value)), format!("{title}, {what}")));
+            tiles.push((duration(value), format!("{title}, {what}")));
         }
     }
     tiles.push((format!("{:.1}", summary.output_tokens_per_s), "output tokens/s".into()));
@@ -138,7 +150,10 @@ fn tiles(out: &mut String, summary: &Summary, transfers: Option<&Transfers>) {
     let unfinished = summary.errors.get(&Outcome::Unfinished.word());
     let unfinished = unfinished.map(|n| format!("; {n} more interrupted")).unwrap_or_default();
     tiles.push((failed.to_string(), format!("failed, of {} requests{unfinished}", summary.counted)));
-    out.push_str("<div class=\"tiles\">");
+
+    // Rows of equal length, so that no tile stands alone.
+    let columns = tiles.len().div_ceil(tiles.len().div_ceil(TILES_IN_ROW_MAX));
+    let _ = write!(out, "<div class=\"tiles\" style=\"--columns:{columns}\">");
     for (value, name) in tiles {
         let _ = write!(out, "<div class=\"tile\"><b>{}</b><span>{}</span></div>", escape(&value), escape(&name));
     }
@@ -160,7 +175,7 @@ fn scatter(summary: &Summary, records: &[&Record]) -> String {
     };
     let series = vec![of("met the SLO", &is_good), of("missed or failed", &|record| !is_good(record))];
     let limits = about.slo.ttft_ms.or(about.classes.first().and_then(|class| class.slo.ttft_ms));
-    let limits = limits.map(|limit| (limit, format!("{} ms", ms(limit)))).into_iter().collect();
+    let limits = limits.map(|limit| (limit, duration(limit))).into_iter().collect();
     Plot { x: "scheduled send time, s", y: "TTFT, ms", scale: Scale::Log, series, marks: marks(summary), limits }.draw()
 }
 
@@ -223,7 +238,8 @@ fn phases(summary: &Summary) -> String {
 fn reuse(summary: &Summary) -> String {
     let Some(reuse) = &summary.reuse else { return String::new() };
     let row = |name: String, share: f64| (name, vec![share * 100.0]);
-    let mut rows = vec![row("measured".into(), reuse.measured), row("unlimited cache".into(), reuse.infinite)];
+    let origin = if is_simulated(summary) { "simulated" } else { "measured" };
+    let mut rows = vec![row(origin.into(), reuse.measured), row("unlimited cache".into(), reuse.infinite)];
     rows.extend(reuse.lru.map(|lru| row(format!("LRU, {} blocks", summary.about.cache_blocks.unwrap_or(0)), lru)));
     bars(&["share of prompt tokens"], &rows, "%")
 }
@@ -256,8 +272,11 @@ fn tables(out: &mut String, summary: &Summary) {
     table(out, "Latency; a percentile is omitted if fewer than ten samples lie above it", &head, &times.collect::<Vec<_>>());
     let goodput = summary.goodput.iter().map(|g| {
         let limits = [("ttft", g.slo.ttft_ms), ("tpot", g.slo.tpot_ms), ("e2e", g.slo.e2e_ms), ("gap", g.slo.gap_ms)];
-        let limits =
-            limits.iter().filter_map(|(name, limit)| Some(format!("{name} {} ms", ms((*limit)?)))).collect::<Vec<_>>().join(", ");
+        let limits = limits
+            .iter()
+            .filter_map(|(name, limit)| Some(format!("{name} {}", duration((*limit)?))))
+            .collect::<Vec<_>>()
+            .join(", ");
         let limits = if limits.is_empty() { "completes".to_owned() } else { limits };
         let interval = format!("{} … {}", percent(g.interval.0), percent(g.interval.1));
         vec![g.class.clone(), limits, g.n.to_string(), g.good.to_string(), percent(g.share), interval, format!("{:.2}", g.per_s)]

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use millrace_files::units::duration;
+
 /// Width of a plot.
 pub const WIDTH: f64 = 640.0;
 /// Height of a plot.
@@ -288,7 +290,8 @@ pub fn bars(parts: &[&str], bars: &[(String, Vec<f64>)], unit: &str) -> String {
             x += length;
         }
         let sum: f64 = values.iter().sum();
-        let _ = write!(out, r#"<text class="tick" x="{:.1}" y="{}">{} {unit}</text>"#, x + 6.0, y + 17.0, label(sum));
+        let total = if unit == "ms" { duration(sum) } else { format!("{} {unit}", label(sum)) };
+        let _ = write!(out, r#"<text class="tick" x="{:.1}" y="{}">{total}</text>"#, x + 6.0, y + 17.0);
     }
     out + "</svg>"
 }

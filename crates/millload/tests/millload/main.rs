@@ -4,6 +4,7 @@
 #![allow(deprecated)]
 
 mod agents;
+mod cheapest;
 mod files;
 mod fit;
 mod generated;

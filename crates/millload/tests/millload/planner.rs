@@ -208,7 +208,7 @@ fn data_parallel_groups_are_searched_and_reach_the_chart_with_their_caveat() {
     fs::write(dir.path().join("moe/config.json"), mixtral.to_string()).unwrap();
     let size = "size trace.jsonl --model moe --slo ttft=60s --modes aggregated";
     let text = run(&dir, 0, size);
-    assert!(["TP2", "DP2", "DP4"].iter().all(|layout| text.contains(layout)), "{text}");
+    assert!(["TP2", "DP2", "DP4", "DP8"].iter().all(|layout| text.contains(layout)), "{text}");
     assert!(!run(&dir, 0, &format!("{size} --data-parallel-size 4")).contains("unmeasured"));
     let values = fs::read_to_string(dir.path().join("sizing/values.yaml")).unwrap();
     assert!(values.contains("  nnodes: 1\n  dataParallelSize: 4\n  enableExpertParallel: true\n"), "{values}");

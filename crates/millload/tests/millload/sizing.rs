@@ -126,7 +126,7 @@ fn slow_links_are_named_as_the_limit_and_slow_gpus_are_not() {
     run(&dir, 0, "plan -o plan random --requests 10 --prompt 2000 --output 4 --rate 2");
     let size = "size plan --modes disaggregated --tensor-parallel-size 1 --devices-max 2 --link-gbps 1";
     let text = run(&dir, 1, &format!("{size} --slo ttft=1s,tpot=100ms"));
-    assert!(text.contains("estimate: a TP1 node serves") && text.contains("links are the limit"), "{text}");
+    assert!(text.contains("links are the limit"), "{text}");
     assert!(!run(&dir, 1, &format!("{size} --slo ttft=10ms")).contains("the limit"));
 }
 

@@ -25,8 +25,6 @@ pub struct Estimate {
     pub longest_bytes: u64,
     /// The agents that one node's GPUs can compute for, if no history is lost.
     pub sessions_per_node: f64,
-    /// The turns a second that it then serves.
-    pub turns_per_s: f64,
     /// The share of that node's time that goes to prompts.
     pub prefill_share: f64,
     /// How long each session takes on an idle node.
@@ -82,7 +80,6 @@ impl Estimate {
             session_bytes: setup.history_bytes((resident_token_us / lifetimes_us.iter().sum::<u64>() as f64).ceil() as u64),
             longest_bytes: setup.history_bytes(load.longest_tokens()),
             sessions_per_node,
-            turns_per_s: 1e6 * prefill_share / mean.prefill_us,
             prefill_share,
             lifetimes_us,
         })
@@ -143,7 +140,9 @@ impl Steps<'_> {
     fn capacity(&self, mean: &Turn, slo: &Slo) -> Result<(f64, f64)> {
         let fitting = self.setup.device_tokens(&self.setup.decode)? as f64 / mean.context_tokens;
         let batch_max = GPU_FILL * fitting.min(self.setup.sequences_max.into());
-        let tpot_max_us = GPU_FILL * slo.tpot_ms.or(slo.gap_ms).map_or(f64::INFINITY, |ms| ms * 1e3);
+        // Where an idle step already takes most of the SLO, the load may still take half of the rest.
+        let slo_us = slo.tpot_ms.or(slo.gap_ms).map_or(f64::INFINITY, |ms| ms * 1e3);
+        let tpot_max_us = f64::max(GPU_FILL * slo_us, slo_us.midpoint(self.decode_us(mean.context_tokens, 1.0)));
         let mut best = None;
         let mut batch: f64 = 0.5;
         loop {

@@ -16,9 +16,12 @@ use super::{Goal, commands};
 use crate::planner::caveats;
 use crate::planner::control_plane::Demand;
 use crate::planner::helm::Values;
-use crate::planner::layouts::{describe_devices, describe_pool, describe_ranks, device_credits};
-use crate::planner::output::{Files, describe_slo, gib, html_table, pool_json, text_table};
+use crate::planner::layouts::{Family, describe_devices, describe_gpus, describe_pool, describe_ranks, device_credits};
+use crate::planner::output::{
+    Files, best_by_gpu, cost_bars, describe_slo, gib, html_table, layout_names, left_out, paragraph, pool_json, text_table,
+};
 use crate::planner::prices::money;
+use crate::planner::pruning::Absent;
 
 const HEAD: [&str; 13] = [
     "#",
@@ -46,6 +49,8 @@ pub struct Report<'a> {
     question: &'a Question<'a>,
     /// Best first.
     findings: &'a [Finding],
+    /// By candidate, the reason if it has no finding.
+    absent: &'a [Absent],
     /// See [`commands::shared_flags`].
     shared_flags: Option<String>,
     pub warnings: Vec<String>,
@@ -110,7 +115,7 @@ fn point_labels(finding: &Finding) -> Vec<String> {
 }
 
 impl<'a> Report<'a> {
-    pub fn new(question: &'a Question<'a>, findings: &'a [Finding], shared_flags: Option<String>) -> Self {
+    pub fn new(question: &'a Question<'a>, findings: &'a [Finding], absent: &'a [Absent], shared_flags: Option<String>) -> Self {
         let runner = question.runner;
         let mut warnings = runner.load.warnings.clone();
         if let Some(best) = findings.first() {
@@ -129,7 +134,7 @@ impl<'a> Report<'a> {
             }
             warnings.extend(caveats::of_cluster(&best.trial.run.cluster.setup(runner.base)));
         }
-        Self { question, findings, shared_flags, warnings }
+        Self { question, findings, absent, shared_flags, warnings }
     }
 
     fn asked(&self) -> String {
@@ -146,17 +151,40 @@ impl<'a> Report<'a> {
     fn answer(&self) -> String {
         let Some(best) = self.findings.first() else {
             let agents = if let Goal::Exactly(sessions) = self.question.goal { sessions } else { 1 };
-            let advice = "Loosen the SLO, or allow more GPUs, more memory or a larger parallel size.";
+            let advice = "Loosen the SLO, or allow more GPUs or more memory.";
             return format!("No layout holds {}. {advice}", counted(agents, "agent"));
         };
         let Run { cluster, sessions, .. } = best.trial.run;
         format!(
             "Recommended: {} for {}: {}, each node with {}",
-            counted(cluster.layout.devices(), "GPU"),
+            describe_gpus(&cluster.setup(self.question.runner.base)),
             counted(sessions, "agent"),
             cluster.layout.name(self.question.runner.base),
             cluster.memory()
         )
+    }
+
+    /// What the answer costs, and the best layout of each kind of GPU.
+    fn costs(&self) -> Vec<String> {
+        let base = self.question.runner.base;
+        let Some(cost) = self.findings.first().and_then(|best| self.question.cost(&best.trial.run.cluster)) else {
+            return Vec::new();
+        };
+        let by_gpu = best_by_gpu(base, |device| {
+            let mut runs = self.findings.iter().map(|finding| finding.trial.run);
+            let run = runs.find(|run| !run.cluster.layout.is_mixed() && run.cluster.layout.decode.device == device)?;
+            let price = money(self.question.cost(&run.cluster)?.per_hour);
+            Some(format!("{price} an hour for {}: {}", counted(run.sessions, "agent"), run.cluster.layout.name(base)))
+        });
+        [vec![cost.text()], by_gpu].concat()
+    }
+
+    fn layouts(&self) -> Vec<Family> {
+        self.findings.iter().map(|finding| finding.trial.run.cluster.layout).collect()
+    }
+
+    fn names(&self) -> Vec<String> {
+        layout_names(self.question.runner.base, &self.layouts())
     }
 
     /// Sentences about the best finding.
@@ -177,10 +205,9 @@ impl<'a> Report<'a> {
         if let Some(failure) = self.question.first_failure(best) {
             lines.push(format!("With {} agents, {}.", failure.run.sessions, self.cause(&failure)));
         }
-        lines.extend(self.question.cost(&cluster).map(|cost| cost.text()));
         if let Some(shorter) = &best.shorter {
             lines.push(format!(
-                "Measured over {} turns. A run of half the length held {}, and an agent's turns a second differ by {} %.",
+                "Judged over {} turns. A run of half the length held {}, and an agent's turns a second differ by {} %.",
                 best.trial.counts.turns,
                 counted(shorter.run.sessions, "agent"),
                 fixed(100.0 * best.trial.rate_change(shorter), 1)
@@ -198,11 +225,12 @@ impl<'a> Report<'a> {
     /// A sentence for each candidate without a finding, about its most favourable run.
     fn failures(&self) -> Vec<String> {
         let trials = self.question.runner.trials();
-        let mut lines = Vec::new();
-        for (at, candidate) in self.question.candidates.iter().enumerate() {
-            if self.findings.iter().any(|finding| finding.candidate == at) {
-                continue;
-            }
+        let mut without = Vec::from_iter(self.question.candidates.iter().zip(self.absent).enumerate());
+        without.retain(|(at, _)| self.findings.iter().all(|finding| finding.candidate != *at));
+
+        let families = without.iter().map(|(_, (candidate, absent))| (&candidate.family, *absent));
+        let mut lines = left_out(self.question.runner.base, &self.layouts(), families);
+        for (_, (candidate, _)) in without.iter().filter(|(_, (_, absent))| **absent == Absent::Fails) {
             let family = candidate.family;
             let is_own = |trial: &&Trial| {
                 let layout = trial.run.cluster.layout.with(0, 0);
@@ -283,28 +311,46 @@ impl<'a> Report<'a> {
         out
     }
 
+    /// The columns of [`Self::table`] that fit a terminal, after each layout's name.
+    fn short_table(&self) -> Vec<Vec<String>> {
+        let table = self.table();
+        let kept = ["host/node", "disk/node", "agents", "met SLO", "cost/hour", "/agent-hour"];
+        let names = ["layout".to_owned()].into_iter().chain(self.names());
+        let row = |(name, row): (String, &Vec<String>)| {
+            let cells = row.iter().zip(&table[0]).filter(|(_, title)| kept.contains(&title.as_str()));
+            [name].into_iter().chain(cells.map(|(cell, _)| cell.clone())).collect()
+        };
+        names.zip(&table).map(row).collect()
+    }
+
     pub fn text(&self) -> String {
-        let mut out = format!("{}\n\n", terminal(&self.asked()));
-        if !self.findings.is_empty() {
-            out += &text_table(&self.table());
+        let best = self.findings.first();
+        let mut about = vec![self.asked()];
+        about.extend(best.iter().flat_map(|best| self.details(best)));
+        about.extend(best.map(|best| self.values(&best.trial).control_plane().to_string()));
+        about.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
+
+        let mut parts = vec![paragraph([self.answer()].into_iter().chain(self.costs())), paragraph(about)];
+        parts.extend(best.map(|_| text_table(&self.short_table())));
+        parts.push(paragraph(self.failures()));
+        if let Some(best) = best {
+            let curve = Vec::from_iter(self.curve_table(1).iter().map(|row| [&row[2..3], &row[1..2], &row[3..]].concat()));
+            parts.extend([text_table(&curve), self.commands(best.trial.run)]);
         }
-        for line in self.failures() {
-            let _ = writeln!(out, "{line}");
+        parts.retain(|part| !part.is_empty());
+        parts.join("\n")
+    }
+
+    /// A card with what an agent costs on each layout. It is empty without prices.
+    fn cost_chart(&self, out: &mut String) {
+        let bar = |(finding, name): (&Finding, String)| {
+            let Run { cluster, sessions, .. } = finding.trial.run;
+            let cost = self.question.cost(&cluster)?.per_hour / f64::from(sessions);
+            Some((format!("{name}; {}", cluster.memory()), cost, format!("{} an hour", money(cost))))
+        };
+        if let Some(bars) = self.findings.iter().zip(self.names()).map(bar).collect::<Option<Vec<_>>>() {
+            card(out, "Cost of an agent", "Simulated. Shorter is better.", &cost_bars(&bars));
         }
-        let _ = writeln!(out, "\n{}", self.answer());
-        for line in self.findings.iter().take(1).flat_map(|best| self.details(best)) {
-            let _ = writeln!(out, "{line}");
-        }
-        if let Some(best) = self.findings.first() {
-            let _ = writeln!(out, "{}", self.values(&best.trial).control_plane());
-        }
-        for warning in &self.warnings {
-            let _ = writeln!(out, "warning: {warning}");
-        }
-        if let Some(best) = self.findings.first() {
-            let _ = write!(out, "\n{}\n{}", text_table(&self.curve_table(1)), self.commands(best.trial.run));
-        }
-        out
     }
 
     fn plot(&self) -> String {
@@ -334,7 +380,8 @@ impl<'a> Report<'a> {
         let _ = write!(out, "<h1>Simulated sizing by sessions</h1><p>{}</p>", escape(&self.asked()));
         let class = if self.findings.is_empty() { "bad" } else { "" };
         let _ = write!(out, "<div class=\"verdict {class}\">{}</div>", escape(&self.answer()));
-        for line in self.findings.iter().take(1).flat_map(|best| self.details(best)).chain(self.failures()) {
+        let details = self.findings.iter().take(1).flat_map(|best| self.details(best));
+        for line in self.costs().into_iter().chain(details).chain(self.failures()) {
             let _ = write!(out, "<p>{}</p>", escape(&line));
         }
         for warning in &self.warnings {
@@ -342,13 +389,14 @@ impl<'a> Report<'a> {
         }
         out.push_str("<div class=\"grid\">");
         if let Some(best) = self.findings.first() {
+            self.cost_chart(&mut out);
             let title = "Throughput against the speed that 90 % of the turns reach";
             let note = "Labels are numbers of agents, in brackets if the layout does not hold them. Layouts are numbered as below.";
             let _ = write!(out, "<section class=\"card wide\"><h2>{title}</h2><p>{note}</p>{}</section>", self.plot());
             out += &html_table("Simulated layouts", &self.table());
             let values = self.helm_values(&best.trial);
             card(&mut out, "Helm values", "Also in values.yaml.", &format!("<pre>{}</pre>", escape(&values)));
-            let commands = format!("<pre style=\"white-space:pre-wrap\">{}</pre>", escape(&self.commands(best.trial.run)));
+            let commands = format!("<pre>{}</pre>", escape(&self.commands(best.trial.run)));
             card(&mut out, "Commands", "", &commands);
             out += &html_table("Points of the curves", &self.curve_table(usize::MAX));
         }

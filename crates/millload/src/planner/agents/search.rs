@@ -13,6 +13,7 @@ use super::{Goal, SESSIONS_MAX};
 use crate::planner::layouts::{Family, Mode};
 use crate::planner::length::CHANGE_MAX;
 use crate::planner::prices::Cost;
+use crate::planner::pruning::Absent;
 use crate::planner::size::RUNS_PER_FAMILY;
 use crate::planner::{limits, map_parallel};
 
@@ -31,6 +32,10 @@ const CURVE_NEAR: f64 = 0.15;
 pub struct Candidate {
     pub family: Family,
     pub estimate: Estimate,
+    /// Why its steps miss the SLO on an idle node, if they do.
+    pub too_slow: Option<String>,
+    /// Whether they nearly do.
+    pub is_tight: bool,
     /// Its only layout, if the flags state the cluster.
     given: Option<Family>,
     replicas_max: u32,
@@ -60,7 +65,7 @@ pub struct Finding {
 impl Candidate {
     pub fn new(family: Family, estimate: Estimate, devices_max: u32) -> Self {
         let replicas_max = (devices_max / family.with(0, 1).devices()).min((NODES_MAX / family.decode.parallel.data) as u32);
-        Self { family, estimate, given: None, replicas_max }
+        Self { family, estimate, too_slow: None, is_tight: false, given: None, replicas_max }
     }
 
     /// Allows only this layout.
@@ -131,9 +136,14 @@ impl Question<'_> {
         Some(self.runner.args.prices.as_ref()?.cost(&cluster.setup(self.runner.base)))
     }
 
+    /// What an hour costs, or without prices the number of GPUs.
+    fn price(&self, cluster: &Cluster) -> f64 {
+        self.cost(cluster).map_or(cluster.layout.devices().into(), |cost| cost.per_hour)
+    }
+
     /// Prints what arithmetic expects of each candidate.
     pub fn show_estimates(&self) -> Result<()> {
-        for candidate in &self.candidates {
+        for candidate in self.candidates.iter().filter(|candidate| candidate.too_slow.is_none()) {
             let cluster = match self.goal {
                 Goal::Most => self.as_stated(candidate.layout(candidate.replicas_max))?,
                 Goal::Exactly(sessions) => {
@@ -170,13 +180,12 @@ impl Question<'_> {
         })
     }
 
-    /// The clusters that hold their agents, best first.
-    pub fn answer(&self) -> Result<Vec<Finding>> {
-        self.runner.runs.expect((RUNS_PER_FAMILY + CURVE_POINTS.len()) * self.candidates.len());
-        let jobs = self.runner.args.jobs;
-        let all: Vec<usize> = (0..self.candidates.len()).collect();
-        let mut findings: Vec<Finding> = map_parallel(&all, jobs, |at| self.search(*at, None))?.into_iter().flatten().collect();
+    /// The clusters that hold their agents, best first, and for each candidate the reason that it would have none.
+    pub fn answer(&self) -> Result<(Vec<Finding>, Vec<Absent>)> {
+        let mut findings = Vec::new();
+        let mut merits_tried = vec![f64::INFINITY; self.candidates.len()];
         loop {
+            self.search_rest(&mut findings, &mut merits_tried)?;
             findings = self.with_least_memory(&findings)?;
             self.rank(&mut findings);
             let Some(best) = findings.first().filter(|best| best.shorter.is_none()).cloned() else { break };
@@ -187,7 +196,31 @@ impl Question<'_> {
             self.lengthen(&mut findings, best, longer)?;
         }
         let with_curve = |finding: &Finding| Ok(Finding { curve: self.curve(finding)?, ..finding.clone() });
-        map_parallel(&findings, jobs, with_curve)
+        let absent = self.candidates.iter().zip(merits_tried);
+        let absent = absent.map(|(candidate, merit)| candidate.too_slow.clone().map_or(Absent::after(merit), Absent::TooSlow));
+        Ok((map_parallel(&findings, self.runner.args.jobs, with_curve)?, absent.collect()))
+    }
+
+    /// Searches the candidates that could match the findings. One that could not is searched again if a longer run has made those
+    /// worse. `merits_tried` has the least merit that each was searched for, and 0 once it has had a finding.
+    fn search_rest(&self, findings: &mut Vec<Finding>, merits_tried: &mut [f64]) -> Result<()> {
+        let args = self.runner.args;
+        let families = Vec::from_iter(self.candidates.iter().map(|candidate| candidate.family));
+        for round in args.pruning().rounds(&families, |at| self.candidates[at].is_tight) {
+            let runs = findings.iter().map(|finding| finding.trial.run);
+            let merits = Vec::from_iter(runs.map(|run| (run.cluster.layout, f64::from(run.sessions) / self.price(&run.cluster))));
+            let mut round = Vec::from_iter(round.into_iter().map(|at| (at, args.pruning().merit_needed(&families[at], &merits))));
+            round.retain(|(at, merit)| *merit < merits_tried[*at] && self.candidates[*at].too_slow.is_none());
+
+            self.runner.runs.expect((RUNS_PER_FAMILY + CURVE_POINTS.len()) * round.len());
+            let found = map_parallel(&round, args.jobs, |(at, merit)| self.search(*at, None, *merit))?;
+            for ((at, merit), finding) in round.into_iter().zip(found) {
+                merits_tried[at] = if finding.is_some() { 0.0 } else { merit };
+                findings.extend(finding);
+            }
+        }
+        findings.sort_by_key(|finding| finding.candidate);
+        Ok(())
     }
 
     /// Repeats the best finding on a longer run. If that does not hold, searches its candidate again at that length.
@@ -199,7 +232,7 @@ impl Question<'_> {
             return Ok(());
         }
         findings.retain(|finding| finding.candidate != best.candidate);
-        if let Some(mut finding) = self.search(best.candidate, Some(longer))? {
+        if let Some(mut finding) = self.search(best.candidate, Some(longer), 0.0)? {
             let one_step_fewer = (f64::from(longer.sessions) / SESSIONS_RESOLUTION).floor();
             let is_near = self.goal == Goal::Most && f64::from(finding.trial.run.sessions) >= one_step_fewer;
             if is_near && finding.trial.rate_change(&best.trial) < CHANGE_MAX {
@@ -214,19 +247,19 @@ impl Question<'_> {
     fn rank(&self, findings: &mut [Finding]) {
         let key = |Finding { trial, .. }: &Finding| {
             let Run { cluster, sessions, .. } = trial.run;
-            let price = self.cost(&cluster).map_or(cluster.layout.devices().into(), |cost| cost.per_hour);
             let [disk, host] = [cluster.disk_bytes, cluster.host_bytes].map(|bytes| bytes as f64 * f64::from(cluster.nodes()));
-            [price / f64::from(sessions), disk, host, -trial.counts.attainment()]
+            [self.price(&cluster) / f64::from(sessions), disk, host, -trial.counts.attainment()]
         };
         findings.sort_by(|a, b| key(a).partial_cmp(&key(b)).unwrap_or(std::cmp::Ordering::Equal));
     }
 
-    /// Searches a candidate from its estimate, or from a run that has failed and at that run's length.
-    fn search(&self, at: usize, failed: Option<Run>) -> Result<Option<Finding>> {
+    /// Searches a candidate from its estimate, or from a run that has failed and at that run's length. It leaves out the
+    /// clusters that would hold fewer than `merit_needed` agents for each unit of their price.
+    fn search(&self, at: usize, failed: Option<Run>, merit_needed: f64) -> Result<Option<Finding>> {
         let candidate = &self.candidates[at];
         let best = match self.goal {
-            Goal::Most => self.most_sessions(candidate, failed)?,
-            Goal::Exactly(sessions) => self.fewest_nodes(candidate, sessions, failed)?,
+            Goal::Most => self.most_sessions(candidate, failed, merit_needed)?,
+            Goal::Exactly(sessions) => self.fewest_nodes(candidate, sessions, failed, merit_needed)?,
         };
         Ok(best.map(|trial| Finding::new(at, trial, !self.searches_host() && !self.searches_disk())))
     }
@@ -260,10 +293,10 @@ impl Question<'_> {
         candidate.estimate.sessions_in(cache_bytes).min(nodes * candidate.estimate.sessions_per_node)
     }
 
-    fn most_sessions(&self, candidate: &Candidate, failed: Option<Run>) -> Result<Option<Trial>> {
+    fn most_sessions(&self, candidate: &Candidate, failed: Option<Run>, merit_needed: f64) -> Result<Option<Trial>> {
         let cluster = self.as_stated(candidate.layout(candidate.replicas_max))?;
         let bracket = Bracket {
-            range: 1..=SESSIONS_MAX.into(),
+            range: ((merit_needed * self.price(&cluster)).ceil() as u64).max(1)..=SESSIONS_MAX.into(),
             first: failed.map_or(self.expected_sessions(candidate, &cluster) as u64, |run| run.sessions.into()),
             stride: if failed.is_some() { SESSIONS_RESOLUTION } else { STRIDE },
             resolution: SESSIONS_RESOLUTION,
@@ -320,15 +353,16 @@ impl Question<'_> {
         Ok(replicas)
     }
 
-    fn fewest_nodes(&self, candidate: &Candidate, sessions: u32, failed: Option<Run>) -> Result<Option<Trial>> {
+    fn fewest_nodes(&self, candidate: &Candidate, sessions: u32, failed: Option<Run>, merit_needed: f64) -> Result<Option<Trial>> {
+        let is_cheap_enough = |replicas: &u32| {
+            let without_memory = Cluster { layout: candidate.layout(*replicas), host_bytes: 0, disk_bytes: 0 };
+            merit_needed * self.price(&without_memory) <= f64::from(sessions)
+        };
+        let max = (candidate.replicas_min()..=candidate.replicas_max).take_while(is_cheap_enough).last().unwrap_or(0);
         let min = failed.map_or(candidate.replicas_min(), |run| replicas(&run.cluster.layout));
         let first = if failed.is_some() { min } else { self.expected_replicas(candidate, sessions)? };
-        let bracket = Bracket {
-            range: min.into()..=candidate.replicas_max.into(),
-            first: first.into(),
-            stride: STRIDE,
-            resolution: SESSIONS_RESOLUTION,
-        };
+        let bracket =
+            Bracket { range: min.into()..=max.into(), first: first.into(), stride: STRIDE, resolution: SESSIONS_RESOLUTION };
         let doublings = failed.map_or(0, |run| run.doublings);
         let mut best = None;
         bracket.search(|replicas| {
