@@ -49,6 +49,16 @@ pub(crate) struct Journal {
     vllm: Mutex<BTreeMap<String, Arc<Vllm>>>,
     pub(crate) cache: CacheLog,
     transfers: Mutex<TransferTotals>,
+    /// Locked after a record, never before.
+    ended: Mutex<RequestTotals>,
+}
+
+/// The HTTP requests since the gateway's start, for `millctl top`. One with several inputs or choices counts once.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
+pub(crate) struct RequestTotals {
+    open: u64,
+    completed: u64,
+    failed: u64,
 }
 
 /// The KV transfers since the gateway's start, for `millctl top`.
@@ -197,7 +207,7 @@ struct End {
 
 impl Journal {
     pub(crate) fn new(cache: CacheLog) -> Self {
-        Self { records: Mutex::default(), history: Mutex::default(), vllm: Mutex::default(), cache, transfers: Mutex::default() }
+        Self { cache, ..Self::default() }
     }
 
     /// Maps the newest `limit` records that `wanted` accepts, newest first.
@@ -222,6 +232,19 @@ impl Journal {
     /// The requests of each tenant that have ended in about the last minute.
     pub(crate) fn last_minute(&self) -> BTreeMap<String, Recent> {
         self.history.lock().last_minute(unix_ms(Instant::now()))
+    }
+
+    pub(crate) fn request_totals(&self) -> RequestTotals {
+        let open = self.newest(usize::MAX, |record| record.ended.is_none(), |_| ()).len() as u64;
+        RequestTotals { open, ..*self.ended.lock() }
+    }
+
+    /// Counts a listed request that has just ended.
+    fn count_end(&self, now: Instant, record: &Record) {
+        self.history.lock().add(unix_ms(now), record);
+        let mut ended = self.ended.lock();
+        ended.completed += u64::from(record.outcome() == "ok");
+        ended.failed += u64::from(record.error.is_some());
     }
 
     pub(crate) fn transfer_totals(&self) -> TransferTotals {
@@ -266,6 +289,11 @@ impl Record {
     /// Whether `id` is its answer's id or its trace id.
     pub(crate) fn has_id(&self, id: u128) -> bool {
         self.id.0 == id || self.trace.trace_id() == id.into()
+    }
+
+    /// Whether its answer's id ends in these eight hexadecimal digits, which `millctl requests list` shows.
+    pub(crate) fn has_short_id(&self, id: u32) -> bool {
+        self.id.0 as u32 == id
     }
 
     fn response_id(&self) -> String {

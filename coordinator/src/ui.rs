@@ -109,7 +109,7 @@ async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiEr
         "cluster": status["cluster"],
         "quorum": status["quorum"],
         "leader": status["leader"],
-        "models": pick(&status["models"], &["name"]),
+        "models": pick(&status["models"], &["name", "takes_images"]),
         "adapters": pick(&adapters, &["name", "model", "tenant"]),
         "members": pick(&status["members"], &member_fields),
         "nodes": pick(&status["nodes"], NODE_FIELDS),

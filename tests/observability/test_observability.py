@@ -167,8 +167,9 @@ class Running(unittest.TestCase):
         shown = self.cluster.millctl(["requests", "show", request_id])
         for words in (f"node_lost ({victim})", "kv.transfer", "KV moved", "routing: ", "|#"):
             self.assertIn(words, shown)
-        self.assertIn(request_id, self.cluster.millctl(["requests", "list", "--troubled"]))
-        self.assertNotIn(request_id, self.cluster.millctl(["requests", "list", "--slower-than=1000"]))
+        self.assertIn(request_id[-8:], self.cluster.millctl(["requests", "list", "--troubled"]))
+        self.assertEqual(self.cluster.millctl(["requests", "show", request_id[-8:]]), shown)
+        self.assertNotIn(request_id[-8:], self.cluster.millctl(["requests", "list", "--slower-than=1000"]))
         self.cluster.millctl(["requests", "show", "0" * 32], [5])
         self.cluster.millctl(["requests", "show", "nonsense"], [2])
 

@@ -78,7 +78,7 @@ def request(now, number):
 
 
 def details(summary):
-    times = [("queue", 0, 100_000), ("prefill", 100_000, 320_000), ("decode", 420_000, 11_920_000)]
+    times = [("queue", 0, 100_000), ("prefill", 100_000, 320_000), ("decode", 420_000, 9_000_000)]
     times.insert(2, ("kv.transfer", 150_000, 282_000))
     on = {"choice": 0, "attempt": 1}
     phases = [
@@ -140,6 +140,7 @@ def usage():
 
 class Page(unittest.TestCase):
     is_overloaded = False
+    takes_images = True
 
     def open(self, width, height):
         playwright = self.enterContext(sync_playwright())
@@ -168,7 +169,7 @@ class Page(unittest.TestCase):
             cluster = {
                 "cluster": "production",
                 "quorum": True,
-                "models": [{"name": MODEL}],
+                "models": [{"name": MODEL, "takes_images": self.takes_images}],
                 "adapters": [{"name": "sql", "model": MODEL, "tenant": None}],
                 "members": members,
                 "nodes": nodes,
@@ -231,8 +232,8 @@ class Page(unittest.TestCase):
         self.is_overloaded = True
         page = self.open(390, 844)
         ttft = page.locator("#figures .card", has_text="Time to first token").locator("strong")
-        expect(page.locator("#load")).to_have_text("1 running · 13 waiting, up to 21.00 s")
-        expect(ttft).to_have_text("≥ 21.00 s")
+        expect(page.locator("#load")).to_have_text("1 running · 13 waiting, up to 21.0 s")
+        expect(ttft).to_have_text("≥ 21.0 s")
         expect(page.locator("#figures strong").first).to_have_text(re.compile(r"^1\d(\.\d)?/s$"))
         expect(page.locator("#notice")).to_contain_text("12 requests have waited over 10 s for a first token.")
         expect(page.locator("#notice")).to_contain_text(
@@ -280,7 +281,18 @@ class Page(unittest.TestCase):
         expect(page.locator(".hit-rate")).to_contain_text("in the last 3 days, which saved 3 hours of prefill")
         page.get_by_label("Period").select_option(label="Last 15 minutes")
         expect(page.locator(".hit-rate")).to_contain_text("in the last 15 minutes")
-        expect(page.locator("#figures h2", has_text="hit rate")).to_have_text("Prefix cache hit rate, last minute")
+        expect(page.locator("#figures .card", has_text="hit rate")).to_contain_text("% in the last minute")
+
+    def test_the_page_opens_on_the_chat_and_labels_every_gap(self):
+        self.takes_images = False
+        page = self.open(1280, 720)
+        for width, height in [(1280, 720), (390, 844)]:
+            page.set_viewport_size({"width": width, "height": height})
+            expect(page.get_by_label("Message")).to_be_in_viewport(ratio=1)
+        expect(page.get_by_role("button", name="Image")).to_be_hidden()
+        page.get_by_role("link", name="Details").click()
+        for waterfall in ("#latest", "#waterfall"):
+            expect(page.locator(f"{waterfall} .phase").last).to_have_text("finish the response 2.92 s")
 
     def test_the_page_opens_on_the_waterfall_of_a_kv_transfer(self) -> None:
         page = self.open(1280, 720)
@@ -297,6 +309,7 @@ class Page(unittest.TestCase):
 
     def test_the_chat_sends_an_attached_image_with_every_later_turn(self) -> None:
         page, picture = self.open(390, 844), FILES / "../../../tests/data/smolvlm/shapes.png"
+        expect(page.get_by_role("button", name="Image")).to_be_visible()
         page.locator("#files").set_input_files([picture.resolve()] * 2)
         expect(page.locator("#attached img")).to_have_count(2)
         page.locator("#attached button").first.click()

@@ -93,4 +93,4 @@ class Reports(ClusterTest):
         self.assertEqual(sum(int(row["kv_bytes"]) for row in rows), transfers["bytes"])
         self.assertIn("10 of 10 requests disaggregated", (out / "report.html").read_text())
         self.assertIn("KV transfers 0.0/s, 10 ever", self.cluster.millctl("top --once --interval 0.1"))
-        self.assertEqual(self.cluster.millctl("requests list").count(" prefill-1>decode-1 "), 10)
+        self.assertEqual(self.cluster.millctl("requests list").count(" prefill-1>decode-1\n"), 10)

@@ -91,6 +91,7 @@ impl Admin {
             "tenants": tenants,
             "waits": waits,
             "traffic": self.dispatcher.traffic().figures(),
+            "http_requests": self.dispatcher.journal().request_totals(),
             "kv_transfers": self.dispatcher.journal().transfer_totals(),
             "refusals": self.refusals.view(Instant::now()),
             "quarantined": self.quarantined(),

@@ -31,6 +31,7 @@ impl Admin {
                 "prefill": count(Role::Prefill), "decode": count(Role::Decode), "loaded_weights": self.weights_view(served),
                 "pools": gateway.bind(served, None).ok().map(|bound| super::roles::pools(&bound)),
                 "route_fallbacks": fallbacks.counts.values().sum::<u64>(), "last_route_fallback": last,
+                "takes_images": self.checkpoints.get(served.name()).is_some_and(|model| matches!(model.vision(), Ok(Some(_)))),
             })
         };
         self.models().iter().map(view).collect()

@@ -18,12 +18,13 @@ use crate::tenant::TenantId;
 const LISTED: usize = 20;
 /// Requests in one answer with details, which are about 3 KiB each.
 const DETAILED_MAX: usize = 32;
+const SHORT_ID_DIGITS: usize = 8;
 
 /// Which requests.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Which {
-    /// A response id or a trace id. The answer then has phases and attempts.
+    /// A response id, its last eight digits, or a trace id. The answer then has phases and attempts.
     pub(crate) id: Option<String>,
     pub(crate) tenant: Option<String>,
     /// Which tenant of that name. The gateway that is asked tells the others, which may not have applied its creation yet.
@@ -91,9 +92,12 @@ impl Admin {
     }
 
     fn own_requests(&self, which: &Which, limit: usize) -> Result<Vec<Value>, String> {
-        let (id, tenant) = (which.id.as_deref().map(request_id).transpose()?, which.tenant());
+        let short_id = which.id.as_deref().filter(|id| id.len() == SHORT_ID_DIGITS).and_then(|id| u32::from_str_radix(id, 16).ok());
+        let id = which.id.as_deref().filter(|_| short_id.is_none()).map(request_id).transpose()?;
+        let tenant = which.tenant();
         let wanted = |record: &Record| {
             id.is_none_or(|id| record.has_id(id.0))
+                && short_id.is_none_or(|id| record.has_short_id(id))
                 && tenant.as_ref().is_none_or(|tenant| tenant.matches(&record.tenant))
                 && (which.model.is_none() || which.model == record.model)
                 && (!which.troubled || record.is_troubled())
@@ -106,7 +110,7 @@ impl Admin {
             let wait = record.unplaced().find_map(|request| self.dispatcher.gateway().waits_for(request));
             let waiting_for = wait.map(|(reason, node)| json!({"reason": reason.as_str(), "node": node.map(name)}));
             let summary = with(record.summary(), json!({"gateway": self.config.flags.name, "waiting_for": waiting_for}));
-            let details = id.map(|_| {
+            let details = which.id.as_ref().map(|_| {
 let attempts = record.attempts(|route| decided(&route.decision, route.fallback, &name));
 json!({"phases": record.phases(), "attempts": attempts, "cache_miss": record.miss.as_ref().map(|own| miss::view(own, &name))})
 });

@@ -366,7 +366,7 @@ impl Drop for Call {
         record.export();
         // The journal holds the other reference, unless the request is not listed.
         if Arc::strong_count(&self.record) > 1 {
-            self.journal.history.lock().add(telemetry::trace::unix_ms(now), record);
+            self.journal.count_end(now, record);
         }
         record.attempts.truncate(ATTEMPTS_KEPT_MAX);
         record.attempts.shrink_to_fit();

@@ -104,5 +104,7 @@ export function drawCache(report) {
   const models = report.models.toSorted((a, b) => b.prompt_tokens - a.prompt_tokens);
   const partial = [...report.missing, ...report.restarted];
   const note = partial.length > 0 && [html("p", { class: "warn" }, `Some requests of ${partial.join(", ")} are not counted.`)];
+  // The report appears with the first request. It then stays, since its menu may choose a period without any.
+  if (models.some((model) => model.prompt_tokens)) $("cache").hidden = false;
   $("cache-report").replaceChildren(...models.flatMap((model) => ofModel(model, report)), ...(note || []));
 }

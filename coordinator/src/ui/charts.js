@@ -100,7 +100,7 @@ export function drawCharts({ now_ms: now, history }) {
   const card = (chart) => {
     const value = Object.values(chart.lines).at(-1)(minute);
     const headline = html("strong", {}, value == null ? "–" : (chart.headline?.(minute) ?? chart.format(value)));
-    return html("div", { class: "card" }, html("h2", {}, chart.title, span("period", ", last minute")), headline, chart.note?.(minute), plot(chart, slices));
+    return html("div", { class: "card" }, html("h2", {}, chart.title), headline, chart.note?.(minute), span("period muted", " in the last minute"), plot(chart, slices));
   };
   $("figures").replaceChildren(...CHARTS.map(card));
 }

@@ -11,6 +11,8 @@ const conversation = [];
 let answering = null;
 // Data URLs of the images that go with the next message.
 let attached = [];
+// The models and adapters that take images.
+let withImages = new Set();
 
 function showAttached(urls) {
   attached = urls;
@@ -18,6 +20,10 @@ function showAttached(urls) {
   const preview = (src, index) => html("button", { type: "button", title: "Remove", click: remove(index) }, html("img", { src, alt: `Remove image ${index + 1}` }));
   $("attached").replaceChildren(...urls.map(preview));
   $("ask").elements.text.required = urls.length === 0;
+}
+
+function showImageButton() {
+  $("attach").hidden = !withImages.has($("ask").elements.model.value);
 }
 
 function attach(files) {
@@ -32,12 +38,17 @@ function attach(files) {
 export function showModels(models, adapters) {
   const menu = $("ask").elements.model;
   const label = ({ name, model, tenant }) => `${name} (adapter of ${model}${tenant ? `, for ${tenant}` : ""})`;
-  const options = [...models.map((name) => new Option(name, name)), ...adapters.map((adapter) => new Option(label(adapter), adapter.name))];
+  const options = [...models.map(({ name }) => new Option(name, name)), ...adapters.map((adapter) => new Option(label(adapter), adapter.name))];
   const texts = (all) => [...all].map((option) => option.text).join();
-  if (texts(menu.options) === texts(options)) return;
-  const chosen = menu.value;
-  menu.replaceChildren(...options);
-  if (options.some((option) => option.value === chosen)) menu.value = chosen;
+  if (texts(menu.options) !== texts(options)) {
+    const chosen = menu.value;
+    menu.replaceChildren(...options);
+    if (options.some((option) => option.value === chosen)) menu.value = chosen;
+  }
+
+  withImages = new Set(models.filter((model) => model.takes_images).map((model) => model.name));
+  for (const adapter of adapters) if (withImages.has(adapter.model)) withImages.add(adapter.name);
+  showImageButton();
 }
 
 async function* events(response) {
@@ -106,6 +117,7 @@ $("ask").addEventListener("submit", async (event) => {
   [answering, $("send").hidden, $("stop").hidden] = [null, false, true];
 });
 
+$("ask").elements.model.addEventListener("change", showImageButton);
 $("attach").addEventListener("click", () => $("files").click());
 $("files").addEventListener("change", (event) => {
   attach(event.target.files);

@@ -22,7 +22,7 @@ export const percent = (part, whole) => `${whole ? Math.min(100, (100 * part) / 
 
 export function duration(us) {
   if (us == null) return "–";
-  return us >= 1e6 ? `${(us / 1e6).toFixed(2)} s` : `${(us / 1e3).toFixed(us < 1e5 ? 1 : 0)} ms`;
+  return us >= 1e6 ? `${(us / 1e6).toFixed(us < 1e7 ? 2 : 1)} s` : `${(us / 1e3).toFixed(us < 1e5 ? 1 : 0)} ms`;
 }
 
 export function size(bytes) {

@@ -55,7 +55,7 @@ async function poll() {
     learnNames(state.nodes.map((node) => node.name));
     $("cluster").textContent = [state.cluster, models.join(", "), state.tenant && `requests of ${state.tenant} only`].filter(Boolean).join(" · ");
     showProblems(problemsOf(state));
-    showModels(models, state.adapters ?? []);
+    showModels(state.models, state.adapters ?? []);
     drawSessions(state);
     drawCluster(state);
     drawRequests(state);

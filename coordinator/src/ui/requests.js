@@ -13,9 +13,11 @@ const COST_TERMS = {
   spread_us: "replication credit",
 };
 
-// The phases that the top of the page shows, and how long it stays with one request.
+// The phases that the top of the page shows however short they are, and how long it stays with one request.
 const MAIN_PHASES = ["prefill", "kv.transfer", "decode"];
 const LATEST_MS = 5000;
+// The share of a request's time from which a stretch of the axis can be seen, and so needs a label.
+const VISIBLE_SHARE = 0.02;
 
 let selected = null;
 let latest = null;
@@ -82,9 +84,22 @@ function phaseRow(phase, total) {
   return html("div", { class: "phase", title: `begins at ${duration(phase.start_us)}` }, name, axis, span("number", duration(phase.duration_us)));
 }
 
+// A request's phases, with one more for each visible stretch that none covers. That one belongs to the attempt of its neighbour.
+function phasesOf({ phases, total_us: total }) {
+  const gaps = new Map();
+  let covered = 0;
+  const gap = (name, until, { choice, attempt } = {}) =>
+    until - covered > VISIBLE_SHARE * total ? [{ name, start_us: covered, duration_us: until - covered, choice, attempt }] : [];
+  for (const phase of phases.toSorted((a, b) => a.start_us - b.start_us)) {
+    gaps.set(phase, gap(`wait for ${phase.name}`, phase.start_us, phase));
+    covered = Math.max(covered, phase.start_us + phase.duration_us);
+  }
+  return [...phases.flatMap((phase) => [...gaps.get(phase), phase]), ...gap("finish the response", total, phases.at(-1))];
+}
+
 function attemptBlock(attempt, request) {
   const { routing, transfer } = attempt;
-  const phases = request.phases.filter((phase) => phase.attempt === attempt.attempt && phase.choice === attempt.choice);
+  const phases = phasesOf(request).filter((phase) => phase.attempt === attempt.attempt && phase.choice === attempt.choice);
   const cached = attempt.cached.map(({ node, tier, tokens }) => `${tokens} tokens on ${shortName(node)} (${tier})`).join(", ") || "nothing";
   const terms = Object.entries(COST_TERMS).filter(([term]) => routing?.cost?.[term]);
   const costs = terms.map(([term, name]) => `${name} ${duration(Math.abs(routing.cost[term]))}`).join(", ");
@@ -103,7 +118,7 @@ const waterfall = (request) => [
   html("p", {}, html("b", {}, request.id), " ", outcome(request), ` in ${duration(request.total_us)}`),
   html("p", { class: "muted" }, `${modelOf(request)}, ${request.gateway}, trace ${request.trace_id}`),
   ...(request.cache_miss ? [html("p", { class: "miss" }, request.cache_miss.explanation)] : []),
-  ...request.phases.filter((phase) => phase.attempt == null).map((phase) => phaseRow(phase, request.total_us)),
+  ...phasesOf(request).filter((phase) => phase.attempt == null).map((phase) => phaseRow(phase, request.total_us)),
   ...request.attempts.map((attempt) => attemptBlock(attempt, request)),
 ];
 
@@ -141,10 +156,13 @@ export async function drawLatest(state) {
   if (!attempt) return;
   latest = { id, until: Date.now() + LATEST_MS };
 
-  const phases = request.phases.filter((phase) => phase.attempt === attempt.attempt && phase.choice === attempt.choice && MAIN_PHASES.includes(phase.name));
+  // The time of earlier attempts and of other choices becomes a wait.
+  const isOwn = (phase) => phase.attempt == null || (phase.attempt === attempt.attempt && phase.choice === attempt.choice);
+  const isShown = (phase) => MAIN_PHASES.includes(phase.name) || phase.duration_us > VISIBLE_SHARE * request.total_us;
+  const phases = phasesOf({ ...request, phases: request.phases.filter((phase) => isOwn(phase) && isShown(phase)) });
   const { transfer } = attempt;
   const moved = transfer ? `${size(transfer.bytes)} of KV moved, ${duration(transfer.exposed_us)} of it after prefill` : "no KV transfer";
   $("latest-phases").replaceChildren(...phases.map((phase) => phaseRow(phase, request.total_us)), html("p", { class: "muted" }, `${route(attempt)}: ${moved}.`));
-  $("latest").hidden = false;
+  $("latest-more").hidden = false;
 }
 $("latest-more").addEventListener("click", () => select(latest.id));

@@ -2,15 +2,20 @@
 
 use anyhow::Result;
 use clap::Subcommand;
+use millrace_files::units::duration;
 use serde_json::{Value, json};
 
 use super::output::{Ask, Change, seconds};
 use super::prompt::OfModel;
-use super::route::{PLANS, clock, ms};
-use super::table::{Cell, Column, Page, Tone, cell, column, list, text, warning, wide, word};
+use super::route::{PLANS, clock};
+use super::table::{Cell, Column, Page, Tone, cell, column, list, text, time, warning, wide, word};
 
 /// Characters of a waterfall's time axis.
 const AXIS_CHARS: u64 = 40;
+/// The width of a list.
+pub(crate) const COLUMNS: usize = 80;
+/// The end of an id that a list shows, and that `requests show` takes.
+const SHORT_ID_DIGITS: usize = 8;
 
 #[derive(Subcommand, Debug)]
 pub enum Requests {
@@ -35,9 +40,9 @@ pub enum Requests {
         ask: Ask,
     },
     /// One request's phases, routing costs, cache hits, KV transfers and retries
-    #[command(after_help = "Example:\n  millctl requests show chatcmpl-…")]
+    #[command(after_help = "Example:\n  millctl requests show 5d41f0c2")]
     Show {
-        /// The response's id, or its trace id
+        /// The response's id, the end of it that `requests list` shows, or its trace id
         id: String,
         #[command(flatten)]
         ask: Ask,
@@ -73,23 +78,27 @@ fn lifted(answer: &Value) -> Page {
     list(&answer["missing"]).iter().fold(page, refuses)
 }
 
-const REQUESTS: &[Column] = &[
-    column("AT", "at_ms").by(|ms| cell(clock(ms.as_u64().unwrap_or(0)))),
-    column("ID", "id"),
+pub(crate) const REQUESTS: &[Column] = &[
+    column("AT", "at_ms").by(|ms| cell(&clock(ms.as_u64().unwrap_or(0))[.."00:00:00".len()])).narrow(),
+    wide("AT", "at_ms").by(|ms| cell(clock(ms.as_u64().unwrap_or(0)))),
+    column("ID", "id").by(short_id).narrow(),
+    wide("ID", "id"),
     column("TENANT", "tenant"),
     wide("MODEL", "model"),
     wide("GATEWAY", "gateway"),
-    column("ROUTE", "").by(route),
+    wide("ROUTE", "").by(|request| cell(route(request))),
     column("PROMPT", "prompt_tokens"),
-    column("CACHED", "cached_tokens"),
+    column("HIT", "").by(hit_rate).narrow(),
+    wide("CACHED", "cached_tokens"),
     wide("MISS", "miss_cause"),
-    column("OUTPUT", "output_tokens"),
-    ms("TTFT MS", "ttft_us"),
-    ms("ITL MS", "itl_us"),
-    ms("TOTAL MS", "total_us"),
-    column("KV MOVED", "kv_bytes").by(size),
-    column("RETRIES", "retries").by(warning),
-    column("OUTCOME", "").by(outcome),
+    wide("OUTPUT", "output_tokens"),
+    column("TTFT", "ttft_us").by(time),
+    wide("ITL", "itl_us").by(time),
+    column("TOTAL", "total_us").by(time),
+    wide("KV MOVED", "kv_bytes").by(size),
+    wide("RETRIES", "retries").by(warning),
+    column("OUTCOME", "").by(outcome_or_route).narrow(),
+    wide("OUTCOME", "").by(outcome),
     wide("TRACE", "trace_id"),
 ];
 
@@ -98,10 +107,30 @@ const PHASES: &[Column] = &[
     column("ATTEMPT", "attempt"),
     wide("CHOICE", "choice"),
     column("NODE", "node"),
-    ms("START MS", "start_us"),
-    ms("MS", "duration_us"),
+    column("START", "start_us").by(time),
+    column("TIME", "duration_us").by(time),
     column("", "bar"),
 ];
+
+fn short_id(id: &Value) -> Cell {
+    let id = text(id);
+    cell(id.get(id.len().saturating_sub(SHORT_ID_DIGITS)..).unwrap_or(&id))
+}
+
+fn hit_rate(request: &Value) -> Cell {
+    let [cached, prompt] = ["cached_tokens", "prompt_tokens"].map(|field| request[field].as_u64().unwrap_or(0));
+    cell((100 * cached).checked_div(prompt).map_or("-".into(), |percent| format!("{percent} %")))
+}
+
+/// The outcome, with the retries or else the route of a request that went well.
+fn outcome_or_route(request: &Value) -> Cell {
+    match request["retries"].as_u64().unwrap_or(0) {
+        _ if request["outcome"] != "ok" => outcome(request),
+        0 => word(format_args!("ok {}", route(request)), true),
+        1 => word("ok after 1 retry", false),
+        retries => word(format_args!("ok after {retries} retries"), false),
+    }
+}
 
 /// How a request has ended, or what it waits for.
 fn outcome(request: &Value) -> Cell {
@@ -125,9 +154,9 @@ pub(crate) fn wait_in_words(reason: &str) -> &str {
 }
 
 /// The nodes of a request's last attempt.
-fn route(request: &Value) -> Cell {
+fn route(request: &Value) -> String {
     let [prefill, decode] = ["prefill", "decode"].map(|field| text(&request[field]));
-    if prefill == decode { cell(prefill) } else { cell(format_args!("{prefill}>{decode}")) }
+    if prefill == decode { prefill } else { format!("{prefill}>{decode}") }
 }
 
 fn size(bytes: &Value) -> Cell {
@@ -135,11 +164,11 @@ fn size(bytes: &Value) -> Cell {
 }
 
 fn millis(us: &Value) -> String {
-    us.as_f64().map_or("-".into(), |us| format!("{:.1} ms", us / 1e3))
+    us.as_f64().map_or("-".into(), |us| duration(us / 1e3))
 }
 
 fn listed(answer: &Value) -> Page {
-    with_missing(Page::new().objects("request", "id", REQUESTS, &answer["requests"]), answer)
+    with_missing(Page::new().fit(COLUMNS).objects("request", "id", REQUESTS, &answer["requests"]), answer)
 }
 
 fn with_missing(page: Page, answer: &Value) -> Page {
@@ -225,10 +254,26 @@ mod tests {
             {"prefill": "p-1", "decode": "d-2", "kv_bytes": 3 << 20},
             {"prefill": "d-1", "decode": "d-1", "kv_bytes": 0},
         ]);
-        let shown = listed(&json!({"requests": requests})).render(false, false);
+        let shown = listed(&json!({"requests": requests})).render(true, false);
         let lines: Vec<&str> = shown.lines().collect();
         assert!(lines[1].contains(" p-1>d-2 ") && lines[1].contains(" 3.0 MiB "), "{shown}");
         assert!(lines[2].contains(" d-1 ") && !lines[2].contains('>'), "{shown}");
+    }
+
+    #[test]
+    fn a_list_fits_80_columns_and_loses_no_outcome() {
+        let request = |tenant: &str, outcome: &str, waiting_for: Value| {
+            json!({"id": format!("chatcmpl-{:032x}", 0x5d41_f0c2_u32), "tenant": tenant, "prefill": "prefill-1", "decode": "decode-1",
+                "prompt_tokens": 101_000, "cached_tokens": 100_269, "ttft_us": 420_000, "total_us": 57_731_000, "outcome": outcome,
+                "waiting_for": waiting_for})
+        };
+        let plain = listed(&json!({"requests": [request("acme", "ok", Value::Null)]})).render(false, false);
+        assert!(plain.ends_with("00:00:00  5d41f0c2  acme    101000  99 %  420 ms  57.7 s  ok prefill-1>decode-1\n"), "{plain}");
+
+        let waiting = request(&"long-".repeat(12), "running", json!({"reason": "tpot_slo", "node": "decode-1"}));
+        let shown = listed(&json!({"requests": [waiting]})).render(false, false);
+        assert!(shown.ends_with("\n  waits for step time within the TPOT SLO (decode-1)\n"), "{shown}");
+        assert!(shown.lines().all(|line| line.chars().count() <= COLUMNS), "{shown}");
     }
 
     #[test]

@@ -5,7 +5,11 @@
 use std::fmt::Display;
 
 use millrace_files::escape::terminal;
+use millrace_files::units::duration;
 use serde_json::Value;
+
+/// A column is not shortened to less than this.
+const SHORTENED_MIN: usize = 8;
 
 /// What a cell means, for its colour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -103,18 +107,24 @@ fn unwanted(value: &Value, tone: Tone) -> Cell {
     cell(text(value)).tone(if value.is_null() || *value == 0 { Tone::Plain } else { tone })
 }
 
+/// A time in microseconds, such as `57.7 s`.
+pub(crate) fn time(us: &Value) -> Cell {
+    cell(us.as_f64().map_or("-".into(), |us| duration(us / 1e3)))
+}
+
 /// One column of a table.
 #[derive(Clone, Copy)]
 pub struct Column {
     title: &'static str,
     field: &'static str,
-    wide: bool,
+    /// Whether it is shown without `-o wide`, and with it.
+    is_shown: [bool; 2],
     cell: fn(&Value) -> Cell,
 }
 
 /// A column that shows a field of each row: `blocks.free` is in an object of the row, and no name is the whole row.
 pub const fn column(title: &'static str, field: &'static str) -> Column {
-    Column { title, field, wide: false, cell: |value| cell(text(value)) }
+    Column { title, field, is_shown: [true; 2], cell: |value| cell(text(value)) }
 }
 
 /// A column that `-o wide` adds.
@@ -125,7 +135,12 @@ pub const fn wide(title: &'static str, field: &'static str) -> Column {
 impl Column {
     /// The same, for `-o wide` only.
     pub const fn wide(self) -> Self {
-        Self { wide: true, ..self }
+        Self { is_shown: [false, true], ..self }
+    }
+
+    /// The same, but not for `-o wide`, which has a longer form of it.
+    pub(crate) const fn narrow(self) -> Self {
+        Self { is_shown: [true, false], ..self }
     }
 
     /// The same with cells of another form.
@@ -141,7 +156,7 @@ impl Column {
 
 #[derive(Clone, Debug)]
 struct Table {
-    head: Vec<(&'static str, bool)>,
+    head: Vec<(&'static str, [bool; 2])>,
     rows: Vec<Vec<Cell>>,
 }
 
@@ -155,6 +170,8 @@ enum Part {
 #[derive(Clone, Debug, Default)]
 pub struct Page {
     parts: Vec<Part>,
+    /// The width that it keeps to, except with `-o wide`.
+    columns_max: Option<usize>,
     /// `KIND/NAME` of each object in it.
     pub names: Vec<String>,
 }
@@ -162,6 +179,11 @@ pub struct Page {
 impl Page {
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Keeps to this width. Lines break between their cells, long names are shortened, and a row's last cell may move below it.
+    pub(crate) fn fit(self, columns: usize) -> Self {
+        Self { columns_max: Some(columns), ..self }
     }
 
     /// Adds a line of one text.
@@ -177,7 +199,7 @@ impl Page {
 
     /// Adds a table; an empty line before it unless it is first.
     pub fn table<'a>(mut self, columns: &[Column], rows: impl IntoIterator<Item = &'a Value>) -> Self {
-        let head = columns.iter().map(|column| (column.title, column.wide)).collect();
+        let head = columns.iter().map(|column| (column.title, column.is_shown)).collect();
         let rows = rows.into_iter().map(|row| columns.iter().map(|column| column.of(row)).collect()).collect();
         self.parts.push(Part::Table(Table { head, rows }));
         self
@@ -197,19 +219,16 @@ impl Page {
 
     /// The page as text that ends with a newline.
     pub fn render(&self, wide: bool, colour: bool) -> String {
+        let columns_max = self.columns_max.filter(|_| !wide).unwrap_or(usize::MAX);
         let mut out = String::new();
         for part in &self.parts {
             match part {
-                Part::Line(cells) => {
-                    let texts: Vec<String> = cells.iter().map(|cell| cell.paint(&cell.text, colour)).collect();
-                    out.push_str(texts.join("   ").trim_end());
-                    out.push('\n');
-                }
+                Part::Line(cells) => render_line(cells, colour, columns_max, &mut out),
                 Part::Table(table) => {
                     if !out.is_empty() {
                         out.push('\n');
                     }
-                    table.render(wide, colour, &mut out);
+                    table.render(wide, colour, columns_max, &mut out);
                 }
             }
         }
@@ -217,35 +236,77 @@ impl Page {
     }
 }
 
+fn render_line(cells: &[Cell], colour: bool, columns_max: usize, out: &mut String) {
+    let (mut line, mut used) = (String::new(), 0);
+    for (at, cell) in cells.iter().enumerate() {
+        let text = shortened(&cell.text, columns_max - 2);
+        let width = text.chars().count();
+        if at > 0 {
+            let fits = used + 3 + width <= columns_max;
+            line.push_str(if fits { "   " } else { "\n  " });
+            used = if fits { used + 3 } else { 2 };
+        }
+        line.push_str(&cell.paint(&text, colour));
+        used += width;
+    }
+    out.push_str(line.trim_end());
+    out.push('\n');
+}
+
+/// `text` without its middle, if it is longer than `width`. The names of pods differ at their ends.
+fn shortened(text: &str, width: usize) -> String {
+    let chars = Vec::from_iter(text.chars());
+    if chars.len() <= width {
+        return text.to_owned();
+    }
+    let head = width / 3;
+    chars[..head].iter().chain(&['…']).chain(&chars[chars.len() - (width - head - 1)..]).collect()
+}
+
 impl Table {
-    fn render(&self, wide: bool, colour: bool, out: &mut String) {
+    fn render(&self, wide: bool, colour: bool, columns_max: usize, out: &mut String) {
         let head: Vec<Cell> = self.head.iter().map(|(title, _)| cell(title).tone(Tone::Head)).collect();
-        let shown: Vec<usize> = (0..head.len()).filter(|&i| wide || !self.head[i].1).collect();
+        let shown: Vec<usize> = (0..head.len()).filter(|&i| self.head[i].1[usize::from(wide)]).collect();
         let lines = || std::iter::once(&head).chain(&self.rows);
         let width = |i: usize| lines().map(|row| row[i].text.chars().count()).max().unwrap_or(0);
         let figures = |i: usize| !self.rows.is_empty() && self.rows.iter().all(|row| is_figure(&row[i].text));
-        let shape: Vec<(usize, usize, bool)> = shown.iter().map(|&i| (i, width(i), figures(i))).collect();
-        let last = shown.last().copied();
+        let mut shape: Vec<(usize, usize, bool)> = shown.iter().map(|&i| (i, width(i), figures(i))).collect();
+        let Some((last, last_width, is_last_figure)) = shape.pop() else { return };
+
+        // A last column of text needs room only for its title, since a cell that is too long moves to the next line.
+        let reserved = if is_last_figure { last_width } else { head[last].text.len() };
+        while shape.iter().map(|(_, width, _)| width + 2).sum::<usize>() + reserved > columns_max {
+            let names = shape.iter_mut().filter(|(i, width, right)| !right && *width > SHORTENED_MIN.max(head[*i].text.len()));
+            let Some((_, widest, _)) = names.max_by_key(|(_, width, _)| *width) else { break };
+            *widest -= 1;
+        }
+
+        let used: usize = shape.iter().map(|(_, width, _)| width + 2).sum();
         for row in lines() {
             let mut line = String::new();
             for &(i, width, right) in &shape {
-                let text = &row[i].text;
-                let padded = match (right, Some(i) == last) {
-                    (true, _) => format!("{text:>width$}"),
-                    (false, true) => text.clone(),
-                    (false, false) => format!("{text:<width$}"),
-                };
+                let text = shortened(&row[i].text, width);
+                let padded = if right { format!("{text:>width$}") } else { format!("{text:<width$}") };
                 line.push_str(&row[i].paint(&padded, colour));
                 line.push_str("  ");
             }
+            let mut text = shortened(&row[last].text, columns_max - 2);
+            if is_last_figure {
+                text = format!("{text:>last_width$}");
+            } else if used + text.chars().count() > columns_max {
+                line = format!("{}\n  ", line.trim_end());
+            }
+            line.push_str(&row[last].paint(&text, colour));
             out.push_str(line.trim_end());
             out.push('\n');
         }
     }
 }
 
+/// Whether a cell is a number, perhaps with the unit of a time or a share.
 fn is_figure(text: &str) -> bool {
-    text == "-" || text.chars().next().is_some_and(|c| c.is_ascii_digit()) && text.chars().all(|c| c.is_ascii_digit() || c == '.')
+    let number = [" ms", " s", " min", " %"].iter().find_map(|unit| text.strip_suffix(unit)).unwrap_or(text);
+    text == "-" || number.starts_with(|c: char| c.is_ascii_digit()) && number.chars().all(|c| c.is_ascii_digit() || c == '.')
 }
 
 #[cfg(test)]

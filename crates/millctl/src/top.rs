@@ -2,6 +2,7 @@
 //!
 //! Rates are differences of counters that only grow, between two looks; here they become lines. [`terminal`] is the screen.
 
+mod history;
 mod tenants;
 mod terminal;
 
@@ -11,17 +12,21 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use bytesize::ByteSize;
 use clap::Args;
+use millrace_files::units::duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::history::History;
 use self::terminal::{Key, Screen};
 use super::cluster::{heading, quorum, unknown};
 use super::output::{Line, colours_wanted, write_out};
-use super::table::{Cell, Column, Page, Tone, cell, column, list, text, word};
+use super::requests::{COLUMNS, REQUESTS};
+use super::table::{Cell, Column, Page, Tone, cell, column, list, text, time, word};
 use millrace_api::traffic::Figures;
 
 /// Characters of a bar.
 const BAR: usize = 10;
+const REQUESTS_SHOWN: usize = 5;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  millctl top --interval 0.5\n  millctl top --once")]
@@ -40,6 +45,8 @@ pub struct TopArgs {
 struct Look {
     at: Instant,
     status: Value,
+    /// The newest requests, oldest first.
+    requests: Value,
 }
 
 pub async fn run(args: TopArgs) -> Result<()> {
@@ -52,14 +59,15 @@ pub async fn run(args: TopArgs) -> Result<()> {
         }
         tokio::time::sleep(interval).await;
         let second = look(line).await?;
-        write_out(&page(&first, &second).render(false, terminal && colours_wanted())).map(drop)
+        write_out(&page(&first, &second, &History::default()).render(false, terminal && colours_wanted())).map(drop)
     })
     .await
 }
 
 async fn watch(line: &mut Line, screen: &Screen, mut last: Look, interval: Duration) -> Result<()> {
     let (mut keys, mut pause) = (terminal::keys(), interval);
-    let mut page_shown = page(&last, &last);
+    let mut history = History::default();
+    let mut page_shown = page(&last, &last, &history);
     loop {
         screen.draw(&page_shown.render(false, colours_wanted()))?;
         let next = async {
@@ -80,18 +88,25 @@ async fn watch(line: &mut Line, screen: &Screen, mut last: Look, interval: Durat
         pause = interval;
         match next {
             Ok(next) => {
-                page_shown = page(&last, &next);
+                let members = list(&next.status["members"]);
+                history.push(running(members), Rates::between(&last, &next, members).output_tokens_s);
+                page_shown = page(&last, &next, &history);
                 last = next;
             }
             // A cluster that is being restarted comes back; what was last seen stays, and says so.
-            Err(error) => page_shown = page(&last, &last).cells([cell(format_args!("no answer: {error:#}")).tone(Tone::Bad)]),
+            Err(error) => {
+                page_shown = page(&last, &last, &history).cells([cell(format_args!("no answer: {error:#}")).tone(Tone::Bad)])
+            }
         }
     }
 }
 
 async fn look(line: &mut Line) -> Result<Look> {
     let status = line.ask(&json!({"q": "status"})).await?;
-    Ok(Look { at: Instant::now(), status })
+    let at = Instant::now();
+    // The rest of the page is still of use if this is refused, as by a release that keeps no requests.
+    let mut listed = line.ask(&json!({"q": "requests", "limit": REQUESTS_SHOWN})).await.unwrap_or_default();
+    Ok(Look { at, status, requests: listed["requests"].take() })
 }
 
 /// Counts a second, and shares.
@@ -103,11 +118,50 @@ struct Rates {
     output_tokens_s: f64,
     /// How much of the prompts was cached, per cent; `None` without a prompt.
     hit: Option<f64>,
-    /// Mean time to the first token, milliseconds; `None` without one.
-    ttft_ms: Option<f64>,
+    /// Mean time to the first token; `None` without one.
+    ttft_us: Option<f64>,
+}
+
+/// A gateway's counters. Its `traffic` counts each input and choice of a request, so requests are taken from `http_requests`.
+fn traffic(member: &Value) -> Option<Figures> {
+    let mut figures = Figures::deserialize(&member["traffic"]).ok()?;
+    figures.ended = member["http_requests"]["completed"].as_u64().unwrap_or(figures.ended);
+    figures.failed = member["http_requests"]["failed"].as_u64().unwrap_or(figures.failed);
+    Some(figures)
+}
+
+fn running(members: &[Value]) -> u64 {
+    members.iter().filter_map(open_requests).sum()
+}
+
+fn open_requests(member: &Value) -> Option<u64> {
+    member["http_requests"]["open"].as_u64().or(member["requests"].as_u64())
+}
+
+/// Whether all is well, or what is not.
+fn health(status: &Value) -> Cell {
+    if status["quorum"] != true {
+        return quorum(status);
+    }
+    let gateways = list(&status["members"]).iter().filter(|member| member["reachable"] != true || !member["failure"].is_null());
+    let nodes = list(&status["nodes"]).iter().filter(|node| node["usable"] != true && node["state"] != "left");
+    let models = list(&status["models"]).iter().filter(|model| model["ready"] == false);
+    let counts =
+        [(models.count(), "model", "not ready"), (gateways.count(), "gateway", "down"), (nodes.count(), "node", "not serving")];
+    let problems = counts.iter().filter(|(count, ..)| *count > 0);
+    let problems =
+        Vec::from_iter(problems.map(|(count, noun, state)| format!("{count} {noun}{} {state}", if *count > 1 { "s" } else { "" })));
+    if problems.is_empty() { cell("healthy").tone(Tone::Good) } else { cell(problems.join(", ")).tone(Tone::Bad) }
 }
 
 impl Rates {
+    /// Of some gateways of the later look. One that did not answer before has done nothing that we saw.
+    fn between(before: &Look, now: &Look, members: &[Value]) -> Self {
+        let done = |member: &Value| Some(traffic(member)?.since(traffic(earlier(before, member)?)?));
+        let seconds = now.at.saturating_duration_since(before.at).as_secs_f64();
+        Self::of(members.iter().filter_map(done).fold(Figures::default(), Figures::plus), seconds)
+    }
+
     fn of(done: Figures, seconds: f64) -> Self {
         let a_second = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
         let share = |part: u64, whole: u64| (whole > 0).then(|| part as f64 / whole as f64);
@@ -117,7 +171,7 @@ impl Rates {
             prompt_tokens_s: a_second(done.prompt_tokens),
             output_tokens_s: a_second(done.output_tokens),
             hit: share(done.cached_tokens, done.prompt_tokens).map(|share| share * 100.0),
-            ttft_ms: share(done.first_token_us, done.first_tokens).map(|us| us / 1000.0),
+            ttft_us: share(done.first_token_us, done.first_tokens),
         }
     }
 }
@@ -125,11 +179,11 @@ impl Rates {
 const GATEWAYS: &[Column] = &[
     column("GATEWAY", "member.name"),
     column("ROLE", "member").by(|member| word(text(&member["role"]), member["reachable"] == true)),
-    column("RUNNING", "member.requests"),
+    column("RUNNING", "running"),
     column("REQ/S", "requests_s"),
     column("TOKENS/S", "tokens_s"),
     column("HIT %", "hit"),
-    column("TTFT MS", "ttft_ms"),
+    column("TTFT", "ttft_us").by(time),
     column("LAG", "member.lag"),
 ];
 
@@ -181,46 +235,43 @@ fn transfers(before: &Look, now: &Look, seconds: f64) -> Option<String> {
     });
 
     let a_second = |amount: f64| if seconds > 0.0 { amount / seconds } else { 0.0 };
-    let exposed_ms = if count > 0.0 { format!("{:.0}", exposed_us / count / 1e3) } else { "-".into() };
+    let exposed = if count > 0.0 { duration(exposed_us / count / 1e3) } else { "-".into() };
     let rate = ByteSize(a_second(bytes) as u64);
-    Some(format!("KV transfers {:.1}/s, {ever} ever   {rate}/s   after prefill {exposed_ms} ms", a_second(count)))
+    Some(format!("KV transfers {:.1}/s, {ever} ever   {rate}/s   after prefill {exposed}", a_second(count)))
 }
 
-fn page(before: &Look, now: &Look) -> Page {
+fn page(before: &Look, now: &Look, history: &History) -> Page {
     let seconds = now.at.saturating_duration_since(before.at).as_secs_f64();
     let (status, members) = (&now.status, list(&now.status["members"]));
-    let traffic = |member: &Value| Figures::deserialize(&member["traffic"]).ok();
-    // One that did not answer before has done nothing that we saw.
-    let done = |member: &Value| {
-        traffic(member).zip(earlier(before, member).and_then(traffic)).map(|(now, before)| now.since(before)).unwrap_or_default()
-    };
-    let all = Rates::of(members.iter().map(done).fold(Figures::default(), Figures::plus), seconds);
+    let all = Rates::between(before, now, members);
     let ever = members.iter().filter_map(traffic).fold(Figures::default(), Figures::plus);
     let gateway = |member: &Value| {
-        let Rates { requests_s, output_tokens_s, hit, ttft_ms, .. } = Rates::of(done(member), seconds);
+        let Rates { requests_s, output_tokens_s, hit, ttft_us, .. } = Rates::between(before, now, std::slice::from_ref(member));
         json!({
             "member": member, "requests_s": format!("{requests_s:.1}"), "tokens_s": format!("{output_tokens_s:.1}"),
-            "hit": hit.map(|hit| format!("{hit:.1}")), "ttft_ms": ttft_ms.map(|ms| format!("{ms:.0}")),
+            "hit": hit.map(|hit| format!("{hit:.1}")), "ttft_us": ttft_us, "running": open_requests(member),
         })
     };
     let gateways: Vec<Value> = members.iter().map(gateway).collect();
-    let head = ["cluster", "model", "leader"].map(|field| heading(status, field));
-    let running: u64 = members.iter().filter_map(|member| member["requests"].as_u64()).sum();
+    let head = ["cluster", "model"].map(|field| heading(status, field));
+    let running = running(members);
     let share = |hit: Option<f64>| hit.map_or("-".into(), |hit| format!("{hit:.1} %"));
     let (hit, hit_ever) = (share(all.hit), share(Rates::of(ever, 0.0).hit));
-    let ttft_ms = all.ttft_ms.map_or("-".into(), |ms| format!("{ms:.0}"));
+    let ttft = all.ttft_us.map_or("-".into(), |us| duration(us / 1e3));
     let page = Page::new()
-        .cells(head.into_iter().chain([quorum(status)]))
+        .fit(COLUMNS)
+        .cells([health(status)].into_iter().chain(head))
         .line(format_args!(
             "running {running}   {:.1} requests/s   {:.1} failed/s   ended {}   failed {}",
             all.requests_s, all.failed_s, ever.ended, ever.failed
         ))
         .line(format_args!("prompt {:.0} tokens/s   output {:.1} tokens/s", all.prompt_tokens_s, all.output_tokens_s))
-        .line(format_args!("cache hit {hit} now, {hit_ever} ever   first token {ttft_ms} ms"));
+        .line(format_args!("cache hit {hit} now, {hit_ever} ever   first token {ttft}"));
     let page = transfers(before, now, seconds).into_iter().fold(page, Page::line);
-    let page = super::sessions::add_lines(page, status);
+    let page = super::sessions::add_lines(history.add_lines(page), status);
     let page = unknown(page, status).table(GATEWAYS, &gateways);
-    tenants::add_table(page, status).table(NODES, list(&status["nodes"]))
+    let page = tenants::add_table(page, status).table(NODES, list(&status["nodes"]));
+    if list(&now.requests).is_empty() { page } else { page.table(REQUESTS, list(&now.requests).iter().rev()) }
 }
 
 #[cfg(test)]
@@ -234,7 +285,26 @@ mod tests {
         let members = json!([{"name": "c-1", "role": "leader", "reachable": true, "requests": 3, "traffic": traffic,
             "kv_transfers": {"count": ended, "bytes": ended << 20, "exposed_us": ended * 3000}}, {"name": "c-2", "role": "unknown"}]);
         let status = json!({"cluster": "x", "model": "m", "quorum": true, "members": members, "nodes": [node]});
-        Look { at, status }
+        Look { at, status, requests: Value::Null }
+    }
+
+    fn page(before: &Look, now: &Look) -> Page {
+        super::page(before, now, &History::default())
+    }
+
+    #[test]
+    fn health_comes_first_long_names_fit_and_a_request_of_many_inputs_counts_once() {
+        let mut now = look(Instant::now(), 26, 0);
+        now.status["model"] = "meta-llama/Llama-3.3-70B-Instruct".into();
+        now.status["cluster"] = "production-millrace-europe-west".into();
+        now.status["nodes"][0]["name"] = "production-millrace-llama-70b-prefill-7d9f8b6c5d-x01kp".into();
+        now.status["members"][0]["http_requests"] = json!({"open": 1, "completed": 3, "failed": 0});
+        now.requests = json!([{"id": "chatcmpl-5d41f0c2", "outcome": "ok", "total_us": 57_731_000}]);
+
+        let text = page(&now, &now).render(false, false);
+        assert!(text.starts_with("1 gateway down   cluster production") && text.contains("ended 3 "), "{text}");
+        assert!(text.contains("-x01kp  prefill") && text.contains("5d41f0c2") && text.contains("57.7 s"), "{text}");
+        assert!(text.lines().all(|line| line.chars().count() <= COLUMNS), "{text}");
     }
 
     #[test]
@@ -244,8 +314,8 @@ mod tests {
         for line in [
             "running 3   2.0 requests/s   0.0 failed/s   ended 14   failed 0",
             "prompt 200 tokens/s   output 150.0 tokens/s",
-            "cache hit 25.0 % now, 25.0 % ever   first token 8 ms",
-            "KV transfers 2.0/s, 14 ever   2.0 MiB/s   after prefill 3 ms",
+            "cache hit 25.0 % now, 25.0 % ever   first token 8.0 ms",
+            "KV transfers 2.0/s, 14 ever   2.0 MiB/s   after prefill 3.0 ms",
         ] {
             assert!(text.lines().any(|shown| shown == line), "{text}");
         }

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::table::{Column, Page, column};
+use crate::table::{Column, Page, column, time};
 
 /// The tenants that are shown. The answer has those with the most engine time first.
 const SHOWN_MAX: usize = 8;
@@ -14,7 +14,7 @@ const COLUMNS: &[Column] = &[
     column("SHARE %", "share"),
     column("RUNNING", "running"),
     column("WAITING", "waiting"),
-    column("TTFT MS", "ttft_ms"),
+    column("TTFT", "ttft_us").by(time),
     column("HIT %", "hit"),
     column("SLO MET %", "slo"),
 ];
@@ -56,7 +56,7 @@ pub(super) fn add_table(page: Page, status: &Value) -> Page {
             "share": percent(tenant.engine_us, all_engine_us),
             "running": tenant.running,
             "waiting": tenant.waiting,
-            "ttft_ms": recent.first_token_us.checked_div(recent.first_tokens).map(|us| us / 1000),
+            "ttft_us": recent.first_token_us.checked_div(recent.first_tokens),
             "hit": percent(recent.cached_tokens, recent.prompt_tokens),
             "slo": percent(recent.met_slo, recent.with_slo),
         })
