@@ -210,6 +210,17 @@ mod slow {
     }
 
     #[test]
+    fn several_kinds_of_gpu_give_each_layout_once_and_skip_what_is_too_slow() {
+        let dir = with_sessions();
+        let flags =
+            "--device h100,a100 --prices gpu.h100=3,gpu.a100=1,host=0 --kv-host-size 8GiB --kv-disk-size 0 --block-tokens 256";
+        let text =
+            run(&dir, 0, &format!("size s.jsonl --slo tpot=9ms --sessions 2 --kv-blocks 64 --devices-max 4 --quiet {flags}"));
+        assert!(text.starts_with("Recommended: 2 x a100 for 2 agents") && text.contains("Skipped a100 TP1"), "{text}");
+        assert_eq!(text.lines().filter(|line| line.starts_with("elastic, 1 x h100 TP1 ")).count(), 1, "{text}");
+    }
+
+    #[test]
     fn prices_rank_the_layouts_by_the_cost_of_an_agent() {
         let dir = with_sessions();
         let ranked = |disk: &str| {

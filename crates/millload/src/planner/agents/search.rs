@@ -91,7 +91,13 @@ impl Candidate {
                 ((f64::from(replicas) * self.estimate.prefill_share).round() as u32).clamp(1, replicas - 1)
             }
         };
-        self.given.unwrap_or(self.family.with(prefill, replicas - prefill))
+        let layout = self.given.unwrap_or(self.family.with(prefill, replicas - prefill));
+        // Without prefill nodes their kind of GPU means nothing, and several candidates have this one layout.
+        if layout.prefill.replicas == 0 {
+            Family { prefill: layout.decode, ..layout }.with(0, layout.decode.replicas)
+        } else {
+            layout
+        }
     }
 }
 
@@ -141,9 +147,16 @@ impl Question<'_> {
         self.cost(cluster).map_or(cluster.layout.devices().into(), |cost| cost.per_hour)
     }
 
-    /// Prints what arithmetic expects of each candidate.
+    /// The indices of the candidates, in the order of their search.
+    fn rounds(&self) -> Vec<Vec<usize>> {
+        let families = Vec::from_iter(self.candidates.iter().map(|candidate| candidate.family));
+        self.runner.args.pruning().rounds(&families, |at| self.candidates[at].is_tight)
+    }
+
+    /// Prints what arithmetic expects of the candidates that are searched first.
     pub fn show_estimates(&self) -> Result<()> {
-        for candidate in self.candidates.iter().filter(|candidate| candidate.too_slow.is_none()) {
+        let first = self.rounds().into_iter().take(1).flatten().map(|at| &self.candidates[at]);
+        for candidate in first.filter(|candidate| candidate.too_slow.is_none()) {
             let cluster = match self.goal {
                 Goal::Most => self.as_stated(candidate.layout(candidate.replicas_max))?,
                 Goal::Exactly(sessions) => {
@@ -195,9 +208,23 @@ impl Question<'_> {
             }
             self.lengthen(&mut findings, best, longer)?;
         }
+
+        let with_findings = Vec::from_iter(findings.iter().map(|finding| finding.candidate));
+        let mut clusters = Vec::new();
+        findings.retain(|finding| {
+            let cluster = finding.trial.run.cluster;
+            let is_new = !clusters.contains(&cluster);
+            clusters.push(cluster);
+            is_new
+        });
+
         let with_curve = |finding: &Finding| Ok(Finding { curve: self.curve(finding)?, ..finding.clone() });
-        let absent = self.candidates.iter().zip(merits_tried);
-        let absent = absent.map(|(candidate, merit)| candidate.too_slow.clone().map_or(Absent::after(merit), Absent::TooSlow));
+        let absent = |(at, candidate): (usize, &Candidate)| match &candidate.too_slow {
+            Some(cause) => Absent::TooSlow(cause.clone()),
+            None if with_findings.contains(&at) => Absent::Beaten,
+            None => Absent::after(merits_tried[at]),
+        };
+        let absent = self.candidates.iter().enumerate().map(absent);
         Ok((map_parallel(&findings, self.runner.args.jobs, with_curve)?, absent.collect()))
     }
 
@@ -205,11 +232,11 @@ impl Question<'_> {
     /// worse. `merits_tried` has the least merit that each was searched for, and 0 once it has had a finding.
     fn search_rest(&self, findings: &mut Vec<Finding>, merits_tried: &mut [f64]) -> Result<()> {
         let args = self.runner.args;
-        let families = Vec::from_iter(self.candidates.iter().map(|candidate| candidate.family));
-        for round in args.pruning().rounds(&families, |at| self.candidates[at].is_tight) {
+        for round in self.rounds() {
             let runs = findings.iter().map(|finding| finding.trial.run);
             let merits = Vec::from_iter(runs.map(|run| (run.cluster.layout, f64::from(run.sessions) / self.price(&run.cluster))));
-            let mut round = Vec::from_iter(round.into_iter().map(|at| (at, args.pruning().merit_needed(&families[at], &merits))));
+            let mut round =
+                Vec::from_iter(round.into_iter().map(|at| (at, args.pruning().merit_needed(&self.candidates[at].family, &merits))));
             round.retain(|(at, merit)| *merit < merits_tried[*at] && self.candidates[*at].too_slow.is_none());
 
             self.runner.runs.expect((RUNS_PER_FAMILY + CURVE_POINTS.len()) * round.len());
