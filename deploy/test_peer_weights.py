@@ -150,7 +150,8 @@ class PeerWeights(unittest.TestCase):
         self.join("org/gguf:F32")
         self.await_log("second", " joined")
         self.assertIn(FROM_PEERS, self.log("second"))
-        self.assertEqual(self.hub.downloads, ["F32/tiny-F32.gguf"])
+        # The first machine reads the header, and then the file. The second asks for neither.
+        self.assertEqual(self.hub.downloads, ["F32/tiny-F32.gguf"] * 2)
         listed = self.cluster.query("model list --download-dir second/.cache/huggingface/hub")["models"]
         self.assertEqual([(model["name"], model["commit"]) for model in listed], [("org/gguf:F32", self.hub.COMMIT)])
         self.assertEqual(Path(listed[0]["path"]).read_bytes(), GGUF.read_bytes())

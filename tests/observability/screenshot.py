@@ -51,7 +51,7 @@ def chat_and_shoot(page: Page, url: str, out: Path) -> None:
     page.get_by_label("Message").fill(QUESTION)
     page.get_by_role("button", name="Send").click()
     page.locator(".went").click(timeout=WAIT_MAX_S * 1000)
-    expect(page.locator("#waterfall .phase").last).to_contain_text("decode")
+    expect(page.locator("#waterfall .bar[data-phase=decode]")).to_be_visible()
     expect(page.locator("#decode")).to_contain_text(re.compile(r"[1-9] running"))
     page.screenshot(path=out, full_page=True)
 
@@ -61,7 +61,7 @@ def chat_and_shoot(page: Page, url: str, out: Path) -> None:
     page.get_by_role("button", name="Send").click()
     page.locator(".went").click(timeout=WAIT_MAX_S * 1000)
     expect(page.locator("#waterfall .miss")).to_contain_text(re.compile(r"\d{3} tokens were new"))
-    expect(page.locator("#waterfall .phase").last).to_contain_text("decode")
+    expect(page.locator("#waterfall .bar[data-phase=decode]")).to_be_visible()
     page.locator("#detail").screenshot(path=out.with_name("waterfall.png"))
 
 

@@ -327,7 +327,11 @@ mod tests {
                     continue;
                 }
             };
-            for (sample, line) in texts.split("\n__ggml_vocab_test__\n").zip(tokens.lines()) {
+
+            // Qwen's own tokenizer composes accents (NFC), and llama.cpp's does not.
+            let is_composed = |sample: &str| path.ends_with("ggml-vocab-qwen35.gguf") && sample.contains(['\u{300}', '\u{301}']);
+            for (sample, line) in texts.split("\n__ggml_vocab_test__\n").zip(tokens.lines()).filter(|(text, _)| !is_composed(text))
+            {
                 let want: Vec<u32> = line.split_whitespace().map(|id| id.parse().unwrap()).collect();
                 let got = text.encode_bare(sample).unwrap();
                 if got != want {
