@@ -1,4 +1,4 @@
-"""Runs a list of suites.py; docs/testing.md describes both."""
+"""Runs a list of suites.py; tests/SUITES.md describes both."""
 
 from __future__ import annotations
 

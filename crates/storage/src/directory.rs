@@ -1,4 +1,4 @@
-//! A tier's files on one drive: one for each block or run, at `MODEL/TENANT/HASH-PARENT.kv` (`docs/protocol.md`).
+//! A tier's files on one drive: one for each block or run, at `MODEL/TENANT/HASH-PARENT.kv` (`crates/types/PROTOCOL.md`).
 //!
 //! Each [kind](Kind) of record has its own `MODEL` directory. A file is written under a temporary name and then renamed, so concurrent
 //! writers need no lock. Records are not synced for durability: one that a power cut has torn fails its checksums. A file's

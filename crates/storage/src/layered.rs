@@ -1,4 +1,4 @@
-//! A disk's runs that are stored by layer (`docs/protocol.md`), so that one call reads a layer of many blocks into their slots.
+//! A disk's runs that are stored by layer (`crates/types/PROTOCOL.md`), so that one call reads a layer of many blocks into their slots.
 //!
 //! Such a file has the bytes of an ordinary run in another order: the first page of every record, then the second, and so on; then the
 //! rest of each record, which begins with its header; then the trailer. It has no use without its end, and cannot be shortened in place.

@@ -2,7 +2,7 @@
 //!
 //! rkyv finds an archive's root from the size of its type, so the archive of a whole enum changes when a larger variant is added.
 //! The archive of one kind depends only on that kind's fields. A released row of a [`kinds!`](crate::kinds!) table never changes,
-//! nor does any type inside it: add a kind, or a revision of one. `docs/protocol.md` lists the steps.
+//! nor does any type inside it: add a kind, or a revision of one. `crates/types/PROTOCOL.md` lists the steps.
 
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;

@@ -1,4 +1,4 @@
-//! The stored form of one block (`docs/protocol.md`). A record is accepted only under the model, tenant and hash it was written for.
+//! The stored form of one block (`crates/types/PROTOCOL.md`). A record is accepted only under the model, tenant and hash it was written for.
 
 use alloc::vec::Vec;
 use core::ops::{Deref, Range};

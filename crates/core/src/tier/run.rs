@@ -1,4 +1,4 @@
-//! Runs: consecutive records of one chain in one file, which is named after the first (`docs/protocol.md`).
+//! Runs: consecutive records of one chain in one file, which is named after the first (`crates/types/PROTOCOL.md`).
 //!
 //! A run of one record is that record alone. A longer one ends with a trailer that lists its blocks, so that opening reads one page
 //! of each file. The records say the same, so a run that has lost its trailer can still be listed.

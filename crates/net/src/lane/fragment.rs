@@ -4,7 +4,7 @@
 //! the largest packet whose fragments pass, and its black hole detection falls back to unfragmented packets. A lost fragment is a
 //! lost packet, which QUIC retransmits. Packets are authenticated after reassembly, so a forged fragment can only cause a loss.
 //!
-//! A receiver that reassembles says so in its connection IDs. `docs/protocol.md` has the format. No I/O happens here.
+//! A receiver that reassembles says so in its connection IDs. `crates/types/PROTOCOL.md` has the format. No I/O happens here.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

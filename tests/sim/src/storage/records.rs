@@ -1,4 +1,4 @@
-//! Reads the KV records of a volume as `docs/protocol.md` describes them, without the driver.
+//! Reads the KV records of a volume as `crates/types/PROTOCOL.md` describes them, without the driver.
 
 use std::sync::Arc;
 
