@@ -141,7 +141,7 @@ impl Proposer {
 
     async fn propose_here(&self, entry: &Entry, bytes: Vec<u8>) -> Result<Vec<u8>, NoAnswer> {
         let Entry::Command(command) = entry else { return self.commit(bytes).await };
-        let revoked = revocation::veto(&self.cluster.read(), command).map(Answer::Refused);
+        let revoked = revocation::veto(&self.cluster.read(), command);
         let held = join::veto(&self.nodes, &self.cluster, Instant::now(), command).filter(|_| !revocation::is_begun_by(command));
         if let Some(answer) = revoked.or(held) {
             return Ok(self.cluster.read().encode_answer(&answer));

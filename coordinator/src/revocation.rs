@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use millrace_core::cluster::{Cluster, Command, Node};
+use millrace_core::cluster::{Answer, Cluster, Command, Node};
 use millrace_net::endpoint::Endpoint;
 use millrace_net::shutdown::Shutdown;
 
@@ -31,11 +31,14 @@ pub(crate) fn is_begun_by(command: &Command) -> bool {
     matches!(command, Command::Join(join) if join.address == ADDRESS)
 }
 
-/// Why the leader must not propose `command`, if it would replace a revocation.
-pub(crate) fn veto(cluster: &Cluster, command: &Command) -> Option<String> {
+/// The leader's answer to a `command` that it must not propose, because it would replace a revocation.
+///
+/// A node can ask to join just before its links are closed. It must keep trying, like one that is refused when it connects, so that it
+/// returns once the revocation is taken back.
+pub(crate) fn veto(cluster: &Cluster, command: &Command) -> Option<Answer> {
     let Command::Join(join) = command else { return None };
     let is_refused = !is_begun_by(command) && cluster.node_named(&join.name).is_some_and(is_revoked);
-    is_refused.then(|| format!("the certificate of {} is revoked", join.name))
+    is_refused.then(|| Answer::Held(format!("the certificate of {} is revoked", join.name)))
 }
 
 /// Gives `endpoint` the list at once, and keeps it current until shutdown.
@@ -50,4 +53,32 @@ pub(crate) fn enforce(cluster: SharedCluster, endpoint: Endpoint, shutdown: Shut
             update();
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use millrace_control::join::told;
+    use millrace_core::layout::{KvDtype, KvLayout, KvParts};
+    use millrace_core::message::{Join, Message, ModelIdentity, Role};
+
+    use super::*;
+
+    fn join(address: &str) -> Command {
+        let layout =
+            KvLayout { layers: 2, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 8, block_tokens: 16, dtype: KvDtype::F32 };
+        let model = ModelIdentity { name: "m".into(), weights: [1; 32], tokenizer: [2; 32], layout };
+        let name = "decode-1".into();
+        Command::Join(Join { name, role: Role::Decode, address: address.into(), instance: 1, pid: 7, model, slots: 4 })
+    }
+
+    #[test]
+    fn a_revoked_node_that_asks_to_join_is_told_to_keep_trying() {
+        let mut cluster = Cluster::default();
+        assert_eq!(veto(&cluster, &join("127.0.0.1:9")), None);
+
+        cluster.apply(1, &join(ADDRESS));
+        let answer = veto(&cluster, &join("127.0.0.1:9")).expect("the name is revoked");
+        let reason = "the certificate of decode-1 is revoked".into();
+        assert_eq!(told(Ok(answer)), Message::JoinRefused { reason, retry: true });
+    }
 }
