@@ -90,7 +90,7 @@ async fn questions(cluster: &Cluster) {
     let doctor = until(cluster, &["doctor"], 0, all_known).await;
     assert_eq!((&doctor["verdict"], &doctor["quorum"]), (&json!("ok"), &json!(true)));
     let checks: Vec<&str> = doctor["checks"].as_array().unwrap().iter().map(|check| check["name"].as_str().unwrap()).collect();
-    let all = ["replicas", "quorum", "log", "versions", "models", "certificates", "nodes", "index", "gateways", "clocks"];
+    let all = ["replicas", "quorum", "log", "versions", "models", "certificates", "nodes", "index", "gateways", "clocks", "cpus"];
     assert_eq!(checks, all, "{doctor}");
 }
 

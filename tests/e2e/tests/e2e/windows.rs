@@ -30,9 +30,14 @@ fn other_prompt(number: u32, tokens: u32) -> Vec<u32> {
 }
 
 async fn ask(cluster: &Cluster, prompt: &[u32], max_tokens: usize, salt: &str) -> Answer {
+    ask_with_priority(cluster, prompt, max_tokens, salt, 0).await
+}
+
+async fn ask_with_priority(cluster: &Cluster, prompt: &[u32], max_tokens: usize, salt: &str, priority: i32) -> Answer {
     let body = json!({
         "model": cluster.model, "prompt": prompt, "max_tokens": max_tokens, "ignore_eos": true, "temperature": 0, "cache_salt": salt,
         "return_token_ids": true, "stream": true, "millrace_timings": true, "stream_options": {"include_usage": true},
+        "priority": priority,
     });
     let answer = complete(cluster.http, "/v1/completions", &body).await;
     assert_eq!(answer.end, End::Whole);
@@ -151,7 +156,9 @@ async fn deepseek_v4_keeps_its_ids_when_it_is_preempted() {
     let size = (own["context_bytes"].as_u64().unwrap() * 3 / 2).to_string();
     let cluster = Cluster::start_with(alone, &["--kv-cache-size", &size, "--threads", "1"]).await;
     let prompts = [other_prompt(1, 20), other_prompt(2, 20)];
-    let together = join_all(prompts.iter().map(|prompt| ask(&cluster, prompt, 150, "together"))).await;
+    // The gateway would keep the second request waiting for blocks. With a granted priority, both reach the node.
+    cluster.ctl("tenants set default --priority-grant 1").await;
+    let together = join_all(prompts.iter().map(|prompt| ask_with_priority(&cluster, prompt, 150, "together", -1))).await;
     cluster.until("cluster status", |status| status["nodes"][0]["preemptions"].as_u64() > Some(0)).await;
     for (prompt, answer) in prompts.iter().zip(together) {
         assert_eq!(answer.ids, ask(&cluster, prompt, 150, "alone").await.ids);
@@ -199,8 +206,9 @@ async fn a_long_session_stores_its_newest_state_and_a_grid() {
         cluster.rests().await;
 
         let stored = records(&if tier == "disk" { cluster.dir() } else { shared.path().to_owned() });
-        let beside = |file: &Path| stored.iter().filter(|(other, _)| other.parent() == file.parent()).count();
-        let windows = stored.len() - stored.iter().map(|(file, _)| beside(file)).max().unwrap();
+        // Most records are blocks, which a disk keeps in two directories: by layer and not. Windows have another size.
+        let of_size = |size: usize| stored.iter().filter(|(_, bytes)| bytes.len() == size).count();
+        let windows = stored.len() - stored.iter().map(|(_, bytes)| of_size(bytes.len())).max().unwrap();
         assert!((2..=7).contains(&windows), "{name}: {windows} windows are stored");
         let again = ask(&cluster, &history, 20, "").await;
         assert_eq!(
