@@ -204,6 +204,6 @@ fn timings_json(stats: &RequestStats, clock: &Clock) -> Value {
         "recomputed_tokens": timings.recomputed_tokens, "gateway": clock.json(timings),
         "ttft_us": timings.ttft_us, "total_us": timings.total_us, "cache": cache,
         "draft_tokens": stats.speculation.draft_tokens, "accepted_draft_tokens": stats.speculation.accepted_tokens,
-        "route_fallback": stats.fallback.map(Fallback::as_str), "engine_us": stats.engine_us,
+        "route_fallback": stats.fallback.map(Fallback::as_str), "engine_us": stats.engine_us, "charged_us": stats.charged_us,
     })
 }

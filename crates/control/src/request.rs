@@ -517,7 +517,8 @@ impl RequestState {
         usage.completion_tokens = self.delivered();
         usage.timings.total_us = self.elapsed_us(now);
         let hits = self.hits.unwrap_or_default();
-        RequestStats { usage, hits, fallback: self.fallback, speculation: self.speculation, engine_us: self.stated_engine_us() }
+        let (engine_us, charged_us) = (self.stated_engine_us(), self.engine_us);
+        RequestStats { usage, hits, fallback: self.fallback, speculation: self.speculation, engine_us, charged_us }
     }
 
     /// Nodes of release 0.8 and older measure no engine time, so the queue's price stands for it.

@@ -349,6 +349,8 @@ pub struct RequestStats {
     pub speculation: millrace_core::speculate::SpeculationStats,
     /// Its share of the nodes' step time, in microseconds.
     pub engine_us: u64,
+    /// The predicted engine time that the queue has charged its tenant, in microseconds. Weights divide this.
+    pub charged_us: u64,
 }
 
 /// Why a request that was accepted has no whole answer.

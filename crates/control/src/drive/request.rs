@@ -245,6 +245,7 @@ impl Request {
             Output::Finished { stats, .. } => {
                 self.state.engine_us = self.gateway.routing.queues.engine_us(self.state.id(), self.state.delivered());
                 stats.engine_us = self.state.stated_engine_us();
+                stats.charged_us = self.state.engine_us;
                 self.gateway.note_finished(now, &self.state, stats);
             }
             _ => {}
