@@ -27,7 +27,8 @@ from mock_driver import ROOT, MockCluster, cluster, deep_model, environment
 # Only large records are read in slices.
 LAYERS, BLOCK_TOKENS = 9, 128
 HISTORY_TOKENS, NEW_TOKENS, TOKENS = 3 * BLOCK_TOKENS, 20, 3
-NODE = "--kv-blocks 6 --kv-host-size 3456KiB --skip-fast-path-check --speculative-tokens 0 --kv-write-delay 0"
+# The gateway sends a request beside a turn of four blocks only if each of them can also grow by a block.
+NODE = "--kv-blocks 7 --kv-host-size 4032KiB --skip-fast-path-check --speculative-tokens 0 --kv-write-delay 0"
 OVERLAPPED = "millrace_node_fetch_overlapped_steps_total"
 STOPPED = "millrace_node_fetch_stopped_steps_total"
 TOLERANCE = 1e-4
