@@ -119,7 +119,7 @@ pub enum Answer {
     Policy(PolicyAnswer),
     /// For each digest, in order.
     Digests(Vec<DigestVerdict>),
-    /// A join was not even proposed, and why: a live process has that name.
+    /// A join was not even proposed, and why: a live process has that name, or it is revoked. The node may ask again.
     Held(String),
 }
 
