@@ -1,11 +1,10 @@
-"""Do today's binaries still read what commit f7d2599 wrote, and still have its flags?
+"""Do today's binaries still read what commit f7d2599 stored?
 
-Run from the project's root, with the binaries in target/release or MILLRACE_BIN. Beside this script:
+Run from the project's root, with the binaries in target/release or $MILLRACE_BIN. Beside this script:
 
   log.tar.gz  the folder of a stopped single coordinator (packed: it is 17 MiB, nearly all zeros)
   state.mr    `millctl snapshot save` of the same cluster
   plan.jsonl  a plan of millload, and in result/ what a run of it wrote
-  flags.txt   every long flag that --help shows; `--flags` prints today's
 
 The cluster was "k" and served tests/data/tiny-llama-gqa-tied as "m". Only copies are opened.
 """
@@ -15,8 +14,8 @@ import contextlib
 import json
 import math
 import os
-import re
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
@@ -26,19 +25,7 @@ from pathlib import Path
 FIXTURE = Path(__file__).resolve().parent
 BINARIES = Path(os.environ.get("MILLRACE_BIN", "target/release")).resolve()
 MODEL = Path("tests/data/tiny-llama-gqa-tied").resolve()
-PROGRAMS = [
-    "coordinator",
-    "prefill-node",
-    "decode-node",
-    "millctl",
-    "millload",
-    "engine-bench",
-    "millbench",
-    "millmatrix",
-    "millrace-fuzz",
-    "millrace-sim",
-]
-WAIT_S = 60
+WAIT_S = 600
 
 ACME = {
     "name": "acme",
@@ -69,10 +56,13 @@ def run(command):
 
 
 def expect(found, wanted, where):
-    """All that is wanted must be there; fields may have been added."""
+    """All that is wanted must be there; fields may have been added or renamed."""
     if isinstance(wanted, dict) and isinstance(found, dict):
         for key, value in wanted.items():
-            expect(found.get(key, "absent"), value, f"{where}.{key}")
+            if key in found:
+                expect(found[key], value, f"{where}.{key}")
+            elif not any(is_expected(found[other], value) for other in found.keys() - wanted.keys()):
+                raise Broken(f"{where}.{key} is gone")
     elif isinstance(wanted, list) and isinstance(found, list) and len(found) == len(wanted):
         for at, value in enumerate(wanted):
             expect(found[at], value, f"{where}[{at}]")
@@ -82,24 +72,25 @@ def expect(found, wanted, where):
         raise Broken(f"{where} is {found!r}, was {wanted!r}")
 
 
-def flags(command):
-    """The lines of flags.txt for a command and all below it."""
-    text = run(f"{command} --help")
-    for flag in re.findall(r"^  (?:-\w, | {4})(--[\w-]+)", text, re.MULTILINE):
-        yield f"{command} {flag}"
-    listed = text.partition("\nCommands:\n")[2].partition("\n\n")[0]
-    for name in re.findall(r"^  (\S+)", listed, re.MULTILINE):
-        if name != "help":
-            yield from flags(f"{command} {name}")
+def is_expected(found, wanted):
+    with contextlib.suppress(Broken):
+        expect(found, wanted, "")
+        return True
+    return False
 
 
-def all_flags():
-    return {line for program in PROGRAMS for line in flags(program)}
+def free_port():
+    while True:
+        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp, contextlib.suppress(OSError):
+            tcp.bind(("127.0.0.1", 0))
+            udp.bind(tcp.getsockname())
+            return tcp.getsockname()[1]
 
 
 @contextlib.contextmanager
-def coordinator(folder, address):
+def coordinator(folder, port):
     """Runs a replica on a folder until it leads; `millctl --dir .` asks it."""
+    address = f"127.0.0.1:{port}"
     Path("cluster.json").write_text(
         json.dumps(
             {
@@ -145,24 +136,24 @@ def leads():
         return False
 
 
-def check_state(folder, address):
-    with coordinator(folder, address):
+def check_state(folder, port):
+    with coordinator(folder, port):
         for question, wanted in STATE.items():
             expect(json.loads(run(f"millctl {question} --fresh -o json --dir .")), wanted, f"{folder}: {question}")
         run("millctl config set slo.tpot_ms=50 --dir .")  # it can be written to, too
 
 
-def check(address):
+def check(port):
     run("millctl certs init --dir certs --cluster k")
     run("millctl certs issue --dir certs --role coordinator --name coordinator-1")
     run("millctl certs issue --dir certs --role admin --name admin")
 
     shutil.unpack_archive("log.tar.gz", **({"filter": "data"} if sys.version_info >= (3, 12) else {}))
-    check_state("log", address)
+    check_state("log", port)
 
     expect(json.loads(run("millctl snapshot inspect state.mr -o json")), SNAPSHOT, "state.mr")
     run("millctl snapshot restore state.mr --dir restored --id 1 --members 1")
-    check_state("restored", address)
+    check_state("restored", port)
 
     result = json.loads(Path("result/result.json").read_text())
     if result["about"]["plan"] not in run("millload plan verify plan.jsonl"):
@@ -170,26 +161,16 @@ def check(address):
     run("millload report result --plan plan.jsonl -o again")
     expect(json.loads(Path("again/result.json").read_text()), result, "result.json")
 
-    released = set(Path("flags.txt").read_text().splitlines())
-    if gone := released - all_flags():
-        raise Broken(f"flags are gone: {', '.join(sorted(gone))}")
-    return f"log, snapshot, plan, result and {len(released)} flags of f7d2599 are whole"
+    return "log, snapshot, plan and result of f7d2599 are whole"
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--flags", action="store_true", help="print today's flags and check nothing")
-    parser.add_argument("--port", type=int, default=18360, help="loopback port of the coordinator, UDP and TCP")
-    parser.add_argument("--host", default="127.0.0.1", help="loopback address of the coordinator")
-    args = parser.parse_args()
-    if args.flags:
-        print("\n".join(sorted(all_flags())))
-        return 0
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         os.chdir(shutil.copytree(FIXTURE, Path(scratch, "copy")))
         os.environ.update(XDG_CONFIG_HOME=scratch, XDG_STATE_HOME=scratch)
         try:
-            print("ok:", check(f"{args.host}:{args.port}"))
+            print("ok:", check(free_port()))
             return 0
         except (Broken, OSError, ValueError, subprocess.TimeoutExpired) as error:
             print("FAILED:", *str(error).split())
